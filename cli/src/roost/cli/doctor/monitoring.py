@@ -29,8 +29,12 @@ class Monitor:
         asked = Request(self.url.rstrip("/") + path)  # noqa: S310 - the operator's own
         if self.token:
             asked.add_unredirected_header("Authorization", f"Bearer {self.token}")
-        with urlopen(asked, timeout=self.timeout_s) as answer:  # noqa: S310
-            return json.loads(answer.read())
+        try:
+            with urlopen(asked, timeout=self.timeout_s) as answer:  # noqa: S310
+                return json.loads(answer.read())
+        except HTTPError as refusal:
+            refusal.close()  # it is an answer, too, and holds its connection
+            raise
 
     def series(self, expression: str, below: str = "") -> list[dict[str, str]]:
         """The labels of each series that the expression has now. `below` is where the API begins."""

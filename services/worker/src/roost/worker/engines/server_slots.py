@@ -6,6 +6,7 @@ The server would choose a slot itself, and by the same rule, but does not say wh
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import sys
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ ALIKE: Final = 0.1  # of a text, from which on it is worth more to have it read 
 REMEMBERED: Final = 1024 * 1024  # characters of a text: two that began alike so far go on alike
 
 FOLDER: Final = "/proc/self/fd/"  # where a server has the files that it was started with
+MFD_CLOEXEC: Final = 1  # memfd.h
 
 
 class ServerSlots:
@@ -61,6 +63,14 @@ def common(one: str, other: str) -> int:
     return low
 
 
+def _file_in_memory(name: str) -> int:
+    """Its descriptor. From the C library: Pythons that are built to run on old systems, as conda's are, have no `os.memfd_create`."""
+    file: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return file
+
+
 class SlotMemory:
     """What a server on this machine has read of its texts: a `Seats`. State: which slots are free, and a file for each.
 
@@ -70,7 +80,7 @@ class SlotMemory:
 
     def __init__(self, slots: int) -> None:
         self.slots = ServerSlots(slots)
-        self.files = tuple(os.memfd_create(f"slot {slot}") for slot in range(slots)) if sys.platform == "linux" else ()
+        self.files = tuple(_file_in_memory(f"slot {slot}") for slot in range(slots)) if sys.platform == "linux" else ()
         self.token_bytes = 0
         self._client: httpx.AsyncClient | None = None
         self._url = ""
