@@ -181,6 +181,10 @@ class Candidate:
         """When its models became ready, as somebody else saw it."""
         self.ready_since = dict(ready_since)
 
+    def has_or_loads(self, model: str) -> bool:
+        """Whether the model is there, or will be by what was decided."""
+        return model in self.state.models or model in self.reserved.by_model
+
     def aside(self) -> Candidate:
         """The same worker, in no group, for a question that no decision is to notice: what is worked out for it is kept there."""
         other = Candidate(self.entry, self.reserved)

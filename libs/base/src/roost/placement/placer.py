@@ -232,7 +232,7 @@ class Placer:
     def told_to_load(self, node_id: str, model: str, now: float) -> None:
         """The worker will hear of it: until it reports the load, whoever is decided for next counts on it."""
         candidate = self._fleet.get(node_id)
-        if candidate is not None and model not in candidate.state.models and model not in candidate.reserved.by_model:
+        if candidate is not None and not candidate.has_or_loads(model):
             self._reservations.make_for_load(node_id, model, now)
             candidate.reserve()
             self._policy.told_to_load(candidate, model)

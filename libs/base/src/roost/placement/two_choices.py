@@ -63,14 +63,14 @@ class TwoChoices(Policy):
     def _agreed(self, first: Choice, request: PlacementRequest) -> Choice:
         """The first in the model's own order that is as good as the policy's favourite. A load under way is joined."""
         model = request.model
-        if first.cost is None or _has_or_loads(first.candidate, model):
+        if first.cost is None or first.candidate.has_or_loads(model):
             return first
         others = (each for each in self._fleet.in_order_for(model) if each.node_id not in request.excluded)
         for candidate in islice(others, LOOKED_AT):
             if candidate is first.candidate:
                 return first
             priced = self._costs.of(candidate, request)
-            if not _has_or_loads(candidate, model) and priced[0].total_s <= NEARLY * first.cost.total_s:
+            if not candidate.has_or_loads(model) and priced[0].total_s <= NEARLY * first.cost.total_s:
                 return first._replace(candidate=candidate, cost=priced[0], considered={**first.considered, candidate: priced})
         return first
 
@@ -81,15 +81,11 @@ class TwoChoices(Policy):
         self._policy.told_to_load(candidate, model)
 
 
-def _has_or_loads(candidate: Candidate, model: str) -> bool:
-    return model in candidate.state.models or model in candidate.reserved.by_model
-
-
 def _is_near(first: Choice, second: Choice, model: str) -> bool:
     one, other = first.candidate, second.candidate
     if (model in one.ready) is not (model in other.ready) or abs(one.outstanding - other.outstanding) > NEAR:
         return False
-    if _has_or_loads(one, model) is not _has_or_loads(other, model):  # a load under way is joined: another one takes a place in memory
+    if one.has_or_loads(model) is not other.has_or_loads(model):  # a load under way is joined: another one takes a place in memory
         return False
     if first.cost is None or second.cost is None:
         return True

@@ -81,7 +81,7 @@ class Migration(Plan):
     def _by_moving(self, candidate: Candidate, request: PlacementRequest, now: float) -> Choice | None:
         """The request there, at what it costs if all that stands in its way moves."""
         model = request.model
-        if model in candidate.state.models or model in candidate.reserved.by_model:
+        if candidate.has_or_loads(model):
             return None
         way = self._way(candidate, model, now)
         if way is None:

@@ -102,8 +102,8 @@ class SpareMemory(Plan):
         return len(self._fleet.ready_on(model)) + len(self._fleet.loading_on(model))
 
     def _is_free_for(self, candidate: Candidate, wanted: _Wanted) -> bool:
-        reserved, model = candidate.reserved, wanted.model
-        if reserved.loads or model in reserved.by_model or model in candidate.state.models:
+        model = wanted.model
+        if candidate.reserved.loads or candidate.has_or_loads(model):
             return False
         return self._costs.has_room(candidate, model) or self._may_replace(candidate, wanted)
 

@@ -29,6 +29,7 @@ from roost.placement.fleet import Fleet
 from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
 from roost.placement.load_index import lightest
 from roost.placement.policies.coming import Coming
+from roost.placement.policies.late_binding import LateBinding
 from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
 from roost.placement.policies.readers import Readers
@@ -36,20 +37,9 @@ from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.sampling import draw
 
-# A request is bound to a busy worker if it would wait there no longer than this: two reports at the rate at which they come at most, so
-# that a slot that frees has its next request already, and not more, so that the best request can still be chosen.
-LOOKAHEAD_S = 0.1
-UNLUCKY = 1.0  # standard deviations, of how many slots free in that time
 # Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
 # tell little of its last.
 COPY_HASTE = 1.1
-# However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
-DEEPEST_QUEUE = 128
-# A load that puts out a model in demand waits until those who wait for it have waited together as long as others are expected to wait
-# because of it. It is the question whether to rent or to buy: who buys when the rent paid has reached the price never pays more than twice
-# what the best would have paid.
-PATIENCE = 1.0
-NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
 LOAD_WEIGHT_S = 1e-6
 # Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
 # a decision costs a fifth more.
@@ -83,6 +73,7 @@ class ExpectedWait(Policy):
         self._roomiest = IndexByGroup(fleet, self._fullness)
         self._coming = Coming(fleet)
         self._readers = Readers(fleet, costs)
+        self._patience = LateBinding(fleet, costs).patience
         self._cheapest: tuple[str, ...] = ()
         self._cheapest_as_of = float("-inf")
 
@@ -108,44 +99,6 @@ class ExpectedWait(Policy):
 
     def told_to_load(self, candidate: Candidate, model: str) -> None:
         self._coming.sending(candidate, model)
-
-    def _patience(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
-        if candidate.queue_depth >= DEEPEST_QUEUE:
-            return Patience(LOOKAHEAD_S, cost)
-        if not self._has_or_loads(candidate, request.model):
-            return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
-        if waiting.is_for_load:
-            return None
-        if waiting.backlog:  # they are served first, whatever room there is for its priority
-            return Patience(max(LOOKAHEAD_S, cost.queue_s), cost)
-        if cost.load_s and self._is_ready_for(request):  # whoever is free first, the copy or another, can have it then
-            return Patience(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
-        # The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
-        waits_there_s = math.inf if cost.load_s else LOOKAHEAD_S
-        if cost.queue_s > waits_there_s:
-            waits_there_s = self._waits_there_s(candidate, request.model)
-        return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
-
-    def _waits_there_s(self, candidate: Candidate, model: str) -> float:
-        """How long a request may wait at the worker, not here. Where every worker has the model nobody waits for a better one, and where
-        more than one slot frees within LOOKAHEAD_S on average, more than the average may: none of them shall find nothing to do.
-        """
-        if len(self._fleet.ready_on(model)) < len(self._fleet):
-            return LOOKAHEAD_S
-        turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
-        return LOOKAHEAD_S if turn_s >= LOOKAHEAD_S else LOOKAHEAD_S + UNLUCKY * math.sqrt(LOOKAHEAD_S * turn_s)
-
-    def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
-        """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
-        is_copy = self._is_ready_for(request)
-        if is_copy and waiting.can_tell and not waiting.is_for_load:  # it is loaded while the request waits, for this copy or another
-            return Patience(LOOKAHEAD_S, cost, candidate.node_id)
-        if cost.memory_s > LOOKAHEAD_S:
-            return Patience(cost.memory_s - LOOKAHEAD_S, cost)
-        loses_s = PATIENCE * cost.eviction_s
-        if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
-            return None
-        return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
 
     def _best(self, request: PlacementRequest, considered: Considered, waiting: Waiting) -> Best | None:
         """The choice and its cost."""
@@ -221,14 +174,6 @@ class ExpectedWait(Policy):
                 best, best_s = (other, cost), own_s
         return best
 
-    def _is_ready_for(self, request: PlacementRequest) -> bool:
-        """Whether a worker that the request may go to has its model ready."""
-        holders = self._fleet.ready_on(request.model)
-        return not holders.keys() <= request.excluded if request.excluded else bool(holders)
-
-    def _has_or_loads(self, candidate: Candidate, model: str) -> bool:
-        return model in candidate.state.models or model in candidate.reserved.by_model
-
     def _backlog_s(self, holder: Candidate, request: PlacementRequest, backlog: int) -> float:
         """Until those who come before it have been served, and those who wait for other models that the holder has."""
         model = request.model
@@ -256,7 +201,7 @@ class ExpectedWait(Policy):
         best: Best | None = None
         seen: list[Candidate] = []
         for candidate in self._worth_a_look(request):
-            if candidate in seen or self._has_or_loads(candidate, model) or (has_room and not self._costs.has_room(candidate, model)):
+            if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.has_room(candidate, model)):
                 continue
             seen.append(candidate)
             cost, _ = considered[candidate] = self._costs.of(candidate, request, at_most)

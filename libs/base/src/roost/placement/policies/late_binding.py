@@ -1,0 +1,76 @@
+"""When a request had better wait in the decider than go to the best worker now: for a slot, for memory, or for others to share a load."""
+
+from __future__ import annotations
+
+import math
+
+from roost.placement.candidate import Candidate
+from roost.placement.cost import Cost
+from roost.placement.costs import Costs
+from roost.placement.fleet import Fleet
+from roost.placement.policies.policy import Patience, Waiting
+from roost.placement.request import PlacementRequest
+
+# A request is bound to a busy worker if it would wait there no longer than this: two reports at the rate at which they come at most, so
+# that a slot that frees has its next request already, and not more, so that the best request can still be chosen.
+LOOKAHEAD_S = 0.1
+UNLUCKY = 1.0  # standard deviations, of how many slots free in that time
+# However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
+DEEPEST_QUEUE = 128
+# A load that puts out a model in demand waits until those who wait for it have waited together as long as others are expected to wait
+# because of it. It is the question whether to rent or to buy: who buys when the rent paid has reached the price never pays more than twice
+# what the best would have paid.
+PATIENCE = 1.0
+NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
+
+
+class LateBinding:
+    """Has no state of its own."""
+
+    def __init__(self, fleet: Fleet, costs: Costs) -> None:
+        self._fleet = fleet
+        self._costs = costs
+
+    def patience(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
+        """None if the request should go now to that worker, which is the best there is."""
+        if candidate.queue_depth >= DEEPEST_QUEUE:
+            return Patience(LOOKAHEAD_S, cost)
+        if not candidate.has_or_loads(request.model):
+            return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
+        if waiting.is_for_load:
+            return None
+        if waiting.backlog:  # they are served first, whatever room there is for its priority
+            return Patience(max(LOOKAHEAD_S, cost.queue_s), cost)
+        if cost.load_s and self._is_ready_for(request):  # whoever is free first, the copy or another, can have it then
+            return Patience(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
+        # The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
+        waits_there_s = math.inf if cost.load_s else LOOKAHEAD_S
+        if cost.queue_s > waits_there_s:
+            waits_there_s = self._waits_there_s(candidate, request.model)
+        return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
+
+    def _waits_there_s(self, candidate: Candidate, model: str) -> float:
+        """How long a request may wait at the worker, not here. Where every worker has the model nobody waits for a better one, and where
+        more than one slot frees within LOOKAHEAD_S on average, more than the average may: none of them shall find nothing to do.
+        """
+        if len(self._fleet.ready_on(model)) < len(self._fleet):
+            return LOOKAHEAD_S
+        turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
+        return LOOKAHEAD_S if turn_s >= LOOKAHEAD_S else LOOKAHEAD_S + UNLUCKY * math.sqrt(LOOKAHEAD_S * turn_s)
+
+    def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
+        """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
+        is_copy = self._is_ready_for(request)
+        if is_copy and waiting.can_tell and not waiting.is_for_load:  # it is loaded while the request waits, for this copy or another
+            return Patience(LOOKAHEAD_S, cost, candidate.node_id)
+        if cost.memory_s > LOOKAHEAD_S:
+            return Patience(cost.memory_s - LOOKAHEAD_S, cost)
+        loses_s = PATIENCE * cost.eviction_s
+        if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
+            return None
+        return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
+
+    def _is_ready_for(self, request: PlacementRequest) -> bool:
+        """Whether a worker that the request may go to has its model ready."""
+        holders = self._fleet.ready_on(request.model)
+        return not holders.keys() <= request.excluded if request.excluded else bool(holders)
