@@ -51,6 +51,7 @@ class Request:
     decision_id: str = ""
     waited_for_load: bool = False
     may_be_handed_on: bool = True
+    spare_copies: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -312,3 +312,9 @@ def test_who_has_waited_for_longer_than_a_slot_should_take_has_a_copy_made(waite
 def test_idle_workers_share_the_first_loads() -> None:
     case = Case("expected-wait", idle_workers(4))
     assert len({case.decide("llama-7b").worker_id, case.decide("phi-2").worker_id}) == 2
+
+
+@pytest.mark.parametrize(("elsewhere", "spare"), [(("phi-2",), ("phi-2",)), ((), ())])
+def test_a_load_into_full_memory_is_told_which_copies_others_have_too(elsewhere: tuple[str, ...], spare: tuple[str, ...]) -> None:
+    crowded = worker("a", "gpt-neo", "phi-2", memory_capacity_bytes=20 * GB, memory_used_bytes=10 * GB)
+    assert Case("expected-wait", [crowded, worker("b", *elsewhere)]).decide(excluded=["b"]).spare_copies == spare

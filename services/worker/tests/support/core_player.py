@@ -39,6 +39,7 @@ class Request:
     decision_id: str = ""
     waited_for_load: bool = False
     may_be_handed_on: bool = True
+    spare_copies: tuple[str, ...] = ()
 
 
 class CorePlayer:

@@ -53,6 +53,11 @@ class Flight:
         return "" if self.decision is None else self.decision.decision_id
 
     @property
+    def spare_copies(self) -> tuple[str, ...]:
+        """As clients pass them on."""
+        return () if self.decision is None else self.decision.spare_copies
+
+    @property
     def may_be_handed_on(self) -> bool:
         """As of all clients of the product: once, while it waits."""
         return self.flow is not None and self.flow.attempt == 1

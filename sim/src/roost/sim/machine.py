@@ -187,19 +187,19 @@ class Machine:
     def obey(self, errand: Errand) -> None:
         """What a decider has it do."""
         if isinstance(errand, Load):
-            self.preload(errand.model)
+            self.preload(errand.model, errand.in_place_of)
         elif isinstance(errand, HandOn):
             self.hand_on(errand.model, errand.requests)
         else:
             self.hand_over(errand.model)
 
-    def preload(self, model: str) -> None:
+    def preload(self, model: str, in_place_of: tuple[str, ...] = ()) -> None:
         """The decider says to load it, with no request for it. Nothing where it cannot."""
         if not self.is_up:
             return
         self.count_busy()
         try:
-            self.core.preload(model, self._agenda.now)
+            self.core.preload(model, self._agenda.now, in_place_of=in_place_of)
         except RoostError:
             return
         self._carry_out()

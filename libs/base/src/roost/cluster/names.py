@@ -11,6 +11,7 @@ from unicodedata import normalize
 
 from roost.cluster.errors import InvalidField
 
+MAX_NAMED_VICTIMS = 16  # for one load; if more must leave, the worker chooses them
 MAX_MODEL_NAME = 128
 MAX_ALIASES = 32  # of one model: each is compared and told with it
 MAX_WORKER_NAME = 64
@@ -101,3 +102,10 @@ def _worth_comparing(name: str, known: list[str]) -> Iterator[str]:
         if alike:
             yield from alike
             return
+
+
+def check_victims(names: Sequence[str], field: str) -> tuple[str, ...]:
+    """Models that are to leave a worker's memory first. Raises InvalidField."""
+    if len(names) > MAX_NAMED_VICTIMS:
+        raise InvalidField(field, f"names {len(names)} models; at most {MAX_NAMED_VICTIMS} are allowed")
+    return tuple([check_model_name(name, field) for name in names])

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.demand import cost_of_absence_s
@@ -95,6 +96,15 @@ class Costs:
     def unmissed_bytes(self, candidate: Candidate) -> float:
         """Memory that is free, or held by what could leave now and nobody would miss: copies that the demand no longer pays for."""
         return self.free_bytes(candidate) + sum(each.size_bytes for each in self.victims(candidate) if not each.is_held and not each.cost_s)
+
+    def spare_copies(self, candidate: Candidate, model: str) -> tuple[str, ...]:
+        """What had best leave for the model, and the worker cannot know: idle copies of which others have enough."""
+        if self.has_room(candidate, model):
+            return ()
+        unmissed = [each.model for each in self.victims(candidate) if not each.is_held and not each.cost_s]
+        spare = [name for name in unmissed if len(self._fleet.ready_on(name)) > 1 and name not in candidate.reserved.by_model]
+        spare.sort(key=lambda name: self.demand.rate(name, self.now) / len(self._fleet.ready_on(name)) ** 2)
+        return tuple(spare[:MAX_NAMED_VICTIMS])
 
     def room(self, candidate: Candidate, model: str) -> Room:
         """What has to happen on the worker before it can load a model that is not there."""

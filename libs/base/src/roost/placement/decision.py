@@ -27,6 +27,7 @@ class Decision(NamedTuple):  # made for every request, at a quarter of the cost 
 
     `decision_id` names the reservation it made, empty where it was only asked for, as a preview; `view_age_s` is the age of what was known
     of the worker. `waited_for_load`: the request waited in the decider until its model was ready somewhere. `moves`: what makes way first.
+    `spare_copies`: what had best leave the worker for its load, because others have it, too.
     """
 
     decision_id: str
@@ -40,3 +41,4 @@ class Decision(NamedTuple):  # made for every request, at a quarter of the cost 
     policy: str
     waited_for_load: bool = False
     moves: tuple[Move, ...] = ()
+    spare_copies: tuple[str, ...] = ()

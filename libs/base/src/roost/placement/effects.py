@@ -20,12 +20,13 @@ class Answered(NamedTuple):
 class Load(NamedTuple):
     """Have the worker load the model, with no request that goes there. Nothing is lost if it cannot: requests go where there is room.
 
-    `why` is for an operator, as it reads after what is loaded where.
+    `why` is for an operator, as it reads after what is loaded where. `in_place_of` leave first if memory is short.
     """
 
     node_id: str
     model: str
     why: str = ""
+    in_place_of: tuple[str, ...] = ()
 
 
 class MakeWay(NamedTuple):

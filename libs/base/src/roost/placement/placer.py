@@ -42,6 +42,7 @@ _new_tuple = tuple.__new__  # a third of the time of the classes that wrap it
 _SERVE = Action.SERVE  # an enum's member is looked up in Python each time it is named
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
+NO_COPIES: tuple[str, ...] = ()
 HELD_S = 0.1  # of waiting for memory that is in use, or for a load
 
 
@@ -285,9 +286,11 @@ class Placer:
         estimate = self._estimates.of(chosen, request, now) if cost is None else considered[chosen][1]
         if 0 < request.deadline_s < estimate.wait_s and request.deadline_s < self._estimates.surely_s(estimate):
             raise DeadlineImpossible(request.deadline_s, estimate.wait_s)
-        action, is_join = _SERVE, False
+        action, is_join, spare_copies = _SERVE, False, NO_COPIES
         if estimate.load_s is not None:
             action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
+            if cost is not None and not is_join:
+                spare_copies = self._costs.spare_copies(chosen, request.model)
         if moves:
             action = _MIGRATE
         records = self.records if is_taken else None
@@ -320,6 +323,7 @@ class Placer:
                 self.policy,
                 False,
                 moves,
+                spare_copies,
             ),
         )
         if records is not None:

@@ -87,6 +87,9 @@ class Planning:
                 self._tell(MakeWay(*step))
 
     def _load(self, wish: Wish, now: float) -> None:
+        fleet, costs, _ = self._placer.ground
+        if not wish.in_place_of and (home := fleet.get(wish.node_id)) is not None:
+            wish = wish._replace(in_place_of=costs.spare_copies(home, wish.model))
         self._placer.told_to_load(wish.node_id, wish.model, now)
         self._tell(Load(*wish))
 

@@ -88,6 +88,8 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
         wire.waited_for_load = True
     if not decision.decision_id:
         wire.dry_run = True
+    if decision.spare_copies:
+        wire.spare_copies.extend(decision.spare_copies)
     for move in decision.moves:
         wire.moves.add(model=move.model, requests=move.requests, to_worker_id=move.to)
 
@@ -109,4 +111,5 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         policy=wire.policy,
         waited_for_load=wire.waited_for_load,
         moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
+        spare_copies=tuple(wire.spare_copies),
     )

@@ -400,6 +400,7 @@ class ScheduleResponse(_message.Message):
     WAITED_FOR_LOAD_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
+    SPARE_COPIES_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -430,6 +431,12 @@ class ScheduleResponse(_message.Message):
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: what runs on the chosen worker and goes on elsewhere first, so that there is memory for the model."""
 
+    @_builtins.property
+    def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With a load for which memory is short: up to 16 models on the chosen worker that nobody would miss, because others have them, too. Pass
+        them to Worker.Generate. Empty: there are none.
+        """
+
     def __init__(
         self,
         *,
@@ -446,10 +453,11 @@ class ScheduleResponse(_message.Message):
         waited_for_load: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         moves: _abc.Iterable[Global___Move] | None = ...,
+        spare_copies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

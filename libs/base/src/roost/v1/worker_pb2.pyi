@@ -168,6 +168,7 @@ class GenerateRequest(_message.Message):
     DIMENSIONS_FIELD_NUMBER: _builtins.int
     LOGPROBS_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    SPARE_COPIES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The caller's name for the request, up to 128 characters. Empty: the worker makes one."""
     model: _builtins.str
@@ -246,6 +247,12 @@ class GenerateRequest(_message.Message):
         whose delta_json has it as "embedding": numbers of 32 bits, little-endian, in base64. A model without embeddings refuses them.
         """
 
+    @_builtins.property
+    def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The spare_copies of the ScheduleResponse, at most 16: if this request's load needs memory, those of them that are idle leave first.
+        Empty: the worker's own order alone decides.
+        """
+
     def __init__(
         self,
         *,
@@ -275,10 +282,11 @@ class GenerateRequest(_message.Message):
         dimensions: _builtins.int = ...,
         logprobs: _builtins.int | None = ...,
         traceparent: _builtins.str = ...,
+        spare_copies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "generated", b"generated", "logprobs", b"logprobs", "seed", b"seed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "attempt", b"attempt", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "stop", b"stop", "temperature", b"temperature", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs", "_seed", b"_seed", "attempt", b"attempt", "chat_options_json", b"chat_options_json", "decision_id", b"decision_id", "dimensions", b"dimensions", "embed", b"embed", "frequency_penalty", b"frequency_penalty", "generated", b"generated", "generation_id", b"generation_id", "logprobs", b"logprobs", "max_tokens", b"max_tokens", "messages", b"messages", "model", b"model", "presence_penalty", b"presence_penalty", "priority", b"priority", "prompt", b"prompt", "repeat_penalty", b"repeat_penalty", "request_id", b"request_id", "resume_policy", b"resume_policy", "seed", b"seed", "spare_copies", b"spare_copies", "stop", b"stop", "temperature", b"temperature", "top_k", b"top_k", "top_p", b"top_p", "traceparent", b"traceparent", "waited_for_load", b"waited_for_load", "waited_s", b"waited_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__logprobs: _TypeAlias = _typing.Literal["logprobs"]  # noqa: Y015
     _WhichOneofArgType__logprobs: _TypeAlias = _typing.Literal["_logprobs", b"_logprobs"]  # noqa: Y015

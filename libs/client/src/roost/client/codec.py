@@ -85,6 +85,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         waited_for_load=wire.waited_for_load,
         is_dry_run=wire.dry_run,
         moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
+        spare_copies=tuple(wire.spare_copies),
     )
 
 

@@ -211,6 +211,7 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: Call[Decision]) ->
     decision = call.decision
     request.request_id, request.decision_id = decision.request_id, decision.decision_id
     request.waited_s, request.waited_for_load = call.waited_s, decision.waited_for_load
+    request.spare_copies[:] = decision.spare_copies
     request.attempt = call.attempt
     if call.seed is not None:
         request.seed = call.seed

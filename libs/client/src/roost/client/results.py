@@ -50,7 +50,7 @@ class Decision:
     """Where a request should run. Fields are named as on the wire; `estimated_wait_time` and `view_age_s` are seconds.
 
     An empty `worker_address` is a worker that cannot be called. `is_dry_run`: this is where it would run; nothing was reserved or counted.
-    `moves`: with MIGRATE, what goes on elsewhere first.
+    `moves`: with MIGRATE, what goes on elsewhere first. `spare_copies`: what had best leave the worker for a load.
     """
 
     worker_id: str
@@ -66,6 +66,7 @@ class Decision:
     waited_for_load: bool = False
     is_dry_run: bool = False
     moves: tuple[Move, ...] = ()
+    spare_copies: tuple[str, ...] = ()
 
     def again(self, request_id: str) -> Self:
         """For another request that no decider answers for: nobody has reserved or expects anything there."""
@@ -80,6 +81,7 @@ class Decision:
             policy="",
             waited_for_load=False,
             moves=(),
+            spare_copies=(),
         )
 
 

@@ -10,7 +10,7 @@ from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S
-from roost.cluster.names import check_model_name, check_priority, check_request_id
+from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling
@@ -54,6 +54,7 @@ class GenerationRequest:
     logprobs: int | None = None
     chat: Chat | None = None
     embedding: Embedding | None = None
+    spare_copies: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -72,6 +73,7 @@ class GenerationRequest:
         if not 0 <= self.waited_s <= MAX_WAITED_S:
             raise InvalidField("waited_s", f"must be 0-{MAX_WAITED_S:g} (got {self.waited_s})")
         _check_attempt(self)
+        check_victims(self.spare_copies, "spare_copies")
 
     @property
     def asked(self) -> Input:

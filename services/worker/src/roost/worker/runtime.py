@@ -134,11 +134,11 @@ class Runtime:
         now = self._clock()
         return progress.running(now) or waiting(self.core, progress.job, now)
 
-    async def load(self, name: str, *, is_pinned: bool = False) -> LoadResult:
+    async def load(self, name: str, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = ()) -> LoadResult:
         """Makes a model ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         await self._look(self.core.catalogue.get(name))
-        preload = self.core.preload(name, started, is_pinned=is_pinned)
+        preload = self.core.preload(name, started, is_pinned=is_pinned, in_place_of=in_place_of)
         ready = self._wait(preload)
         try:
             await ready

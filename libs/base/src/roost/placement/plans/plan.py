@@ -13,11 +13,15 @@ from roost.placement.request import PlacementRequest
 
 
 class Wish(NamedTuple):
-    """A worker should load a model. `why` is for an operator, as it reads after "loads gemma on worker-3: "."""
+    """A worker should load a model. `why` is for an operator, as it reads after "loads gemma on worker-3: ".
+
+    `in_place_of` leave first if memory is short; where it names none, copies that nobody would miss do.
+    """
 
     node_id: str
     model: str
     why: str = ""
+    in_place_of: tuple[str, ...] = ()
 
 
 class Clearing(NamedTuple):

@@ -170,6 +170,7 @@ class Lines:
             self._policy,
             bool(fields.get("waited_for_load")),
             tuple(Move(*move) for move in cast("Iterable[tuple[str, int, str]]", fields.get("moves", ()))),
+            tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
         )
 
 

@@ -163,6 +163,8 @@ def _answer(answer: events.Answer) -> Json:
             fields["waited_for_load"] = True
         if answer.moves:
             fields["moves"] = [tuple(move) for move in answer.moves]
+        if answer.spare_copies:
+            fields["spare_copies"] = answer.spare_copies
         return fields
     return {"refused": answer.reason, "message": answer.message}
 

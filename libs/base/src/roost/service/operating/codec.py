@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.names import check_model_name
+from roost.cluster.names import check_model_name, check_victims
 from roost.placement.foresight.forecast import Forecast
 from roost.placement.plans.plan import Wish
 from roost.placement.targets import LoadWish
@@ -58,8 +58,8 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned):
-            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned))
+        case LoadModel(model, is_pinned, in_place_of):
+            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, in_place_of=in_place_of))
         case UnloadModel(model, when_free, hands_over):
             wire.unload_model.CopyFrom(coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=hands_over))
         case HandOnRequests(model, requests):
@@ -81,7 +81,8 @@ def command_from_wire(command: coordinator_pb2.Command) -> Command:
 def _action_from_wire(command: coordinator_pb2.Command) -> Action:
     match command.WhichOneof("action"):
         case "load_model":
-            return LoadModel(check_model_name(command.load_model.model), is_pinned=command.load_model.pin)
+            load = command.load_model
+            return LoadModel(check_model_name(load.model), load.pin, check_victims(load.in_place_of, "in_place_of"))
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, hands_over=unload.hand_over)

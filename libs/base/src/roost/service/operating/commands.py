@@ -7,10 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Make a model ready; a pinned one is not evicted to make room."""
+    """Make a model ready; a pinned one is not evicted to make room. `in_place_of` leave first if memory is short."""
 
     model: str
     is_pinned: bool = False
+    in_place_of: tuple[str, ...] = ()
     kind = "load_model"
 
 

@@ -77,8 +77,8 @@ class Errands:
 
 def _action(errand: Errand) -> Action:
     match errand:
-        case Load(_, model):
-            return LoadModel(model)
+        case Load(_, model, _, in_place_of):
+            return LoadModel(model, in_place_of=in_place_of)
         case HandOn(_, model, _, requests):
             return HandOnRequests(model, requests)
         case _:

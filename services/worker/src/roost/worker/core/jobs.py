@@ -14,7 +14,8 @@ class Arriving(Protocol):
     """What the core asks of a request, whoever's it is.
 
     `decision_id` names the decision that sent it here, empty for none; `waited_for_load`: in the decider, until some worker had the model.
-    `may_be_handed_on`: its caller would ask for another worker, and has asked for one only once.
+    `may_be_handed_on`: its caller would ask for another worker, and has asked for one only once. `spare_copies`: models that its
+    decider knows other workers to have enough of.
     """
 
     @property
@@ -25,6 +26,8 @@ class Arriving(Protocol):
     def decision_id(self) -> str: ...
     @property
     def waited_for_load(self) -> bool: ...
+    @property
+    def spare_copies(self) -> tuple[str, ...]: ...
     @property
     def may_be_handed_on(self) -> bool: ...
 

@@ -17,6 +17,7 @@ requests which already held the retiring models. Later arrivals for a retiring m
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -115,13 +116,16 @@ class ModelCache:
 
     # --- holders --------------------------------------------------------------------------------
 
-    def acquire(self, name: str, size_bytes: int, now: float) -> Acquired:
-        """A lease on the model, which is loaded if nobody has asked for it yet. Raises ModelTooLarge, NoCapacity."""
+    def acquire(self, name: str, size_bytes: int, now: float, in_place_of: tuple[str, ...] = ()) -> Acquired:
+        """A lease on the model, which is loaded if nobody has asked for it yet; `in_place_of` leave first for that, in their order.
+
+        Raises ModelTooLarge, NoCapacity.
+        """
         result = self.find(name)
         self._order.used(name, size_bytes, now)
         if result is _COLD_START:
             self._check_room(name, size_bytes)
-            self._waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes)
+            self._waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes, in_place_of=in_place_of)
             self._changed.add(name)
         residency = self._waiting.get(name) or self._resident[name]
         lease = Lease(residency)
@@ -197,6 +201,11 @@ class ModelCache:
     def idle(self) -> Iterator[Residency]:
         """What is ready, used by nobody and not pinned, whose `idle_since` says since when."""
         return (each for each in self.resident if each.stage is Stage.READY and not each.is_in_use and not each.is_pinned)
+
+    def dispensable(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Those of them that are idle, and not to be kept."""
+        idle = {each.name for each in self.idle()}
+        return tuple([name for name in names if name in idle and not self._keeps(name)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:
         """The load left nothing in memory; everyone who waits for it is refused with `error`."""
@@ -276,7 +285,8 @@ class ModelCache:
         closing = sum(residency.size_bytes for residency in self._resident.values() if residency.stage is Stage.CLOSING)
         missing = head.size_bytes - (self.budget_bytes - self.used_bytes) - closing
         retiring: set[str] = set()
-        for victim in self._victims(now):
+        named = {name: place for place, name in enumerate(head.in_place_of)}
+        for victim in sorted(self._victims(now), key=lambda each: named.get(each.name, math.inf)):
             if missing <= 0:
                 break
             missing -= victim.size_bytes

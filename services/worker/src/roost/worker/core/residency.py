@@ -42,6 +42,7 @@ class Residency:
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0
+    in_place_of: tuple[str, ...] = ()  # who leaves first while it waits for memory
 
     @property
     def is_in_use(self) -> bool:

@@ -97,7 +97,8 @@ class WorkerCore:
                 raise WorkerDraining(self.node_id)
             if slots.is_full:
                 raise slots.full(self._next_place_s(now))
-            acquired = cache.acquire(spec.name, spec.memory_bytes, now)
+            spare = request.spare_copies  # anybody may say so: it ends nobody's turn
+            acquired = cache.acquire(spec.name, spec.memory_bytes, now, spare and cache.dispensable(spare))
         except RoostError:
             self.turn_away(request.decision_id)
             raise
@@ -163,7 +164,7 @@ class WorkerCore:
 
     # --- orders -----------------------------------------------------------------------------------
 
-    def preload(self, name: str, now: float, *, is_pinned: bool = False) -> Preload:
+    def preload(self, name: str, now: float, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = ()) -> Preload:
         """Has a model loaded with no request for it; `Ready` or `Refuse` follows, unless the order leaves before.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge, NoCapacity.
@@ -173,7 +174,7 @@ class WorkerCore:
             raise WorkerDraining(self.node_id)
         if len(self._preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} ordered loads are under way", PRELOADS_RETRY_S)
-        acquired = self.cache.acquire(spec.name, spec.memory_bytes, now)
+        acquired = self.cache.acquire(spec.name, spec.memory_bytes, now, in_place_of)
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._numbers), is_pinned)
         self._holders[acquired.lease] = preload
         self._preloads.append(preload)

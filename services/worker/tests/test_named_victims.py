@@ -1,0 +1,64 @@
+"""Who leaves a worker's memory first where its decider knows better. There is room for two models, and `a` was used least recently."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from worker_world import World, generate, world
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import MAX_NAMED_VICTIMS
+from roost.service.operating.codec import command_to_wire
+from roost.service.operating.commands import Command, LoadModel
+from roost.worker.generation import GenerationRequest
+from roost.worker.obedience import Obedience
+
+
+async def fill(here: World, *, pins_b: bool = False) -> None:
+    await here.runtime.load("a")
+    await here.runtime.load("b", is_pinned=pins_b)
+
+
+def resident(here: World) -> str:
+    return "".join(sorted(each.name for each in here.runtime.core.cache.resident))
+
+
+@pytest.mark.parametrize(("spare", "left"), [((), "bc"), (("b",), "ac"), (("unheard-of", "b", "a"), "ac"), (("c",), "bc")])
+async def test_a_spare_copy_leaves_before_what_was_used_least_recently(spare: tuple[str, ...], left: str) -> None:
+    async with world() as here:
+        await fill(here)
+        await generate(here.runtime, "c", spare_copies=spare).completed()
+        assert resident(here) == left
+
+
+async def test_nothing_leaves_where_there_is_room() -> None:
+    async with world(budget_mb=120) as here:
+        await fill(here)
+        await generate(here.runtime, "c", spare_copies=("b",)).completed()
+        assert resident(here) == "abc"
+
+
+async def test_a_request_cannot_have_a_model_in_use_put_out() -> None:
+    async with world() as here:
+        await fill(here)
+        cache = here.runtime.core.cache
+        held = cache.acquire("b", 0, time.monotonic()).lease
+        await generate(here.runtime, "c", spare_copies=("b",)).completed()
+        assert resident(here) == "bc"
+        assert not held.residency.is_retiring
+
+
+@pytest.mark.parametrize(("is_pinned", "left"), [(False, "ac"), (True, "bc")])
+async def test_an_order_says_what_leaves_for_it_unless_that_is_pinned(is_pinned: bool, left: str) -> None:  # noqa: FBT001
+    async with world() as here:
+        await fill(here, pins_b=is_pinned)
+        order = command_to_wire(Command("c-1", LoadModel("c", in_place_of=("b",))))
+        assert not (await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).code
+        assert resident(here) == left
+
+
+@pytest.mark.parametrize("spare", [("",), ("a",) * (MAX_NAMED_VICTIMS + 1)])
+def test_what_are_no_names_or_too_many_is_refused_by_the_field(spare: tuple[str, ...]) -> None:
+    with pytest.raises(InvalidField, match="spare_copies"):
+        GenerationRequest("a", "one", spare_copies=spare)
