@@ -203,3 +203,11 @@ async def test_watchers_hear_of_decisions_and_of_changes() -> None:
     world.report()
     async with asyncio.timeout(5.0):
         await watching
+
+
+async def test_a_copy_that_a_decision_has_paid_for_is_ordered_at_once_and_not_with_the_next_report() -> None:
+    world = World(policy="expected-wait")
+    world.report(slots=1, busy_slots=1, timings={"sim-a": ModelTiming(1.0, 2.0)})
+    world.report("worker-2", models={})
+    assert isinstance(world.shell.ask(PlacementRequest("r", "sim-a")), Decision)
+    assert [(load.node_id, load.model) for load in world.loads] == [("worker-2", "sim-a")]

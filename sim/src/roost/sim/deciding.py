@@ -59,8 +59,8 @@ class Deciding:
             self._callers[answer] = (flight, asker)
             self._carry_out()
         else:
-            if answer.moves:
-                self._carry_out()
+            for effect in self.decider.effects():
+                self._do(effect)
             asker.decided(flight, answer)
 
     def hear(self, fact: Fact, now: float) -> bool:

@@ -107,12 +107,11 @@ class DeciderShell:
         elapsed_s = clock() - now
         for tap in self._asked:
             tap(request, now, answer, elapsed_s)
-        if isinstance(answer, Ticket):
-            self._carry_out(self.decider.effects())
+        if effects := self.decider.effects():
+            self._carry_out(effects)
+        if type(answer) is Ticket:
             self._set_timer(now)
         else:
-            if answer.moves:
-                self._carry_out(self.decider.effects())
             self.changes.announce()
         return answer
 
