@@ -11,8 +11,8 @@ from roost.cluster.worker_state import WorkerState
 from roost.placement.cost import Cost
 from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Wish
-from roost.placement.plans.rents import FADES_IN_S
-from roost.placement.plans.spare_memory import CROWDED, LOOK_AGAIN_S, PRICE_LOADS, SpareMemory
+from roost.placement.plans.rents import CROWDED, FADES_IN_S, LOOK_AGAIN_S
+from roost.placement.plans.spare_memory import PRICE_LOADS, SpareMemory
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
 
@@ -41,7 +41,7 @@ class Ground:
     ) -> Wish | None:
         self.case.placer.advance(now)
         choice = Patience(0.1, Cost(waits_s), copy_to)
-        wish = self.plan.asked(PlacementRequest("r", model, priority), choice, backlog, now)
+        wish = next(iter(self.plan.asked(PlacementRequest("r", model, priority), choice, backlog, now)), None)
         if wish is not None:
             self.case.placer.told_to_load(wish.node_id, wish.model, now)
         return wish
@@ -140,7 +140,7 @@ def test_beside_a_first_load_a_copy_is_bought_only_if_the_slots_there_will_be_cr
     placer.advance(LASTS)
     candidate = placer.ground.fleet.get("w1")
     assert candidate is not None
-    assert (ground.plan.asked(joins, Choice(candidate, Cost(0.0, load_s=LOAD_S)), 0, LASTS) is not None) == bought
+    assert len(ground.plan.asked(joins, Choice(candidate, Cost(0.0, load_s=LOAD_S)), 0, LASTS)) == bought
 
 
 @pytest.mark.parametrize(("backlog", "bought"), [(0, 0), (1, 1)])
@@ -162,7 +162,7 @@ def test_who_waits_behind_others_in_the_decider_pays_for_that_too() -> None:
     candidate = ground.case.placer.ground.fleet.get("w1")
     assert candidate is not None
     backlog = round(PRICE_S / (0.1 / 2)) + 1  # each of them takes one of two slots for 0.1 s
-    assert ground.plan.asked(PlacementRequest("r", "llama-7b"), Choice(candidate, Cost(0.0)), backlog, LASTS) is not None
+    assert ground.plan.asked(PlacementRequest("r", "llama-7b"), Choice(candidate, Cost(0.0)), backlog, LASTS)
 
 
 @pytest.mark.parametrize(("phi_asked", "at", "bought"), [(0, LASTS, 0), (0, LATER, 1), (3, LATER, 0)])
@@ -173,3 +173,28 @@ def test_memory_that_models_without_a_home_will_want_is_not_to_spare(phi_asked: 
     for number in range(phi_asked):
         ground.case.placer.asked(PlacementRequest(f"phi-{number}", "phi-2"), at)
     assert (ground.asked(PRICE_S, at) is not None) == bought
+
+
+@pytest.mark.parametrize(
+    ("slots", "busy", "asked", "other", "home"),
+    [
+        pytest.param(8, 6, 20, held("w2"), "w2", id="slots are nearly all taken"),
+        pytest.param(8, 4, 20, held("w2"), None, id="half of them are free"),
+        pytest.param(1, 1, 20, held("w2"), None, id="one caller"),
+        pytest.param(8, 6, 2, held("w2"), None, id="it is hardly asked for"),
+        pytest.param(8, 6, 20, held("w2", "phi-2", memory_used_bytes=10 * GB), None, id="nothing is put out for it"),
+    ],
+)
+def test_a_copy_is_made_before_anybody_waits(slots: int, busy: int, asked: int, other: WorkerState, home: str | None) -> None:
+    ground, request = Ground(held("w1", "llama-7b", "phi-2", slots=slots, busy_slots=busy), other), PlacementRequest("r", "llama-7b")
+    for now in (BEGAN, *[LATER] * asked):
+        ground.case.placer.asked(request, now)
+    wish = ground.plan.served(request, LATER)
+    assert (wish and wish.node_id) == home
+
+
+@pytest.mark.parametrize(("free_gb", "home"), [(16, None), (18, "w2")])
+def test_a_small_copy_does_not_break_up_the_last_room_for_a_large_model_without_a_home(free_gb: int, home: str | None) -> None:
+    ground = Ground(held("w1", "phi-2", memory_capacity_bytes=12 * GB), held("w2", memory_capacity_bytes=free_gb * GB))
+    wish = ground.asked(1.0, model="phi-2")
+    assert (wish and wish.node_id) == home

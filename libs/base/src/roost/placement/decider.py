@@ -20,7 +20,7 @@ from roost.cluster.view_snapshot import ViewSnapshot
 from roost.cluster.worker_entry import is_later_life, room_bytes
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.placement import facts
-from roost.placement.decision import Decision
+from roost.placement.decision import Action, Decision
 from roost.placement.dispatcher import RETRY_S, Dispatcher
 from roost.placement.effects import Answered, Changed, Effect, Life
 from roost.placement.handing_on import HandingOn
@@ -122,6 +122,8 @@ class Decider:
             raise
         if decision.moves:
             self.planning.make_way(decision)
+        elif now >= self.planning.samples_at and decision.action is Action.SERVE:
+            self.planning.served(request, now)
         return decision
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:

@@ -6,10 +6,12 @@ the placer knows before it decides anything else.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 
 from roost.placement.decision import Decision
 from roost.placement.effects import Errand, Load, MakeWay
+from roost.placement.failures import without
 from roost.placement.placer import Placer
 from roost.placement.plans.initiative import Initiative, owner_of
 from roost.placement.plans.plan import Plan, Wish
@@ -17,6 +19,8 @@ from roost.placement.plans.registry import SHARED_PLANS, plan_factory, plans_wit
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
 from roost.placement.terms import Terms
+
+SAMPLE_S = 0.001  # for each worker, between two hits that plans hear of: they may look at every worker then
 
 
 class Planning:
@@ -32,7 +36,10 @@ class Planning:
     def begin_anew(self) -> None:
         """With plans that know nothing but what the placer knows now."""
         terms, placer, ground = self._terms, self._placer, self._placer.ground
-        self._plans = tuple(plan_factory(name)(ground) for name in terms.plans) if terms.can_tell else ()
+        plans = [plan_factory(name)(ground) for name in terms.plans if terms.can_tell]
+        self._plans = tuple(plan for plan in plans if not (terms.is_view_shared and plan.needs_whole_view))
+        self._paid = tuple(plan for plan in self._plans if type(plan).asked is not Plan.asked)  # on the way of each that waits
+        self.samples_at = -math.inf if self._plans and placer.is_patient else math.inf
         on = [name for name in terms.plans if terms.can_tell and (not terms.is_view_shared or name in SHARED_PLANS)]
         self.initiative = Initiative(plans_with_initiative(ground), on, self._owns)
         placer.priced = self._asked if self._plans else None
@@ -56,14 +63,24 @@ class Planning:
         for plan in self._plans:
             self._begin(plan.waits(request, patience, now), request, now)
 
+    def served(self, request: PlacementRequest, now: float) -> None:
+        """The first request since `samples_at` that was sent to a worker which has its model ready."""
+        placer = self._placer
+        self.samples_at = now + SAMPLE_S * len(placer.fleet)
+        request = without(request, placer.failures.passed_over(request, placer.fleet, now))
+        for plan in self._plans:
+            if (wish := plan.served(request, now)) is not None:
+                self._load(wish, now)
+
     def make_way(self, decision: Decision) -> None:
         """The decision's worker hands over what is in the way there."""
         for model in dict.fromkeys(move.model for move in decision.moves):
             self._tell(MakeWay(decision.worker_id, model, decision.reason))
 
     def _asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> None:
-        for plan in self._plans:
-            self._begin(plan.asked(request, choice, backlog, now), request, now)
+        for plan in self._paid:
+            for wish in plan.asked(request, choice, backlog, now):
+                self._begin(wish, request, now)
 
     def _instead(self, request: PlacementRequest, choice: Choice | Patience, now: float) -> Choice | None:
         """The first plan's that has one."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from roost.placement.costs import Costs
@@ -46,17 +46,25 @@ class Ground(NamedTuple):
 class Plan(Protocol):
     """Makes wishes of what it is told. Time is the caller's, in seconds. A plan names this as its base, and hears what it needs."""
 
+    needs_whole_view: bool = False
+    """Whether deciders that share their workers do without it."""
+
     @property
     def has_work(self) -> bool:
         """Whether it may begin something by itself at all, as things are."""
         return True
 
-    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Wish | None:
+    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
         """A new request will wait for a slot or a load, by what was chosen for it.
 
         It waits behind `backlog` others in the decider that want its model.
         """
         del request, choice, backlog, now
+        return ()
+
+    def served(self, request: PlacementRequest, now: float) -> Wish | None:
+        """The request was sent to a worker that has its model ready. Where many are, plans hear of a sample."""
+        del request, now
         return None
 
     def instead(self, request: PlacementRequest, choice: Choice | Patience, now: float) -> Choice | None:

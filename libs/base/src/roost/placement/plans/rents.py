@@ -12,6 +12,8 @@ from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
 
 FADES_IN_S = WINDOW_S  # as the demand does: rent that was paid longer ago tells nothing of what is to come
+CROWDED = 0.6  # share of the slots of a model's workers from which on its requests will wait again
+LOOK_AGAIN_S = 0.25  # where the rent buys nothing
 
 
 @dataclass(slots=True)

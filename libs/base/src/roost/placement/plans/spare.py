@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from roost.placement.candidate import Candidate
 from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Ground
 
@@ -22,13 +23,22 @@ class Spare:
         self._fleet, self._costs, _ = ground
         self._as_of = -math.inf
         self._bytes = 0.0
+        self._scarce_bytes = 0.0  # the size of the largest without a home, where there is no more room in one piece than they need
 
-    def bytes(self, now: float) -> float:
-        """Below zero where even all memory that is free is too little; infinite where a worker has no bound."""
+    def allows(self, there: Candidate, size_bytes: int, now: float) -> bool:
+        """Whether so much is to spare, and may be taken there without breaking up room that a larger model will need."""
         if not 0 <= now - self._as_of <= COUNTED_FOR_S:
-            self._as_of = now
-            self._bytes = sum(map(self._costs.unmissed_bytes, self._fleet.candidates())) - sum(self._wanted_bytes(now))
-        return self._bytes
+            self._count(now)
+        if size_bytes > self._bytes:
+            return False
+        return size_bytes >= self._scarce_bytes or size_bytes <= self._costs.unmissed_bytes(there) % self._scarce_bytes
+
+    def _count(self, now: float) -> None:
+        rooms, wanted = list(map(self._costs.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
+        self._as_of, self._bytes = now, sum(rooms) - sum(wanted)
+        largest = max(wanted, default=0.0)
+        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in rooms) <= wanted.count(largest)
+        self._scarce_bytes = largest if is_scarce else 0.0
 
     def take(self, size_bytes: float) -> None:
         """Something is loaded that was not wanted when they were counted."""

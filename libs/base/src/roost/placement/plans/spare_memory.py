@@ -10,6 +10,9 @@ are answered in a moment are one load. Before anybody has measured how long answ
 there are slots.
 And memory is free for copies only beyond what models without a home will want of it (`Spare`).
 
+Who pays rent has waited already. So a model in demand is also copied into memory that is free when its workers' slots are nearly all
+taken, before anybody waits: square-root staffing (Halfin and Whitt, 1981). One caller who asks after each answer causes no copy.
+
 Prefers clusters with memory to spare, where it makes of one crowded copy as many as the demand pays for. Behaves badly where a load slows
 down what runs beside it, for it takes that for free; and where several deciders each see part of the demand, for each then buys later. It
 puts out nothing that is missed: a copy leaves when its memory is wanted, and is bought again only when there is room again and it has been
@@ -18,20 +21,23 @@ paid for again.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from roost.placement.candidate import Candidate
 from roost.placement.costs import SPARE_SHARE
+from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Ground, Plan, Wish
-from roost.placement.plans.rents import Rents
+from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
 from roost.placement.plans.spare import Spare
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
 
 PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain
-CROWDED = 0.6  # share of the slots of those that load it
 GROWS = 2  # times as many as wait for a load now will when it has ended
-LOOK_AGAIN_S = 0.25  # where no worker has room
+HEADROOM = 1.5  # square roots of the busy slots that are kept free: about one request in twelve then finds none
+OFTEN = 5.0  # requests within the window of the demand, before a copy is made for those to come
 
 
 class _Wanted(NamedTuple):
@@ -50,26 +56,33 @@ class SpareMemory(Plan):
         self._rents = Rents(ground)
         self._spare = Spare(ground)
 
-    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Wish | None:
-        rent = self._rents.pay(request, choice, backlog, now)
+    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
+        model, rent = request.model, self._rents.pay(request, choice, backlog, now)
         if rent is None or now < rent.looks_at:
-            return None
-        load_s = self._rents.load_s(request.model)
-        if (
-            rent.paid_s < PRICE_LOADS * load_s
-            or not self._fleet.may_copy(request.model)
-            or not self._is_crowded(request.model, backlog, now)
-        ):
-            return None
+            return ()
+        load_s = self._rents.load_s(model)
+        if rent.paid_s < PRICE_LOADS * load_s or not self._is_crowded(model, backlog, now):
+            return ()
         told = choice.copy_to if isinstance(choice, Patience) else ""
-        home = self._home(request, told, now)
-        if home is None or (rent.paid_s < load_s and not self._costs.has_room(home, request.model)):
+        home = self._home(request, told, now, may_replace=rent.paid_s >= load_s)
+        if home is None:
             rent.looks_at = now + LOOK_AGAIN_S
+            return ()
+        return (self._bought(home, model, f"{rent.told(now)}, a load takes {load_s:.1f} s", now),)
+
+    def served(self, request: PlacementRequest, now: float) -> Wish | None:
+        fleet, model = self._fleet, request.model
+        holders = [*fleet.ready_on(model).values(), *fleet.loading_on(model).values(), *fleet.about_to_load(model)]
+        slots, busy = sum([each.state.slots for each in holders]), sum([each.outstanding for each in holders])
+        if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._costs.demand.rate(model, now) * WINDOW_S < OFTEN:
             return None
-        why = f"{rent.told(now)}, a load takes {load_s:.1f} s"
-        self._rents.spend(request.model, now)
-        self._spare.take(self._costs.estimates.size_bytes(home, request.model))
-        return Wish(home.node_id, request.model, why)
+        home = self._home(request, "", now, may_replace=False)
+        return home and self._bought(home, model, f"its workers have {busy} requests for {slots} slots, and memory is free", now)
+
+    def _bought(self, home: Candidate, model: str, why: str, now: float) -> Wish:
+        self._rents.spend(model, now)
+        self._spare.take(self._costs.estimates.size_bytes(home, model))
+        return Wish(home.node_id, model, why)
 
     def _is_crowded(self, model: str, backlog: int, now: float) -> bool:
         """Whether its waits are for slots: they are where it is ready, and where its first load will not have slots enough for it."""
@@ -82,30 +95,24 @@ class SpareMemory(Plan):
             return self._costs.demand.rate(model, now) * self._costs.estimates.own_service_s(holder, model) >= CROWDED * slots
         return GROWS * (1 + backlog + sum(_waiting_for(model, candidate) for candidate in loading.values())) > slots
 
-    def _home(self, request: PlacementRequest, told: str, now: float) -> Candidate | None:
+    def _home(self, request: PlacementRequest, told: str, now: float, *, may_replace: bool) -> Candidate | None:
         """The worker with room that its own models keep least busy; not the one that is `told` to load the model anyway.
 
-        None where no memory is to spare.
+        None where no memory is to spare. `may_replace`: copies that nobody would miss may go for it.
         """
-        wanted = _Wanted(request.model, self._costs.demand.rate(request.model, self._costs.now), self._copies(request.model))
-        homes = [
-            candidate
-            for group in self._fleet.groups_for(request.model)
-            for candidate in group.members
-            if candidate.node_id not in request.excluded and candidate.node_id != told and self._is_free_for(candidate, wanted)
-        ]
-        if homes and self._spare.bytes(now) < self._costs.estimates.size_bytes(homes[0], request.model):
+        costs, model = self._costs, request.model
+        if not self._fleet.may_copy(model):
             return None
-        return min(homes, key=self._costs.busy_share, default=None)
-
-    def _copies(self, model: str) -> int:
-        return len(self._fleet.ready_on(model)) + len(self._fleet.loading_on(model))
-
-    def _is_free_for(self, candidate: Candidate, wanted: _Wanted) -> bool:
-        model = wanted.model
-        if candidate.reserved.loads or candidate.has_or_loads(model):
-            return False
-        return self._costs.has_room(candidate, model) or self._may_replace(candidate, wanted)
+        wanted = _Wanted(model, costs.demand.rate(model, now), self._fleet.copies(model))
+        homes = [
+            each
+            for group in self._fleet.groups_for(model)
+            for each in group.members
+            if not (each.node_id in request.excluded or each.node_id == told or each.reserved.loads or each.has_or_loads(model))
+            and (costs.has_room(each, model) or (may_replace and self._may_replace(each, wanted)))
+            and self._spare.allows(each, costs.estimates.size_bytes(each, model), now)
+        ]
+        return min(homes, key=costs.busy_share, default=None)
 
     def _may_replace(self, candidate: Candidate, wanted: _Wanted) -> bool:
         """Whether copies that nobody would miss may go for it: only if it needs the slots more than they do, or both would go in turn."""
