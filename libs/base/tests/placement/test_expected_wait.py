@@ -318,3 +318,19 @@ def test_idle_workers_share_the_first_loads() -> None:
 def test_a_load_into_full_memory_is_told_which_copies_others_have_too(elsewhere: tuple[str, ...], spare: tuple[str, ...]) -> None:
     crowded = worker("a", "gpt-neo", "phi-2", memory_capacity_bytes=20 * GB, memory_used_bytes=10 * GB)
     assert Case("expected-wait", [crowded, worker("b", *elsewhere)]).decide(excluded=["b"]).spare_copies == spare
+
+
+@pytest.mark.parametrize(("service_s", "copy_to"), [(1.5, "b"), (0.3, "")])
+def test_a_copy_is_loaded_beside_a_wait_that_may_well_outlast_it(service_s: float, copy_to: str) -> None:
+    case = Case("expected-wait", [worker("a", "llama-7b", busy_slots=1, timings=timings(llama_7b=(service_s, 2.0))), worker("b")])
+    found = case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting(can_tell=True))
+    assert isinstance(found, Patience)
+    assert found.copy_to == copy_to
+
+
+@pytest.mark.parametrize(("asked", "waits"), [(1, False), (60, True)])
+def test_a_load_is_not_put_off_for_others_to_share_it_where_none_are_expected(asked: int, waits: bool) -> None:  # noqa: FBT001
+    case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
+    for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * asked):
+        case.placer.asked(PlacementRequest("r", model), now)
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting()), Patience) == waits

@@ -191,20 +191,22 @@ class Costs:
         return self._absence_s(candidate, model, self._use(candidate, model))
 
     def _lost_to_copy_s(self, candidate: Candidate, model: str) -> float:
-        """The same if a copy of another model takes its place, which only makes a line shorter. Where this one has a line, too, that
-        counts, and memory is scarce: it is away for COPY_LOADS.
+        """The same if a copy of another model takes its place, which only makes a line shorter. Where this one has a line, too, or
+        is in use and nowhere else, memory is scarce: it is away for COPY_LOADS, and until what runs in its next place has ended.
         """
-        waiting = self.demand.waiting(model)
-        return self._absence_s(candidate, model, self._use(candidate, model), waiting, COPY_LOADS if waiting else 1.0)
+        waiting, use, status = self.demand.waiting(model), self._use(candidate, model), candidate.state.models.get(model)
+        if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
+            return self._absence_s(candidate, model, use)
+        away_s = COPY_LOADS * self.estimates.whole_load_s(candidate, model) + drain_s(use.service_s, candidate.state.slots)
+        return cost_of_absence_s(use.rate, away_s, waiting) / max(1, use.copies)
 
-    def _absence_s(self, candidate: Candidate, model: str, use: Use, waiting: float = 0, loads: float = 1.0) -> float:
+    def _absence_s(self, candidate: Candidate, model: str, use: Use) -> float:
         rate, service_s, copies = use
         if copies > 1:
-            if not waiting and copies - 1 >= rate * service_s / candidate.state.slots / SPARE_SHARE:
+            if copies - 1 >= rate * service_s / candidate.state.slots / SPARE_SHARE:
                 return 0.0
             rate /= copies
-            waiting /= copies
-        return cost_of_absence_s(rate, loads * self.estimates.whole_load_s(candidate, model), waiting)
+        return cost_of_absence_s(rate, self.estimates.whole_load_s(candidate, model))
 
     def _use(self, candidate: Candidate, model: str) -> Use:
         rate = self.demand.rate(model, self.now)
@@ -293,6 +295,11 @@ class Costs:
 
     def __repr__(self) -> str:
         return f"<Costs at {self.now:.3f} s, {self.demand!r}>"
+
+
+def drain_s(service_s: float, slots: int) -> float:
+    """Until the last of so many exponential times has ended."""
+    return service_s * (1.0 + math.log(slots))
 
 
 def _busy_slots(use: Use) -> float:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 
-from roost.placement.costs import RESIDENCY_LOADS
+from roost.placement.costs import RESIDENCY_LOADS, drain_s
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 
@@ -22,9 +22,8 @@ COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again aft
 
 
 def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float) -> float:
-    """How long the first of a line waits at most before its model's load is due. The slots drain like so many exponential times."""
-    drain_s = service_s * (1.0 + math.log(slots))
-    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s))
+    """How long the first of a line waits at most before its model's load is due."""
+    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots)))
 
 
 class Turns:

@@ -29,7 +29,7 @@ from roost.placement.fleet import Fleet
 from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
 from roost.placement.load_index import lightest
 from roost.placement.policies.coming import Coming
-from roost.placement.policies.late_binding import LateBinding
+from roost.placement.policies.late_binding import LOOKAHEAD_S, LateBinding
 from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
 from roost.placement.policies.readers import Readers
@@ -40,6 +40,8 @@ from roost.placement.sampling import draw
 # Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
 # tell little of its last.
 COPY_HASTE = 1.1
+# What a copy that may not be needed must spare, in loads; more if what it puts out will have to be loaded again some day.
+HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
 LOAD_WEIGHT_S = 1e-6
 # Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
 # a decision costs a fifth more.
@@ -119,6 +121,8 @@ class ExpectedWait(Policy):
             waits_s += others_wait_s
         if not waits_s:
             return holder
+        if waiting.can_tell and (hedge := self._hedge(request, considered, waiting, holder)) is not None:
+            return hedge
         # A load costs at least what it takes, as far as this holder knows: nothing is looked for that cannot be cheaper.
         worth_s = COPY_HASTE * waits_s + first_token_s
         if worth_s <= self._costs.estimates.whole_load_s(holder[0], request.model) or not self._fleet.may_copy(request.model):
@@ -129,6 +133,24 @@ class ExpectedWait(Policy):
         if not self._costs.has_room(copy[0], request.model):
             worth_s = waits_s + first_token_s
         return copy if copy[1].total_s + load_s < worth_s else holder
+
+    def _hedge(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best) -> Best | None:
+        """A copy that is loaded while the request waits for a slot, which may come far later than expected: it takes what is first.
+
+        Of an exponential wait W a load L spares W · exp(−L / W). That must pay for the loader's time and for what others lose.
+        """
+        model, (candidate, cost) = request.model, holder
+        if cost.load_s or cost.queue_s <= LOOKAHEAD_S or waiting.backlog or waiting.is_for_load or waiting.is_due:
+            return None
+        load_s = self._costs.estimates.whole_load_s(candidate, model)
+        spared_s = cost.queue_s * math.exp(-load_s / cost.queue_s)
+        if spared_s <= HEDGE_LOADS * load_s or self._coming.is_any(model) or not self._fleet.may_copy(model):
+            return None
+        copy = self._best_without(request, considered, load_s + spared_s + cost.first_token_s)
+        if copy is None or copy[1].queue_s or copy[1].memory_s:
+            return None
+        price_s = (HEDGE_LOADS_IF_MISSED if copy[1].eviction_s else HEDGE_LOADS) * load_s + copy[1].eviction_s + copy[1].crowding_s
+        return copy if price_s < spared_s else None
 
     def _late_s(self, ready: Best, request: PlacementRequest, waiting: Waiting) -> float:
         """By how much a slot is expected later than the estimate says, which may have passed.

@@ -22,6 +22,7 @@ DEEPEST_QUEUE = 128
 # what the best would have paid.
 PATIENCE = 1.0
 NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
+COMPANY = 0.5  # requests that are expected during a delay, below which the load is only later and not shared
 
 
 class LateBinding:
@@ -61,12 +62,16 @@ class LateBinding:
     def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
         """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
         is_copy = self._is_ready_for(request)
-        if is_copy and waiting.can_tell and not waiting.is_for_load:  # it is loaded while the request waits, for this copy or another
+        lacks_memory = cost.memory_s > LOOKAHEAD_S
+        # A copy is loaded while the request waits, for this one or another; not behind another load, which it would put out unused.
+        if is_copy and waiting.can_tell and not waiting.is_for_load and not (lacks_memory and candidate.loading):
             return Patience(LOOKAHEAD_S, cost, candidate.node_id)
-        if cost.memory_s > LOOKAHEAD_S:
+        if lacks_memory:
             return Patience(cost.memory_s - LOOKAHEAD_S, cost)
         loses_s = PATIENCE * cost.eviction_s
         if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
+            return None
+        if loses_s < cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
             return None
         return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
 
