@@ -55,7 +55,8 @@ def test_what_leaves_for_it_is_not_in_use_and_not_to_be_kept_itself() -> None:
     status = replace(busy.models["phi-2"], in_flight=1)
     busy = replace(busy, models={"phi-2": status})
     assert begun(decider(busy, least=1), 1.0) == []
-    assert begun(decider(busy, room("w2", "phi-2", memory_capacity_bytes=13 * GB), least=1), 1.0) == [Load("w2", "llama-7b")]
+    spare = room("w2", "phi-2", memory_capacity_bytes=13 * GB)
+    assert begun(decider(busy, spare, least=1), 1.0) == [Load("w2", "llama-7b", in_place_of=("phi-2",))]
 
 
 def test_of_too_many_copies_the_one_that_does_least_goes() -> None:

@@ -25,8 +25,7 @@ from roost.placement.request import PlacementRequest
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
 # The first token comes after the prompt is read: 0.1 s of a request of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
-# A model that was loaded stays for this many of its loads: those it was loaded for are served meanwhile, and a place that loads half of
-# its time is still no worse than one that serves what nobody asks for.
+# A model that was loaded stays for this many of its loads while requests wait for it in the decider, where its worker cannot see them.
 RESIDENCY_LOADS = 0.5
 COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # what a copy replaces is away while that is loaded and stays, and while it is loaded again
 BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`, is continued by its tangent: it ends at 1
@@ -256,6 +255,10 @@ class Costs:
             weighed.busy_slots = self._busy_slots(candidate)
         return weighed.busy_slots / candidate.state.slots
 
+    def share_of(self, candidate: Candidate, model: str) -> float:
+        """What one copy of the model adds to `busy_share`, or would."""
+        return _busy_slots(self._use(candidate, model)) / candidate.state.slots
+
     def _busy_slots(self, candidate: Candidate) -> float:
         """Slots that the demand for the models that are there, or are on their way, keeps busy on average."""
         models = candidate.state.models
@@ -278,7 +281,7 @@ class Costs:
                 continue
             cost_s = self._absence_s(candidate, model, uses[model])
             if status.is_ready:
-                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now)
+                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now) if self.demand.waiting(model) else 0.0
             else:
                 leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
             is_held = leaves_in_s > 0 or self._fleet.must_keep(model)
@@ -289,7 +292,7 @@ class Costs:
         return found
 
     def stays_until(self, candidate: Candidate, model: str) -> float:
-        """A model that was loaded is not put out before then; minus infinity where nobody saw it become ready."""
+        """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""
         since = candidate.ready_since.get(model)
         return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
 

@@ -10,6 +10,7 @@ from roost.placement.plans.bounds import WithinBounds
 from roost.placement.plans.copies import Copies
 from roost.placement.plans.defragment import Defragment
 from roost.placement.plans.drain import Emptying
+from roost.placement.plans.housing import Housing
 from roost.placement.plans.migration import Migration
 from roost.placement.plans.plan import Ground, Plan
 from roost.placement.plans.prewarm import Prewarm
@@ -23,6 +24,7 @@ PLANS: Mapping[str, MakePlan] = MappingProxyType(
     {
         "copies": Copies,
         "spare-memory": SpareMemory,
+        "housing": Housing,
         "migration": Migration,
         "drain": Emptying,
         "defragment": Defragment,
@@ -33,7 +35,7 @@ PLANS: Mapping[str, MakePlan] = MappingProxyType(
         "release": Release,
     }
 )
-DEFAULT_PLANS: tuple[str, ...] = ("copies", "spare-memory", "migration", "drain", "bounds")
+DEFAULT_PLANS: tuple[str, ...] = ("copies", "spare-memory", "housing", "migration", "drain", "bounds")
 SHARED_PLANS: frozenset[str] = frozenset({"prewarm", "bounds", "release"})
 """Those that deciders with a shared view begin by themselves, too, each for the models that it owns."""
 

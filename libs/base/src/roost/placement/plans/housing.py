@@ -1,0 +1,134 @@
+"""Who lives with whom: where memory is full and one worker's models keep it far busier than another's, a model changes its home.
+
+Models come to live together by what was asked for first, and popularity drifts. No single request waits long enough to pay for mending
+that, but all later ones wait again. So their waits are added up as rent, and when the share of it that would be spared has reached the
+price (the loads, and what those wait who ask meanwhile), one of two things is begun:
+
+- a copy on a worker with little to do, in place of a model that others have, too, or that is hardly asked for;
+- where there is no such model, an exchange: a busy one and a quiet one take each other's place. Each exchange makes the two workers more
+  alike by LEAST_GAIN, so a steady demand comes to rest.
+
+Prefers clusters whose models just fit. Behaves badly where the demand changes faster than it is measured, for then it houses models for a
+demand that is past; and where several deciders would each begin their own, so sidecars do without it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from itertools import islice, product
+from typing import NamedTuple
+
+from roost.placement.candidate import Candidate
+from roost.placement.costs import BUSIEST
+from roost.placement.memory import Victim
+from roost.placement.plans.plan import Ground, Plan, Wish
+from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
+from roost.placement.policies.load import load
+from roost.placement.policies.policy import Choice, Patience
+from roost.placement.request import PlacementRequest
+
+LEAST_GAP = 0.3  # share of slots by which the home of a copy is less busy
+QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
+LEAST_GAIN = 0.08  # share of slots; rates that are counted over 30 s are wrong by about as much
+EXCHANGE_CAUTION = 2.0  # times its price: both models are away meanwhile. At 1 drawn clusters waited 1 % longer than without any
+LOOKED_AT = 12  # workers with least to do, and models of each that are cheapest to put out
+
+
+class _Change(NamedTuple):
+    """What could be begun; it pays when the requests have waited `rent_s` together."""
+
+    rent_s: float
+    wishes: tuple[Wish, ...]
+
+
+class Housing(Plan):
+    """State: the rent that requests have paid."""
+
+    needs_whole_view = True
+
+    def __init__(self, ground: Ground) -> None:
+        self._fleet, self._costs, _ = ground
+        self._rents = Rents(ground)
+
+    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
+        fleet, model = self._fleet, request.model
+        rent = self._rents.pay(request, choice, backlog, now)
+        if rent is None or now < rent.looks_at or fleet.loading_on(model) or fleet.about_to_load(model):
+            return ()
+        rent.looks_at = now + LOOK_AGAIN_S
+        if rent.paid_s < self._rents.load_s(model) or (isinstance(choice, Patience) and choice.copy_to):
+            return ()
+        home = min(fleet.ready_on(model).values(), key=self._costs.busy_share)
+        best = min(self._changes(request, home), default=None)
+        if best is None or best.rent_s > rent.paid_s:
+            return ()
+        why = f"{home.node_id} is asked for {self._costs.busy_share(home):.0%} of its slots' time, and {model}'s {rent.told(now)}"
+        for holder in fleet.ready_on(model).values():
+            for neighbour in holder.ready:  # they have paid for the same crowd
+                self._rents.spend(neighbour, now)
+        return [wish._replace(why=why) for wish in best.wishes]
+
+    def _changes(self, request: PlacementRequest, home: Candidate) -> Iterator[_Change]:
+        fleet, busy = self._fleet, self._costs.busy_share(home)
+        if busy < CROWDED:
+            return
+        # While some model waits for memory, who lives where changes anyway.
+        may_exchange = busy >= BUSIEST and _is_at_rest(home) and all(map(fleet.has_ready, self._costs.demand.lines))
+        others = (each for each in fleet.candidates() if each is not home and each.node_id not in request.excluded and _is_at_rest(each))
+        for other in heapq.nsmallest(LOOKED_AT, others, key=load):
+            gap = busy - self._costs.busy_share(other)
+            if gap >= LEAST_GAP and (copy := self._copy(request.model, other, gap / busy)) is not None:
+                yield copy
+            if may_exchange and gap >= 2 * LEAST_GAIN:
+                yield from self._exchanges(home, other, gap)
+
+    def _copy(self, model: str, there: Candidate, spared: float) -> _Change | None:
+        """`spared`: the share of the waits that it is expected to spare."""
+        costs = self._costs
+        if not self._may_load(there, model) or not self._fleet.may_copy(model):
+            return None
+        load_s, leaving = costs.estimates.whole_load_s(there, model), []
+        short = costs.estimates.size_bytes(there, model) - costs.free_bytes(there)
+        for victim in self._movable(there):
+            if short > 0 and self._may_yield(victim.model, model, there):
+                short -= victim.size_bytes
+                leaving.append(victim.model)
+        if short > 0:
+            return None
+        return _Change((load_s + sum(costs.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
+
+    def _may_yield(self, resident: str, model: str, there: Candidate) -> bool:
+        """An only copy may where less than one request comes within its load, and models share workers: else it would find no home."""
+        costs, copies = self._costs, len(self._fleet.ready_on(resident))
+        is_rare = costs.demand.rate(resident, costs.now) * costs.estimates.whole_load_s(there, resident) <= 1.0
+        if copies == 1 and not (is_rare and len(there.ready) > 1):
+            return False
+        return costs.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * costs.share_of(there, model)
+
+    def _exchanges(self, home: Candidate, other: Candidate, gap: float) -> Iterator[_Change]:
+        costs = self._costs
+        for goes, comes in product(self._movable(home), self._movable(other)):
+            relief = costs.share_of(home, goes.model) - costs.share_of(home, comes.model)
+            gain = min(relief, gap - costs.share_of(other, goes.model) + costs.share_of(other, comes.model))
+            if gain < LEAST_GAIN or not (self._fits(goes.model, other, comes) and self._fits(comes.model, home, goes)):
+                continue
+            loads_s = costs.estimates.whole_load_s(other, goes.model) + costs.estimates.whole_load_s(home, comes.model)
+            spared = gain / (gain + max(0.0, 1.0 - costs.busy_share(home)))  # waits are as 1 / (1 - busy)
+            wishes = Wish(other.node_id, goes.model, in_place_of=(comes.model,)), Wish(home.node_id, comes.model, in_place_of=(goes.model,))
+            yield _Change(EXCHANGE_CAUTION * (loads_s + goes.cost_s + comes.cost_s) / spared, wishes)
+
+    def _movable(self, there: Candidate) -> Iterator[Victim]:
+        return islice((each for each in self._costs.victims(there) if not self._fleet.must_keep(each.model)), LOOKED_AT)
+
+    def _fits(self, model: str, there: Candidate, leaving: Victim) -> bool:
+        room_bytes = self._costs.free_bytes(there) + leaving.size_bytes
+        return self._may_load(there, model) and self._costs.estimates.size_bytes(there, model) <= room_bytes
+
+    def _may_load(self, there: Candidate, model: str) -> bool:
+        return not there.has_or_loads(model) and there.group in self._fleet.groups_for(model)
+
+
+def _is_at_rest(candidate: Candidate) -> bool:
+    """Nothing is being loaded there, and nothing fails."""
+    return not (candidate.loading or candidate.reserved.loads or candidate.state.failing)

@@ -1,0 +1,60 @@
+"""Who lives with whom in memory that is full: two workers with one slot and room for two models, answers of 0.1 s, loads of 1 s."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pytest
+from placement_cases import GB, Case, worker
+
+from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
+from roost.placement.cost import Cost
+from roost.placement.plans.housing import Housing
+from roost.placement.policies.policy import Patience
+from roost.placement.request import PlacementRequest
+
+CATALOGUE = tuple(CatalogueModel(name, "simulated", 5 * GB) for name in "abcd")
+UNEVEN = {"a": 7, "b": 5, "c": 2, "d": 3}  # requests a second
+
+
+def holding(node_id: str, models: str, **fields: object) -> WorkerState:
+    full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": dict.fromkeys("abcd", ModelTiming(0.1, 1.0))}
+    return worker(node_id, *models, **full | {"catalogue": CATALOGUE} | fields)
+
+
+def begun(rates: Mapping[str, int], other: WorkerState, waited_s: float = 100.0) -> list[str]:
+    placer = Case("expected-wait", [holding("busy", "ab"), other]).placer
+    for model, rate in rates.items():
+        for _ in range(rate):
+            placer.asked(PlacementRequest("r", model), 1.0)
+    wishes = Housing(placer.ground).asked(PlacementRequest("r", "a"), Patience(0.1, Cost(waited_s)), 0, 1.0)
+    return [f"{wish.node_id}: {wish.model} for {' '.join(wish.in_place_of)}" for wish in wishes]
+
+
+@pytest.mark.parametrize(
+    ("rates", "changes"),
+    [
+        pytest.param(UNEVEN, ["quiet: b for c", "busy: c for b"], id="the two change places whose absence costs least"),
+        pytest.param(UNEVEN | {"c": 0}, ["quiet: a for c"], id="a copy takes the place of what nobody asks for"),
+        pytest.param({"a": 7, "b": 3, "c": 5, "d": 4}, [], id="both are as busy"),
+        pytest.param({"a": 12, "b": 2, "c": 2, "d": 2}, [], id="an exchange would only move the crowd"),
+        pytest.param({"a": 3, "b": 2}, [], id="nobody is crowded"),
+    ],
+)
+def test_a_model_changes_its_home_where_that_makes_workers_more_alike(rates: Mapping[str, int], changes: list[str]) -> None:
+    assert begun(rates, holding("quiet", "cd")) == changes
+
+
+def test_nothing_moves_before_the_waits_have_paid_for_it() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd"), waited_s=10.0) == []
+
+
+def test_what_is_pinned_stays() -> None:
+    state = holding("quiet", "cd")
+    pinned = replace(state, models={**state.models, "c": replace(state.models["c"], is_pinned=True)})
+    assert begun(UNEVEN, pinned) == ["quiet: b for d", "busy: d for b"]
+
+
+def test_nothing_goes_to_a_worker_that_cannot_load_it() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd", catalogue=CATALOGUE[2:])) == []
