@@ -8,7 +8,7 @@ A worker puts out models that nobody uses before models in use, and the cheapest
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
@@ -70,18 +70,19 @@ class Costs:
         return cost, estimate
 
     def _with_load(self, candidate: Candidate, model: str, estimate: Estimate, load_s: float, first_token_s: float, at_most: float) -> Cost:
-        queue_s = max(0.0, estimate.wait_s - load_s)
+        queue_s = estimate.wait_s - load_s if estimate.wait_s > load_s else 0.0
         if estimate.is_loading or candidate.reserved.by_model.get(model):
-            return Cost(queue_s, load_s, first_token_s=first_token_s)
+            return _new_tuple(Cost, (queue_s, load_s, 0.0, 0.0, first_token_s, 0.0))
         load_s, memory_s = load_s - estimate.memory_s, estimate.memory_s
         own_s = queue_s + load_s + memory_s + first_token_s
         if own_s >= at_most:
-            return Cost(queue_s, load_s, memory_s, 0.0, first_token_s)
+            return _new_tuple(Cost, (queue_s, load_s, memory_s, 0.0, first_token_s, 0.0))
         room = self.room(candidate, model)
-        memory_s = max(memory_s, room.memory_s)
-        own_s = queue_s + load_s + memory_s + first_token_s
+        if room.memory_s > memory_s:
+            memory_s = room.memory_s
+            own_s = queue_s + load_s + memory_s + first_token_s
         crowding_s = self.crowding_s(candidate, model, load_s) if own_s + room.eviction_s < at_most else 0.0
-        return Cost(queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s)
+        return _new_tuple(Cost, (queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s))
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
         """What reading a token of a prompt takes there; 0.0 where what was read before is not kept, or nobody has measured yet."""
@@ -100,10 +101,7 @@ class Costs:
         """What had best leave for the model, and the worker cannot know: idle copies of which others have enough."""
         if self.has_room(candidate, model):
             return ()
-        unmissed = [each.model for each in self.victims(candidate) if not each.is_held and not each.cost_s]
-        spare = [name for name in unmissed if len(self._fleet.ready_on(name)) > 1 and name not in candidate.reserved.by_model]
-        spare.sort(key=lambda name: self.demand.rate(name, self.now) / len(self._fleet.ready_on(name)) ** 2)
-        return tuple(spare[:MAX_NAMED_VICTIMS])
+        return tuple([name for name in self._residents(candidate).spare if name not in candidate.reserved.by_model])
 
     def room(self, candidate: Candidate, model: str) -> Room:
         """What has to happen on the worker before it can load a model that is not there."""
@@ -119,7 +117,7 @@ class Costs:
         """What is known of its loads; its parts may be based on what was worked out VICTIMS_FOR_S before."""
         weighed = candidate.weighed
         if weighed is None or not 0 <= self.now - weighed.as_of <= VICTIMS_FOR_S:
-            weighed = candidate.keep_weighed(Weighed(self.now, self._free_bytes(candidate)))
+            weighed = candidate.keep_weighed(Weighed(self.now))
         return weighed
 
     def _room(self, candidate: Candidate, short: float, *, is_copy: bool) -> Room:
@@ -165,9 +163,6 @@ class Costs:
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Memory that nothing holds and no decision under way will take; infinite where the worker has no bound."""
-        return self._weighed(candidate).free_bytes
-
-    def _free_bytes(self, candidate: Candidate) -> float:
         state = candidate.state
         if not state.memory_capacity_bytes:
             return math.inf
@@ -209,7 +204,7 @@ class Costs:
 
     def _use(self, candidate: Candidate, model: str) -> Use:
         rate = self.demand.rate(model, self.now)
-        return Use(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
+        return _new_tuple(Use, (rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model))))
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float) -> float:
         """Seconds that those who ask within one load are expected to wait for others' slots if the model comes to live there.
@@ -268,28 +263,31 @@ class Costs:
     def _residents(self, candidate: Candidate) -> Residents:
         residents = candidate.residents
         if residents is None or not 0 <= self.now - residents.as_of <= VICTIMS_FOR_S:
-            uses = {model: self._use(candidate, model) for model in candidate.state.models}
-            victims = tuple(sorted(self._victims(candidate, uses)))
-            residents = candidate.keep_residents(Residents(self.now, victims, math.fsum(map(_busy_slots, uses.values()))))
+            residents = candidate.keep_residents(self._count_residents(candidate))
         return residents
 
-    def _victims(self, candidate: Candidate, uses: Mapping[str, Use]) -> list[Victim]:
-        found: list[Victim] = []
-        for status in candidate.state.models.values():
-            size, model = status.size_bytes, status.name
+    def _count_residents(self, candidate: Candidate) -> Residents:
+        victims: list[Victim] = []
+        spare: list[tuple[float, str]] = []
+        busy: list[float] = []
+        lines, has_bounds = self.demand.lines, bool(self._fleet.bounded())
+        for model, status in candidate.state.models.items():
+            use, size = self._use(candidate, model), status.size_bytes
+            busy.append(_busy_slots(use))
             if status.is_pinned or not size:
                 continue
-            cost_s = self._absence_s(candidate, model, uses[model])
-            if status.is_ready:
-                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now) if self.demand.waiting(model) else 0.0
+            if model in candidate.ready:
+                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now) if model in lines else 0.0
             else:
                 leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
-            is_held = leaves_in_s > 0 or self._fleet.must_keep(model)
             if status.in_flight or status.queued:
-                is_held = True
-                leaves_in_s = max(leaves_in_s, self.estimates.own_service_s(candidate, model))
-            found.append(Victim(is_held, cost_s / size, model, size, cost_s, leaves_in_s))
-        return found
+                leaves_in_s = max(leaves_in_s, use.service_s)
+            is_held, cost_s = leaves_in_s > 0 or (has_bounds and self._fleet.must_keep(model)), self._absence_s(candidate, model, use)
+            victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s)))
+            if not is_held and not cost_s and use.copies > 1:
+                spare.append((use.rate / use.copies**2, model))
+        names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])
+        return _new_tuple(Residents, (self.now, tuple(sorted(victims)), math.fsum(busy), names))
 
     def stays_until(self, candidate: Candidate, model: str) -> float:
         """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""
@@ -307,4 +305,4 @@ def drain_s(service_s: float, slots: int) -> float:
 
 def _busy_slots(use: Use) -> float:
     """Slots of one of the holders that the demand for a model keeps busy, or would where there is none."""
-    return use.rate * use.service_s / max(1, use.copies)
+    return use.rate * use.service_s / (use.copies or 1)

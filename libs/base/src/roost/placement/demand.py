@@ -57,19 +57,19 @@ class Demand:
         if len(self._recent) < MAX_MODELS:
             self._recent[model] = (1.0, now)
 
-    def rate(self, model: str, now: float) -> float:
-        """Requests a second, 0.0 for a model that was never asked for. What came before this decider lived is not held against it."""
-        own = self._own_rate(model, now)
-        return own + self._elsewhere.get(model, 0.0) if self._elsewhere else own
+    def rate(self, model: str, now: float, *, is_own: bool = False) -> float:
+        """Requests a second, 0.0 for a model that was never asked for. What came before this decider lived is not held against it.
 
-    def _own_rate(self, model: str, now: float) -> float:
+        `is_own`: without what other deciders are asked.
+        """
+        elsewhere = self._elsewhere.get(model, 0.0) if self._elsewhere and not is_own else 0.0
         known = self._recent.get(model)
         if known is None or self._since is None:
-            return 0.0
+            return elsewhere
         if self._divisor[0] != now:
             lived_s = max(1.0, now - self._since)
             self._divisor = (now, self._window_s * (1.0 - exp(-lived_s / self._window_s)))
-        return known[0] * exp((known[1] - now) / self._window_s) / self._divisor[1]
+        return known[0] * exp((known[1] - now) / self._window_s) / self._divisor[1] + elsewhere
 
     @property
     def lines(self) -> Mapping[str, int]:
@@ -98,7 +98,7 @@ class Demand:
 
     def own_rates(self, now: float, at_least: float) -> Mapping[str, float]:
         """What this decider itself is asked for: of the models that are asked for that often."""
-        rates = {model: self._own_rate(model, now) for model in self._recent}
+        rates = {model: self.rate(model, now, is_own=True) for model in self._recent}
         return {model: rate for model, rate in rates.items() if rate >= at_least}
 
     def told(self, who: str, rates: Rates) -> bool:

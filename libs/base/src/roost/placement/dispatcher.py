@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
+from roost.cluster.names import PRIORITIES
 from roost.placement.decision import Action, Decision
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.refusals import MoreAreComing
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import NOBODY
+from roost.placement.tenants import NOBODY, Tenant
 from roost.placement.waiting_line import Line, LineSnapshot, Ticket
 
 MAX_WAITING = 1_000  # each holds a call open; beyond it callers are better off with a refusal and its retry hint
@@ -69,6 +70,7 @@ class Dispatcher:
         self._aging_s = aging_s
         self._waits = waits
         self._can_tell = waits is not None
+        self._alone = [Waiting(weight=1.0 + priority, can_tell=self._can_tell, is_new=True) for priority in range(PRIORITIES)]
         self._given = 0  # the number of the last ticket
         self._lines: dict[_LineKey, Line] = {}
         self.count = 0  # of those who wait; not to be written
@@ -80,7 +82,7 @@ class Dispatcher:
         more than another one who is there.
         """
         if not request.may_queue:
-            if not self._has_had_more(request, now):
+            if request.tenant is None or not self._has_had_more(request.tenant, now):
                 return self._placer.decide(request, now)
             self._placer.asked(request, now)
             found = self._placer.decide_or_wait(request, self._waiting_before(request, now), now)
@@ -283,15 +285,14 @@ class Dispatcher:
     def _waiting_before(self, request: PlacementRequest, now: float) -> Waiting:
         line = self._lines.get((request.model, request.excluded))
         if line is None:
-            return Waiting(weight=1.0 + request.priority, can_tell=self._can_tell, is_new=True)
+            return self._alone[request.priority]
         ahead = line.ahead_of(request, now)
         if self._has_its_share(request, now):
             return Waiting(min(1, ahead), weight=1.0 + request.priority, can_tell=self._can_tell, is_new=True)
         return Waiting(ahead, line.waited_s(now), line.weight + 1 + request.priority, can_tell=self._can_tell, is_new=True)
 
-    def _has_had_more(self, request: PlacementRequest, now: float) -> bool:
-        tenant = request.tenant
-        return tenant is not None and self._shares.are_several and self._shares.would_be_ahead(tenant, 0.0, since=now - PRESENT_S)
+    def _has_had_more(self, tenant: Tenant, now: float) -> bool:
+        return self._shares.are_several and self._shares.would_be_ahead(tenant, 0.0, since=now - PRESENT_S)
 
     def _has_its_share(self, request: PlacementRequest, now: float) -> bool:
         """Whether its tenant has a worker for the model, and would have had more than others who are there if it paid for another one:

@@ -20,7 +20,7 @@ from roost.cluster.worker_state import CatalogueModel, Changes, ModelStatus, Mod
 from roost.placement.candidate import Candidate
 from roost.placement.demand import Demand, DemandSnapshot
 from roost.placement.estimate import A_SLOT_IS_LEFT, DEPENDS_ON_MODEL, Estimate
-from roost.placement.memory import held_memory
+from roost.placement.memory import HeldMemory, held_memory
 from roost.placement.occupancy import ahead_and_free, held_up_requests
 from roost.placement.request import PlacementRequest
 from roost.placement.service_times import ServiceTimes
@@ -65,8 +65,12 @@ class Estimates:
 
         `said`: which may differ between the two reports; None: they are compared.
         """
+        if said is not None and not said.changed_timings:
+            return
         known: Mapping[str, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
         timings: Mapping[str, ModelTiming] = NO_TIMINGS if after is None else after.state.timings
+        if said is None and known == timings:
+            return
         named = {*known, *timings} if said is None else said.changed_timings
         measured = [name for name in named if (now := timings.get(name)) is not (was := known.get(name)) and now != was]
         entry = after or before
@@ -91,10 +95,13 @@ class Estimates:
 
     def of(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """What the request would wait on the candidate, if it went there now."""
-        if request.model not in candidate.ready:
-            return self._with_load(candidate, request, now)
+        model = request.model
+        if model not in candidate.ready:
+            if model in candidate.loading or model in candidate.reserved.by_model:
+                return self._with_load(candidate, request, now)
+            return self._with_first_load(candidate, request, now)
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        if plain.wait_s == 0 or (plain.wait_s > 0 and not request.priority):  # a slot that is left is left at any priority
+        if plain is A_SLOT_IS_LEFT or not (request.priority or plain is DEPENDS_ON_MODEL):  # a slot that is left is left at any priority
             return plain
         return self._of_ready(candidate, request)
 
@@ -110,7 +117,7 @@ class Estimates:
             return self._among_its_own(candidate, request, status, ahead, waiting)
         if waiting < 0:
             return A_SLOT_IS_LEFT
-        service_s = self._service_s(candidate, model)
+        service_s = candidate.service_time_s or self._service_s(candidate, model)
         return _new_tuple(Estimate, ((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0))
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
@@ -132,7 +139,7 @@ class Estimates:
         waiting = ahead - free
         if waiting < 0:
             return A_SLOT_IS_LEFT
-        if held_up_requests(candidate):
+        if candidate.loading and held_up_requests(candidate):  # without limits nothing else holds anybody up
             return DEPENDS_ON_MODEL
         service_s = candidate.service_time_s
         if service_s is None:
@@ -155,11 +162,9 @@ class Estimates:
         return Estimate(max(0.0, turn_s, self._turns_s(candidate, model, waiting + 1)), max(0, waiting, waiting_here), None, False)
 
     def _with_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
-        """The estimate where the model is not ready."""
+        """The estimate where the model is on its way."""
         model = request.model
         status = candidate.state.models.get(model)
-        if status is None and model not in candidate.reserved.by_model:
-            return self._with_first_load(candidate, request, now)
         ahead, free = ahead_and_free(candidate, request.priority)
         load_s = self._load_s(candidate, model, status, now)
         memory_s = self._memory_s(candidate, model, now) if status is None else 0.0
@@ -172,7 +177,7 @@ class Estimates:
         if (turns := ahead - same_load + 1 - free) > 0:
             wait_s = _later_s(wait_s, self._turns_s(candidate, model, 1), turns)
         wait_s = max(wait_s, self._turns_s(candidate, model, ahead + 1 - free))
-        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s)
+        return _new_tuple(Estimate, (wait_s, max(0, ahead - free), load_s, status is not None, memory_s))
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """The estimate where the request would be the first to wait for the model."""
@@ -180,9 +185,11 @@ class Estimates:
         memory_s = self._memory_s(candidate, model, now)
         load_s = self.whole_load_s(candidate, model) + memory_s
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        if plain.wait_s == 0 or (plain.wait_s > 0 and not request.priority):
-            wait_s = _later_s(load_s, plain.wait_s / (plain.ahead + 1), plain.ahead + 1) if plain.wait_s else load_s
-            return Estimate(wait_s, plain.ahead, load_s, False, memory_s)
+        if plain is A_SLOT_IS_LEFT:
+            return _new_tuple(Estimate, (load_s, 0, load_s, False, memory_s))
+        if not (request.priority or plain is DEPENDS_ON_MODEL):
+            turns = plain.ahead + 1
+            return _new_tuple(Estimate, (_later_s(load_s, plain.wait_s / turns, turns), turns - 1, load_s, False, memory_s))
         ahead, free = ahead_and_free(candidate, request.priority)
         turns = ahead + 1 - free
         wait_s = _later_s(load_s, self._turns_s(candidate, model, 1), turns) if turns > 0 else load_s
@@ -207,14 +214,14 @@ class Estimates:
 
     def _mean_service_s(self, candidate: Candidate) -> float:
         """Over the requests that run and wait there, else over the models that were measured there; 0.0 if there are neither."""
-        requests, total_s = 0, 0.0
+        requests, total_s, own_service_s = 0, 0.0, self.own_service_s
         for name, status in candidate.state.models.items():
             if weight := status.in_flight + status.queued:
                 requests += weight
-                total_s += weight * self.own_service_s(candidate, name)
+                total_s += weight * own_service_s(candidate, name)
         if requests:
             return total_s / requests
-        measured = [self.own_service_s(candidate, name) for name, timing in candidate.state.timings.items() if timing.service_time_s]
+        measured = [own_service_s(candidate, name) for name, timing in candidate.state.timings.items() if timing.service_time_s]
         return math.fsum(measured) / len(measured) if measured else 0.0
 
     @property
@@ -238,27 +245,27 @@ class Estimates:
         if timing is not None and timing.load_time_s:
             return timing.load_time_s
         measured_s = self._load_time_s.get(model)
-        return self._unmeasured_load_s(candidate, model) if measured_s is None else measured_s
-
-    def _unmeasured_load_s(self, candidate: Candidate, model: str) -> float:
-        return _stated_load_s(self._known(candidate, model))
+        return _stated_load_s(self._known(candidate, model)) if measured_s is None else measured_s
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Seconds until the worker has memory for a model that is not there."""
-        size_bytes = self.size_bytes(candidate, model)
-        if not size_bytes or not candidate.state.memory_capacity_bytes:
+        known = self._known(candidate, model)
+        if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
             return 0.0
         held = candidate.held_memory
         if held is None:
-            anew = held_memory(
-                candidate.state,
-                size_of=lambda name: self.size_bytes(candidate, name),
-                load_s=lambda status: status.ready_in_s or self.whole_load_s(candidate, status.name),
-                service_s=self._service_s(candidate, model),
-            )
-            held = candidate.keep_held_memory(anew)
-        seconds = held.seconds_until(size_bytes)
-        return max(0.0, seconds - candidate.entry.age_s(now)) if seconds else 0.0
+            held = candidate.keep_held_memory(self._held_memory(candidate, model))
+        if known.size_bytes <= held.free_bytes:
+            return 0.0
+        return max(0.0, held.seconds_until(known.size_bytes) - candidate.entry.age_s(now))
+
+    def _held_memory(self, candidate: Candidate, model: str) -> HeldMemory:
+        return held_memory(
+            candidate.state,
+            size_of=lambda name: self.size_bytes(candidate, name),
+            load_s=lambda status: status.ready_in_s or self.whole_load_s(candidate, status.name),
+            service_s=self._service_s(candidate, model),
+        )
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """What the model would take there, 0 if nobody knows."""

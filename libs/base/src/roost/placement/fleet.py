@@ -20,6 +20,7 @@ from roost.cluster.worker_state import CatalogueModel, Changes, Liveness, Phase,
 from roost.placement.candidate import Candidate, Group, GroupKey
 from roost.placement.reservations import Reservations
 
+_NOBODY: Mapping[str, Candidate] = {}
 _READY = Phase.READY  # an enum's member is looked up in Python each time it is named: too slow for each model of each report
 
 
@@ -83,8 +84,9 @@ class Fleet:
     def groups_for(self, model: str) -> Sequence[Group]:
         """The groups whose members can take a request for the model."""
         named = self._groups_by_model.get(model, [])
-        if not self._open_groups:
-            return named
+        return self._with_open_groups(named, model) if self._open_groups else named
+
+    def _with_open_groups(self, named: list[Group], model: str) -> Sequence[Group]:
         known = self._view.model(model)
         size_bytes = 0 if known is None else known.size_bytes
         return [*named, *(group for group in self._open_groups if fits(size_bytes, group.room_bytes) and group not in named)]
@@ -104,7 +106,7 @@ class Fleet:
 
     def ready_on(self, model: str) -> Mapping[str, Candidate]:
         """The candidates that have the model ready, by node_id."""
-        return self._ready_on.get(model, {})
+        return self._ready_on.get(model, _NOBODY)
 
     def has_ready(self, model: str) -> bool:
         """Whether a candidate has the model ready."""
@@ -112,7 +114,7 @@ class Fleet:
 
     def loading_on(self, model: str) -> Mapping[str, Candidate]:
         """The candidates that are loading the model, by node_id."""
-        return self._loading_on.get(model, {})
+        return self._loading_on.get(model, _NOBODY)
 
     def about_to_load(self, model: str) -> Sequence[Candidate]:
         """The candidates that were told to load the model, and whose reports do not show it yet."""

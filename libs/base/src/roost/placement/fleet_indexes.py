@@ -60,11 +60,9 @@ class IndexByModel:
         self._key_for = key_for
         self._lowered = lowered
         self._indexes: dict[str, LoadIndex] = {}
+        self.get: Callable[[str], LoadIndex | None] = self._indexes.get
+        """A model's index, None if it is ready nowhere."""
         fleet.follow(self)
-
-    def get(self, model: str) -> LoadIndex | None:
-        """The model's index, None if it is ready nowhere."""
-        return self._indexes.get(model)
 
     def joined(self, candidate: Candidate) -> None:
         pass

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from roost.cluster.values import value
 from roost.cluster.worker_state import ModelStatus, WorkerState
 
 
@@ -21,11 +21,14 @@ class Victim(NamedTuple):
 
 
 class Residents(NamedTuple):
-    """What the models on a worker come to, `as_of` then: what it could put out, first to go first, and the slots they keep busy."""
+    """What the models on a worker come to, `as_of` then: what it could put out, first to go first; the slots they keep busy; and
+    idle copies of which others have enough, the least used first.
+    """
 
     as_of: float
     victims: tuple[Victim, ...]
     busy_slots: float
+    spare: tuple[str, ...]
 
 
 class Room(NamedTuple):
@@ -38,20 +41,19 @@ class Room(NamedTuple):
 class Weighed:
     """What loads on one worker come to by one report and the reservations since, worked out when it is needed, `as_of` then.
 
-    `free_bytes` nothing holds and no decision under way will take; `rooms` by the size of what would be loaded, and whether as a copy;
+    `rooms` by the size of what would be loaded, and whether as a copy;
     `busy_slots` are kept so on average by what is there or on its way.
     """
 
-    __slots__ = ("as_of", "busy_slots", "free_bytes", "rooms")
+    __slots__ = ("as_of", "busy_slots", "rooms")
 
-    def __init__(self, as_of: float, free_bytes: float) -> None:
+    def __init__(self, as_of: float) -> None:
         self.as_of = as_of
-        self.free_bytes = free_bytes
         self.rooms: dict[tuple[int, bool], Room] = {}
         self.busy_slots: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class HeldMemory:
     """A worker's memory by one report: what a load can have at once, and what it can have later, soonest first.
 

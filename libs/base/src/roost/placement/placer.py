@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
-from typing import NamedTuple, TypeGuard
+from typing import NamedTuple
 
 from roost.cluster.errors import DeadlineImpossible
 from roost.cluster.view import ClusterView
@@ -43,7 +43,8 @@ _SERVE = Action.SERVE  # an enum's member is looked up in Python each time it is
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
 NO_COPIES: tuple[str, ...] = ()
-HELD_S = 0.1  # of waiting for memory that is in use, or for a load
+NEW = Waiting(is_new=True)
+HELD_S = 0.1  # of waiting for memory that is in use, or for a load: from then on it is worth a look who could make way
 
 
 class PlacerSnapshot(NamedTuple):
@@ -167,9 +168,7 @@ class Placer:
             asked = without(request, passed_over)
         choice = self.choose(asked)
         if self.priced is not None:
-            self._tell_price(asked, choice, 0, now)
-        if self.instead is not None and _waits_for_memory_or_load(choice):
-            choice = self.instead(asked, choice, now) or choice
+            choice = self._planned(asked, choice, NEW, now)
         return self._place(request, choice, now, passed_over)
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
@@ -183,12 +182,17 @@ class Placer:
         passed_over = self.failures.passed_over(request, self._fleet, now)
         return self._place(request, self.choose(without(request, passed_over)), now, passed_over, is_taken=False)
 
-    def _tell_price(self, request: PlacementRequest, choice: Choice | Patience | None, backlog: int, now: float) -> None:
-        """Of those that will wait for a slot or a load."""
-        if self.priced is None or choice is None or choice.cost is None:
-            return
-        if choice.cost.queue_s > 0 or choice.cost.load_s > 0 or backlog or isinstance(choice, Patience):
-            self.priced(request, choice, backlog, now)
+    def _planned(
+        self, request: PlacementRequest, choice: Choice | Patience | None, waiting: Waiting, now: float
+    ) -> Choice | Patience | None:
+        """Plans hear of new requests that will wait for a slot or a load, and may know a better choice."""
+        if choice is None or (cost := choice.cost) is None:
+            return choice
+        if self.priced is not None and waiting.is_new and (cost.queue_s or cost.load_s or waiting.backlog or type(choice) is Patience):
+            self.priced(request, choice, waiting.backlog, now)
+        if self.instead is not None and (cost.memory_s > HELD_S or cost.load_s > HELD_S):
+            return self.instead(request, choice, now) or choice
+        return choice
 
     def asked(self, request: PlacementRequest, now: float) -> None:
         """Count a new request for its model. `decide` does so itself. Raises UnknownModel, and NoWorkers where none is live."""
@@ -214,10 +218,7 @@ class Placer:
         if self.is_view_shared:
             waiting = waiting._replace(is_for_load=True)
         choice = self.choose(asked, waiting if self._lets_wait else None)
-        if self.priced is not None and waiting.is_new:
-            self._tell_price(asked, choice, waiting.backlog, now)
-        if self.instead is not None and _waits_for_memory_or_load(choice):
-            choice = self.instead(asked, choice, now) or choice
+        choice = self._planned(asked, choice, waiting, now)
         if isinstance(choice, Patience):
             if not 0 < request.deadline_s < choice.retry_in_s + choice.cost.own_s:
                 return choice
@@ -280,11 +281,11 @@ class Placer:
     ) -> Decision:
         if choice is None:
             raise refusal(self._view, self._fleet, request, passed_over, now)
-        if isinstance(choice, Patience):
+        if not isinstance(choice, Choice):
             raise TypeError(f"{self.policy} lets a request wait that has no time to")
-        chosen, cost, considered, moves = choice
-        estimate = self._estimates.of(chosen, request, now) if cost is None else considered[chosen][1]
-        if 0 < request.deadline_s < estimate.wait_s and request.deadline_s < self._estimates.surely_s(estimate):
+        chosen, cost, moves = choice.candidate, choice.cost, choice.moves
+        estimate = self._estimates.of(chosen, request, now) if cost is None else choice.considered[chosen][1]
+        if request.deadline_s and request.deadline_s < estimate.wait_s and request.deadline_s < self._estimates.surely_s(estimate):
             raise DeadlineImpossible(request.deadline_s, estimate.wait_s)
         action, is_join, spare_copies = _SERVE, False, NO_COPIES
         if estimate.load_s is not None:
@@ -319,7 +320,7 @@ class Placer:
                 action,
                 estimate.wait_s,
                 reason(self._fleet, request, chosen, self._policy.because, estimate, moves),
-                max(0.0, now - chosen.entry.received_at),
+                age_s if (age_s := now - chosen.entry.received_at) > 0.0 else 0.0,
                 self.policy,
                 False,
                 moves,
@@ -356,8 +357,3 @@ class Placer:
 
     def __repr__(self) -> str:
         return f"<Placer {self.policy}, {self._fleet!r}, {self._reservations!r}, {self.statistics!r}>"
-
-
-def _waits_for_memory_or_load(choice: Choice | Patience | None) -> TypeGuard[Choice | Patience]:
-    """Whether that takes so long that it is worth a look who could make way, where its model would be loaded sooner."""
-    return choice is not None and choice.cost is not None and (choice.cost.memory_s > HELD_S or choice.cost.load_s > HELD_S)

@@ -46,7 +46,7 @@ def _turn(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> s
 def _others(fleet: Fleet, request: PlacementRequest) -> str:
     """Where the model is ready, seeing that the chosen worker has it not."""
     holders = fleet.ready_on(request.model)
-    excluded = sum(node_id in holders for node_id in request.excluded)
+    excluded = len(holders.keys() & request.excluded) if request.excluded else 0
     elsewhere = len(holders) - excluded
     if elsewhere == 1:
         return f"1 other worker has {request.model} ready"
@@ -54,6 +54,6 @@ def _others(fleet: Fleet, request: PlacementRequest) -> str:
         return f"{elsewhere} other workers have {request.model} ready"
     if excluded:
         return f"only excluded workers have {request.model} ready"
-    if any(entry.state.has_ready(request.model) for entry in fleet.draining().values()):
+    if fleet.draining() and any(entry.state.has_ready(request.model) for entry in fleet.draining().values()):
         return f"only draining workers have {request.model} ready"
     return f"no live worker has {request.model}"

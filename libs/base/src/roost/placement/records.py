@@ -139,11 +139,17 @@ def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
 
 def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> Seen:
     """The chosen worker, those that the policy priced, and if it priced none some `others` that have the model: at most eight."""
+    if len(priced) > MOST_CONSIDERED or chosen not in priced:
+        return _some_seen(priced, chosen, others, model)
     seen: Seen = []
-    if 0 < len(priced) <= MOST_CONSIDERED and chosen in priced:
-        for each, (cost, _) in priced.items():
-            seen += (each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), *cost)
-        return seen
+    for each, (cost, _) in priced.items():
+        seen += (each.entry, each.reserved.count, each.reserved.by_model.get(model, 0))
+        seen += cost
+    return seen
+
+
+def _some_seen(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> Seen:
+    seen: Seen = []
     costs = {each: cost for each, (cost, _) in priced.items()}
     found: dict[Candidate, Cost | None] = {chosen: costs.get(chosen)}
     for each in sorted(costs, key=lambda each: costs[each].total_s) or others:

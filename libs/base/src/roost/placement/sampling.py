@@ -17,10 +17,11 @@ _DRAWS = 8
 def draw(fleet: Fleet, request: PlacementRequest, rng: Rng, count: int) -> list[Candidate]:
     """Up to `count` different candidates that can take the request, each set of them equally likely."""
     groups = fleet.groups_for(request.model)
-    total = sum(len(group.members) for group in groups)
+    total = len(groups[0].members) if len(groups) == 1 else sum(len(group.members) for group in groups)
+    wanted = min(count, total)
     drawn: list[Candidate] = []
     for _ in range(_DRAWS):
-        if len(drawn) == min(count, total):
+        if len(drawn) == wanted:
             return drawn
         candidate = _member(groups, rng.randrange(total))
         if candidate.node_id not in request.excluded and candidate not in drawn:

@@ -27,14 +27,10 @@ class ServiceTimes:
 
     def __init__(self) -> None:
         self.by_model: dict[str, float] = {}
+        self.mean_s: float | None = None  # over all models; None before the first measurement
         self._sum_ns = 0
         self._measured: dict[str, tuple[int, int]] = {}  # requests and nanoseconds: whole numbers, so that no order of reports shows
         self.longer_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as it was when the worker measured last
-
-    @property
-    def mean_s(self) -> float | None:
-        """Over all models; None before the first measurement."""
-        return self._sum_ns / NANOSECONDS / len(self.by_model) if self.by_model else None
 
     def longer_s(self, node_id: str, model: str) -> float:
         """By how many seconds they take longer on that worker than on the others. Changes with its own reports alone."""
@@ -65,14 +61,18 @@ class ServiceTimes:
     def restore(self, by_model: Iterable[tuple[str, float]]) -> None:
         """Go on from what was known."""
         self.by_model = dict(by_model)
-        self._sum_ns = sum(round(seconds * NANOSECONDS) for seconds in self.by_model.values())
+        self._sum_up(sum(round(seconds * NANOSECONDS) for seconds in self.by_model.values()))
 
     def _keep(self, model: str, seconds: float) -> None:
         known_s = self.by_model.get(model)
         if known_s is None and len(self.by_model) >= MAX_MODELS:
             return
         self.by_model[model] = seconds
-        self._sum_ns += round(seconds * NANOSECONDS) - round((known_s or 0.0) * NANOSECONDS)
+        self._sum_up(self._sum_ns + round(seconds * NANOSECONDS) - round((known_s or 0.0) * NANOSECONDS))
+
+    def _sum_up(self, sum_ns: int) -> None:
+        self._sum_ns = sum_ns
+        self.mean_s = sum_ns / NANOSECONDS / len(self.by_model) if self.by_model else None
 
     def _set_longer(self, node_id: str, model: str, seconds: float | None) -> None:
         if seconds is not None:

@@ -28,8 +28,8 @@ class Coming:
 
     def to(self, request: PlacementRequest) -> Iterator[Candidate]:
         """Those that are loading the request's model or were told to, up to MAX_LOOKED_AT of each."""
-        loading = (each for name, each in self._fleet.loading_on(request.model).items() if name not in request.excluded)
-        yield from islice(loading, MAX_LOOKED_AT)
+        if loading := self._fleet.loading_on(request.model):
+            yield from islice((each for name, each in loading.items() if name not in request.excluded), MAX_LOOKED_AT)
         sent = self._sent.get(request.model)
         if sent is not None:
             groups = self._fleet.groups_for(request.model)

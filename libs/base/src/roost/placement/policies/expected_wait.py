@@ -81,7 +81,9 @@ class ExpectedWait(Policy):
 
     def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | Patience | None:
         considered: Considered = {}
-        best = self._best(request, considered, ALONE if waiting is None else waiting)
+        best = self._best_ready(request, considered)
+        if best is None or best[1].queue_s or best[0].loading or (waiting is not None and waiting.backlog):  # else none can be better
+            best = self._best(request, considered, ALONE if waiting is None else waiting, best)
         if best is None:
             return None
         if request.prefix and (waiting is None or not waiting.backlog):
@@ -102,9 +104,8 @@ class ExpectedWait(Policy):
     def told_to_load(self, candidate: Candidate, model: str) -> None:
         self._coming.sending(candidate, model)
 
-    def _best(self, request: PlacementRequest, considered: Considered, waiting: Waiting) -> Best | None:
-        """The choice and its cost."""
-        holder = self._best_ready(request, considered)
+    def _best(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best | None) -> Best | None:
+        """The choice and its cost, where `holder` is the best of those that have the model ready."""
         late_s = self._late_s(holder, request, waiting) if holder is not None and waiting.waited_s else 0.0
         if (holder is None or holder[1].queue_s > 0) and self._coming.is_any(request.model):
             ready, holder = holder, self._best_coming(request, considered, holder, late_s)
@@ -112,7 +113,7 @@ class ExpectedWait(Policy):
         if holder is None:
             return self._best_home(request, considered, waiting.weight)
         cost = holder[1]
-        queue_s, load_s, _, _, first_token_s, _ = cost
+        queue_s, load_s, first_token_s = cost.queue_s, cost.load_s, cost.first_token_s
         waits_s = queue_s + load_s + late_s
         if waiting.backlog:
             waits_s += self._backlog_s(holder[0], request, waiting.backlog)
