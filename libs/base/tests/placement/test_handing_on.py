@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from placement_cases import GB
 
 from roost.cluster.view import NEVER_S, ClusterView
@@ -11,9 +12,10 @@ from roost.cluster.worker_state import CatalogueModel, Liveness, ModelStatus, Ph
 from roost.placement.decider import Decider
 from roost.placement.effects import HandOn
 from roost.placement.facts import Reported, Told
+from roost.placement.request import PlacementRequest
 from roost.placement.terms import Terms
 
-CATALOGUE = tuple(CatalogueModel(name, "simulated", GB) for name in "ab")
+CATALOGUE = tuple(CatalogueModel(name, "simulated", GB, load_time_s=3.0) for name in "ab")
 OWN, OTHER, THIRD = "w1", "w2", "w3"
 
 
@@ -83,10 +85,19 @@ def test_nobody_is_handed_on_again_before_the_worker_has_said_what_came_of_it() 
     assert told(sidecar.own(a=1)) == [(OWN, "a", 1)]
 
 
-def test_nobody_goes_where_the_model_would_have_to_be_loaded() -> None:
+@pytest.mark.parametrize(("busy", "waiting", "going"), [(0, 9, [(OWN, "a", 1)]), (0, 4, []), (2, 9, [])])
+def test_one_goes_for_a_load_where_a_slot_is_free_and_staying_takes_far_longer(busy: int, waiting: int, going: list[object]) -> None:
     sidecar = Sidecar()
-    sidecar.other(0, "b")
-    assert sidecar.own(a=9) == []
+    sidecar.other(busy, "b")
+    assert told(sidecar.own(a=waiting)) == going
+
+
+@pytest.mark.parametrize(("busy", "chosen"), [(0, OWN), (1, OWN), (2, OTHER)])
+def test_a_free_slot_of_its_own_worker_is_preferred_to_one_that_it_has_only_heard_of(busy: int, chosen: str) -> None:
+    sidecar = Sidecar()
+    sidecar.other(0, "a")
+    sidecar.own(busy, a=0)
+    assert {sidecar.decider.preview(PlacementRequest("r", "a"), 1.0).worker_id for _ in range(20)} == {chosen}
 
 
 def test_of_one_free_slot_the_worker_with_the_longest_queue_has_the_first_turn() -> None:

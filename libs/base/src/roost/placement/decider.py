@@ -68,6 +68,7 @@ class Decider:
             decider=terms.decider,
             reservation_bound_s=terms.reservation_bound_s,
             is_view_shared=terms.is_view_shared,
+            beside=terms.beside,
             lets_wait=terms.lets_wait,
             records=records,
             make_policy=make_policy,

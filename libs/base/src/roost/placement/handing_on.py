@@ -1,10 +1,10 @@
-"""Late binding at the worker: who waits in one worker's queue goes to another one that has the model and is expected to serve it sooner.
+"""Late binding at the worker: who waits in one worker's queue goes to another one that is expected to serve it sooner.
 
 A sidecar binds requests to workers' queues at once, by news that are half a second old, for slots that are free are taken before news of
 them come to whoever waits for one. So it looks again, for its own worker's waiting requests, of which it knows all: where they would go if
 they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. None is handed on twice, so that a
-mistake costs one question more and nobody goes round in circles; and none for a load, for each look would be one more chance to put out
-what others use.
+mistake costs one question more and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a slot and
+memory for it at once: each look is one more chance to put out what others use.
 
 Prefers answers that take longer than news do. Behaves badly where they are far shorter, for what was free is taken when the request comes.
 """
@@ -24,6 +24,7 @@ from roost.placement.policies.policy import Choice
 from roost.placement.request import PlacementRequest
 
 PAUSE_S = 0.02  # until a request that is handed on has reached its next worker
+LOAD_MARGIN = 1.5  # times what a load costs, with what others lose by it
 LOOKED_AT = 2  # models, those of which most wait: each costs as much as a decision
 # All sidecars hear of a free slot at once. The one with the longest queue takes it; the next one what is free still after a turn: the other
 # worker has told by then what came.
@@ -71,9 +72,12 @@ class HandingOn:
             return None
         request = PlacementRequest("", model, excluded=frozenset({self._own}))
         choice = placer.choose(without(request, placer.failures.passed_over(request, placer.fleet, now)))
-        if not isinstance(choice, Choice) or model not in choice.candidate.ready:
+        if not isinstance(choice, Choice):
             return None
         other = choice.candidate
+        if model not in other.ready:
+            gained_s = staying_s - LOAD_MARGIN * _idle_load_s(choice)
+            return (gained_s, model, 1, other.node_id) if gained_s > 0 and status.is_ready else None
         free, ahead = free_slots(other, model), self._ahead(own, other, model)
         going_s = choice.cost.total_s if choice.cost is not None else 0.0 if free > 0 else math.inf
         gained_s = staying_s - PAUSE_S - MARGIN * going_s
@@ -95,3 +99,9 @@ class HandingOn:
 
     def __repr__(self) -> str:
         return f"<HandingOn for {self._own}>"
+
+
+def _idle_load_s(choice: Choice) -> float:
+    """What it costs where nothing but the load is waited for, and nothing else is on its way there; else infinite."""
+    cost, there = choice.cost, choice.candidate
+    return math.inf if cost is None or cost.queue_s or cost.memory_s or there.loading or there.reserved.count else cost.total_s

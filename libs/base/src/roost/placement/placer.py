@@ -77,6 +77,7 @@ class Placer:
         decider: str,
         reservation_bound_s: float = 5.0,
         is_view_shared: bool = False,
+        beside: str = "",
         lets_wait: bool = True,
         records: DecisionRecords | None = None,
         make_policy: MakePolicy | None = None,
@@ -90,6 +91,7 @@ class Placer:
         self.failures = self._books.failures
         self._failing = self.failures.by_model  # asked with each decision, when nearly always nothing fails
         self.is_view_shared = is_view_shared
+        self._beside = beside
         self._lets_wait = lets_wait
         self.policy = policy
         self.records = records
@@ -110,7 +112,7 @@ class Placer:
         self._turns = Turns(self._fleet, self._estimates)
         chosen = self._make_policy(self._fleet, rng, self._costs)
         is_spread = chosen.is_spread or not self.is_view_shared
-        self._policy: Policy = chosen if is_spread else TwoChoices(chosen, rng, self._fleet, self._costs)
+        self._policy: Policy = chosen if is_spread else TwoChoices(chosen, rng, self._fleet, self._costs, self._beside)
         # Looked up once, and not called where there is nothing to tell: each costs as much as a part of a decision.
         self.choose = self._policy.choose
         self._taken = None if type(chosen).taken is Policy.taken else self._policy.taken

@@ -5,6 +5,8 @@ other: a coin decides. Many sidecars that see the same stale view then share a b
 (Mitzenmacher, "How useful is old information?", 2000). Behaves badly where one decider has a fresh view: it gives up the favourite for
 nothing, so the coordinator does without it; and where a policy spreads by itself, such as round-robin, whose turns a coin would take away.
 
+Of one worker a sidecar has fresh news: a free slot of its own worker is certain, and is preferred to one that was free a moment ago.
+
 A load that takes longer than a request is the other way round: all who ask for the model had better share it, and before anybody has heard
 of it. So of workers that are as good for it all deciders take the same one, and for another model another one. Where memory is too small
 for all models that holds for free memory alone: else it matters more who holds what by now than who was meant to.
@@ -24,14 +26,16 @@ from roost.placement.rng import Rng
 NEAR = 1  # requests waiting, running and reserved by which two workers may differ and still be as good as each other
 # Costs, where the policy knows them: on a full worker one request more waits for a slot, and of two loads one can put out what others use.
 NEARLY = 1.1
+BUSIER = 0.5  # share of its slots: where clients all ask one sidecar, its worker is not filled while others are idle
 LOOKED_AT = 8  # workers for a load: each costs a tenth of a decision
 
 
 class TwoChoices(Policy):
-    """A policy around a policy: where that would rather wait, so does this."""
+    """A policy around a policy: where that would rather wait, so does this. `beside`: the worker whose news are fresh."""
 
-    def __init__(self, policy: Policy, rng: Rng, fleet: Fleet, costs: Costs) -> None:
+    def __init__(self, policy: Policy, rng: Rng, fleet: Fleet, costs: Costs, beside: str = "") -> None:
         self._policy = policy
+        self._beside = beside
         self._rng = rng
         self._fleet = fleet
         self._costs = costs
@@ -43,6 +47,8 @@ class TwoChoices(Policy):
         first = self._policy.choose(request, waiting)
         if not isinstance(first, Choice) or len(request.excluded) >= MAX_EXCLUDED:
             return first
+        if (certain := self._certain(first, request)) is not None:
+            return certain
         if self._is_shared(first, request.model):
             return self._agreed(first, request)
         second = self._policy.choose(request._replace(excluded=request.excluded | {first.candidate.node_id}), waiting)
@@ -52,6 +58,16 @@ class TwoChoices(Policy):
             return first  # it has read more of the prompt
         chosen = first if self._rng.random() < 0.5 else second
         return chosen._replace(considered={**first.considered, **second.considered})
+
+    def _certain(self, first: Choice, request: PlacementRequest) -> Choice | None:
+        """The worker beside this decider, if it would begin at once, is as good as the favourite, and not far busier."""
+        own = self._fleet.get(self._beside)
+        if own is None or first.cost is None or request.model not in own.ready or own.node_id in request.excluded:
+            return None
+        if own.outstanding >= own.state.slots or own.outstanding > first.candidate.outstanding + BUSIER * own.state.slots:
+            return None
+        cost, _ = priced = first.considered.get(own) or self._costs.of(own, request)
+        return Choice(own, cost, {**first.considered, own: priced}) if cost.total_s <= NEARLY * first.cost.total_s else None
 
     def _is_shared(self, choice: Choice, model: str) -> bool:
         """Whether it is for a load that takes longer than the request itself, and need not compete for memory."""
