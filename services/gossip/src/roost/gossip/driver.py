@@ -40,6 +40,7 @@ class Driver:
         self._heard = heard
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._rings_at: float | None = None
         self._running: set[asyncio.Task[None]] = set()
         self._failure: asyncio.Future[None] = self._loop.create_future()
         self._left = asyncio.Event()
@@ -150,9 +151,16 @@ class Driver:
             self.counters.count("send_failed")
 
     def _set_timer(self, due: float | None, now: float) -> None:
+        if due == self._rings_at:  # few datagrams change it
+            return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None if due is None else self._loop.call_later(max(0.0, due - now), self._wake)
+        self._rings_at = due
+        self._timer = None if due is None else self._loop.call_later(max(0.0, due - now), self._ring)
+
+    def _ring(self) -> None:
+        self._timer = self._rings_at = None
+        self._wake()
 
     # --- streams ------------------------------------------------------------------------------------
 

@@ -37,6 +37,8 @@ from roost.gossip.protocol.wire import Rejected
 from roost.gossip.reader import Reader
 
 _FRAME_HEAD = struct.Struct(">BH")
+_ONE_RECORD = struct.Struct(">IIHHB")
+_WANTED = struct.Struct(">HH")
 _TOMBSTONE = 0xFFFF  # in place of a value's length
 _new_tuple = tuple.__new__  # a third of the time of the class that wraps it
 
@@ -96,8 +98,8 @@ def life_bytes(epoch: int, incarnation: int) -> bytes:
 
 def record_bytes(records: tuple[HotRecord, ...]) -> bytes:
     n = len(records)
-    if not n:
-        return b""
+    if n < 2:  # half of all packets tell the sender's own alone
+        return _ONE_RECORD.pack(*records[0]) if n else b""
     owners, versions, queues, slots, gpus = zip(*records, strict=True)
     return columns("IIHHB", n).pack(*owners, *versions, *queues, *slots, *gpus)
 
@@ -117,7 +119,7 @@ def pair_bytes(pairs: Iterable[tuple[int, int]]) -> bytes:
 
 def _want(frame: Want) -> bytes:
     n = len(frame.hot)
-    return struct.pack(f">HH{n}I", n, len(frame.cold), *frame.hot) + pair_bytes(frame.cold)
+    return _WANTED.pack(n, len(frame.cold)) + columns("I", n).pack(*frame.hot) + (pair_bytes(frame.cold) if frame.cold else b"")
 
 
 def _entry(entry: ColdEntry) -> bytes:
@@ -162,7 +164,9 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def read_records(reader: Reader, n: int) -> tuple[HotRecord, ...]:
-    flat = reader.packed(columns("IIHHB", n)) if n else ()
+    if n == 1:
+        return (_new_tuple(HotRecord, reader.packed(_ONE_RECORD)),)
+    flat = reader.packed(columns("IIHHB", n))
     rows = zip(flat[:n], flat[n : 2 * n], flat[2 * n : 3 * n], flat[3 * n : 4 * n], flat[4 * n :], strict=True)
     return tuple(map(_new_tuple, itertools.repeat(HotRecord), rows))
 
@@ -183,10 +187,10 @@ def read_pairs(reader: Reader, n: int) -> tuple[tuple[int, int], ...]:
 
 
 def _read_want(reader: Reader) -> Want:
-    hot, cold = reader.unpack(">HH")
+    hot, cold = reader.packed(_WANTED)
     if 4 * hot + 8 * cold > reader.left:
         raise Rejected("malformed")
-    return Want(reader.packed(columns("I", hot)), read_pairs(reader, cold))
+    return Want(reader.packed(columns("I", hot)), read_pairs(reader, cold) if cold else ())
 
 
 def _read_entry(reader: Reader) -> ColdEntry:

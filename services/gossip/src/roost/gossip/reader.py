@@ -47,8 +47,8 @@ class Reader:
 
     def count(self, size: int, least_bytes: int) -> int:
         """A number of things, each of which takes at least `least_bytes` of what is left."""
-        count = self.number(size)
-        if count * least_bytes > self.left:
+        count = int.from_bytes(self.take(size))
+        if count * least_bytes > self._end - self._at:
             raise Rejected("malformed")
         return count
 
@@ -81,7 +81,7 @@ class Reader:
         return value == 1
 
     def end(self) -> None:
-        if self.left:
+        if self._at != self._end:
             raise Rejected("malformed")
 
     def _advance(self, size: int) -> int:

@@ -8,6 +8,8 @@ frames. Invariants: state is held for this node and for alive or suspect members
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import compress, repeat
+from operator import ne
 
 from roost.gossip.protocol.cold_state import Applied, ColdState
 from roost.gossip.protocol.config import Address
@@ -164,7 +166,8 @@ class AntiEntropy:
 
     def heard(self, name: str) -> None:
         """Anything at all came from `name`."""
-        self._unanswered.pop(name, None)
+        if self._unanswered.pop(name, None) is not None and not self._unanswered:
+            self._timers.cancel(DOUBT)  # nobody need wake up to find that all have answered
 
     def doubt_the_silent(self, now: float) -> None:
         """The doubt timer: whoever let a digest go unanswered is probed."""
@@ -183,8 +186,7 @@ class AntiEntropy:
         return chosen
 
     def _digest(self, owners: list[int]) -> Digest:
-        hot, cold = self.hot.low, self._cold_low
-        return Digest(tuple(owners), tuple([hot.get(owner, 0) for owner in owners]), tuple([cold.get(owner, 0) for owner in owners]))
+        return Digest(tuple(owners), _column(self.hot.low, owners), _column(self._cold_low, owners))
 
     def _records_in(self, room: int) -> int:
         return max(0, (room - _FRAME_BYTES) // HOT_RECORD_BYTES)
@@ -226,17 +228,15 @@ class AntiEntropy:
         return is_stream_needed
 
     def receive_records(self, records: Iterable[HotRecord], now: float) -> None:
-        owners, entries, merge = self._members.owners, self.hot.entries, self.hot.merge
+        owners, merge = self._members.owners, self.hot.merge
         changed: list[str] = []
         for record in records:
-            held = entries.get(record.owner)
-            if held is not None and record.version <= held.record.version:
-                continue
             name = owners.get(record.owner)
-            if name is None:
+            if name is not None:
+                if merge(record, now):
+                    changed.append(name)
+            elif (own := self.hot.get(record.owner)) is None or record.version > own.version:
                 self._context.counters.count("records_of_strangers")
-            elif merge(record, now):
-                changed.append(name)
         if changed:
             self._context.emit(HotChanged(tuple(changed)))
 
@@ -254,12 +254,12 @@ class AntiEntropy:
             self._context.emit(ColdChanged(name))
 
     def _compare_hot(self, digest: Digest) -> tuple[list[HotRecord], list[int]]:
-        """Records they lack, and owners whose record we lack. Most entries agree: those are passed over at the speed of a comprehension."""
-        low_of, entries, owners = self.hot.low, self.hot.entries, self._members.owners
+        """Records they lack, and owners whose record we lack."""
+        entries, owners = self.hot.entries, self._members.owners
         newer: list[HotRecord] = []
         lacking: list[int] = []
-        for owner, theirs in [pair for pair in zip(digest.owners, digest.hot, strict=True) if low_of.get(pair[0], 0) != pair[1]]:
-            if is_newer(low_of.get(owner, 0), theirs):
+        for owner, mine, theirs in _differences(self.hot.low, digest.owners, digest.hot):
+            if is_newer(mine, theirs):
                 newer.append(entries[owner].record)
             elif owner in owners:
                 lacking.append(owner)
@@ -267,10 +267,9 @@ class AntiEntropy:
 
     def _compare_cold(self, digest: Digest) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
         """Where we are ahead (owner, version they hold) and where we are behind (owner, version we hold)."""
-        low_of = self._cold_low
         ahead: list[tuple[int, int]] = []
         behind: list[tuple[int, int]] = []
-        for owner, theirs in [pair for pair in zip(digest.owners, digest.cold, strict=True) if low_of.get(pair[0], 0) != pair[1]]:
+        for owner, _, theirs in _differences(self._cold_low, digest.owners, digest.cold):
             version = self.cold[owner].version if owner in self.cold else 0
             if is_newer(low(version), theirs):
                 ahead.append((owner, expand(theirs, version)))
@@ -314,3 +313,13 @@ class AntiEntropy:
     def deltas_wanted(self, wanted: Iterable[tuple[int, int]], room: int) -> tuple[ColdDelta, ...]:
         deltas, _ = self._deltas(wanted, room)
         return tuple(deltas)
+
+
+def _column(low_of: Mapping[int, int], owners: Iterable[int]) -> tuple[int, ...]:
+    return tuple(map(low_of.get, owners, repeat(0)))
+
+
+def _differences(low_of: Mapping[int, int], owners: tuple[int, ...], theirs: tuple[int, ...]) -> Iterable[tuple[int, int, int]]:
+    """Owner, our version and theirs, where these differ. Most agree, and no line of Python is run for those."""
+    mine = _column(low_of, owners)
+    return () if mine == theirs else compress(zip(owners, mine, theirs, strict=True), map(ne, mine, theirs))

@@ -6,6 +6,7 @@ import enum
 from dataclasses import dataclass
 from typing import Generic
 
+from roost.cluster.values import value
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.wire import D
@@ -71,7 +72,7 @@ class SeedsSilent:
     seeds: tuple[Address, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class HotChanged:
     """New load records of these members arrived."""
 
@@ -93,7 +94,7 @@ class LeaveCompleted:
 Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsSilent | HotChanged | ColdChanged | LeaveCompleted
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Datagram(Generic[D]):
     """To be sent now, unreliably."""
 

@@ -93,16 +93,15 @@ class HotTable:
 
     def merge(self, record: HotRecord, now: float) -> bool:
         """Take `record` if it is newer than what is held."""
-        entry = self.entries.get(record.owner)
-        if entry is None:
-            difference = now - record.version * TICK_S
-            self.entries[record.owner] = HotEntry(record, ClockOffset(difference, now, self._window_s))
-            self.low[record.owner] = record.version & LOW_BITS
-            return True
-        if record.version <= entry.record.version:
+        owner, version = record.owner, record.version
+        entry = self.entries.get(owner)
+        if entry is not None and version <= entry.record.version:
             return False
-        self.low[record.owner] = record.version & LOW_BITS
-        generated = record.version * TICK_S
+        self.low[owner] = version & LOW_BITS
+        generated = version * TICK_S
+        if entry is None:
+            self.entries[owner] = HotEntry(record, ClockOffset(now - generated, now, self._window_s))
+            return True
         entry.record = record
         entry.generated_at = generated + entry.offset.observe(now - generated, now)
         return True

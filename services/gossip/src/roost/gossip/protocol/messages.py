@@ -121,7 +121,7 @@ class HotRecords:
     records: tuple[HotRecord, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Digest:
     """What the sender holds: for each owner the low 16 bits of its hot and its cold version (serial numbers, RFC 1982)."""
 
@@ -130,7 +130,7 @@ class Digest:
     cold: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Want:
     """The answer to a digest that was ahead: records I lack, and my exact cold versions."""
 

@@ -280,8 +280,8 @@ class Node(Generic[D]):
 
     def _receive_frame(self, frame: Frame, packet: Packet, addr: Address, now: float) -> None:
         match frame:
-            case HotRecords(records):
-                self.state.receive_records(records, now)
+            case HotRecords():
+                self.state.receive_records(frame.records, now)
             case Digest():
                 self._exchange_if(self.state.receive_digest(frame, addr, now), packet.sender, now)
             case Want():
@@ -300,8 +300,7 @@ class Node(Generic[D]):
                 self.swim.receive_claim(frame, now)
 
     def _exchange_if(self, is_needed: bool, sender: str, now: float) -> None:  # noqa: FBT001 - named by the function
-        member = self.members.get(sender)
-        if is_needed and member is not None and member.status is not Status.LEFT:
+        if is_needed and (member := self.members.get(sender)) is not None and member.status is not Status.LEFT:
             self._push_pulls.exchange_with(member.address, now)
 
     def _doubt(self, name: str, now: float) -> None:

@@ -54,11 +54,14 @@ class Outbox:
         if not self._waiting:
             return []
         waiting, self._waiting, self._count = self._waiting, {}, 0
-        return [
-            parcel
-            for address, frames in waiting.items()
-            for parcel in self._pack(address, frames, rumour_limit, is_silent=address in silent)
-        ]
+        parcels: list[Parcel] = []
+        has_rumours = len(self._rumours) > 0
+        for address, frames in waiting.items():
+            if not has_rumours and 0 < (size := sum(map(self.frame_size, frames))) <= self.room:  # nearly always
+                parcels.append(Parcel(address, tuple(frames), size))
+            else:
+                parcels += self._pack(address, frames, rumour_limit, is_silent=address in silent)
+        return parcels
 
     def _pack(self, address: Address, frames: list[Frame], rumour_limit: int, *, is_silent: bool) -> list[Parcel]:
         parcels: list[Parcel] = []

@@ -43,25 +43,23 @@ class Timers:
 
     def next(self) -> float | None:
         """The earliest deadline, or None if nothing is waited for."""
-        self._drop_stale()
-        return self._heap[0][0] if self._heap else None
+        heap = self._heap
+        while heap:
+            deadline, ticket, key = heap[0]
+            current = self._deadlines.get(key)
+            if current is not None and current[1] == ticket:
+                return deadline
+            heapq.heappop(heap)
+        return None
 
     def pop_due(self, now: float) -> TimerKey | None:
         """The key with the earliest deadline at or before `now`, removed; None if nothing is due."""
-        self._drop_stale()
-        if not self._heap or self._heap[0][0] > now:
+        deadline = self.next()
+        if deadline is None or deadline > now:
             return None
         _, _, key = heapq.heappop(self._heap)
         del self._deadlines[key]
         return key
-
-    def _drop_stale(self) -> None:
-        while self._heap:
-            _, ticket, key = self._heap[0]
-            current = self._deadlines.get(key)
-            if current is not None and current[1] == ticket:
-                return
-            heapq.heappop(self._heap)
 
     def __len__(self) -> int:
         return len(self._deadlines)
