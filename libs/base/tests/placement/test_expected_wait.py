@@ -193,7 +193,7 @@ def test_in_a_small_cluster_the_choice_is_what_a_scan_over_all_workers_would_fin
     assert isinstance(policy, ExpectedWait)
     for _ in range(decisions):
         request = PlacementRequest("r", "llama-7b", priority)
-        found = policy._best(request, {}, Waiting())
+        found = policy._best(request, {}, Waiting(), policy._best_ready(request, {}))
         assert found is not None
         everyone = [each for each in map(fleet.get, case.view.entries) if each is not None]
         with_it = [each for each in everyone if _has(each)]

@@ -169,7 +169,7 @@ class Placer:
             passed_over = self.failures.passed_over(request, self._fleet, now)
             asked = without(request, passed_over)
         choice = self.choose(asked)
-        if self.priced is not None:
+        if self.priced is not None or self.instead is not None:
             choice = self._planned(asked, choice, NEW, now)
         return self._place(request, choice, now, passed_over)
 

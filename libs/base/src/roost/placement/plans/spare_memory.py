@@ -77,7 +77,8 @@ class SpareMemory(Plan):
         if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._costs.demand.rate(model, now) * WINDOW_S < OFTEN:
             return None
         home = self._home(request, "", now, may_replace=False)
-        return home and self._bought(home, model, f"its workers have {busy} requests for {slots} slots, and memory is free", now)
+        why = f"its workers have {busy} requests for {slots} slots, and memory is free"
+        return None if home is None else self._bought(home, model, why, now)
 
     def _bought(self, home: Candidate, model: str, why: str, now: float) -> Wish:
         self._rents.spend(model, now)
