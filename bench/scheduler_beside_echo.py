@@ -35,8 +35,10 @@ from roost.cluster.worker_state import (
     Phase,
     WorkerState,
 )
+from roost.coordinator.connections import Connections, Welcome
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.plane import CentralPlane
+from roost.coordinator.servicers.coordinator import CoordinatorServicer
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.decider import Decider
 from roost.placement.placer import Placer
@@ -48,16 +50,19 @@ from roost.service.doors import DEFAULT_FRONT, Front
 from roost.service.exposition import MetricsDoor, serve_metrics
 from roost.service.logs import configure, get_logger
 from roost.service.metrics import GrpcMetrics
-from roost.service.process import freeze_after_start
+from roost.service.operating.operations import Operations
+from roost.service.process import freeze_after_start, give_back_large_blocks
 from roost.service.prompt import prompt
 from roost.service.scheduler.desk import Desk
 from roost.service.scheduler.servicer import SchedulerServicer
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.showing import ShownDecider
+from roost.service.scheduler.sidecars import Sidecars
 from roost.service.server import ServiceBinding, rpc_server
 from roost.service.streams import StopSignal
 from roost.service.tls import TlsFiles
-from roost.v1 import scheduler_pb2
+from roost.v1 import scheduler_pb2, worker_pb2
+from roost.v1.coordinator_pb2_grpc import add_CoordinatorServicer_to_server
 from roost.v1.scheduler_pb2 import ScheduleRequest as Request
 from roost.v1.scheduler_pb2 import ScheduleResponse as Response
 from roost.v1.scheduler_pb2 import ScheduleStreamRequest as StreamRequest
@@ -70,6 +75,7 @@ Context = grpc.aio.ServicerContext[object, object]
 MODELS: Final = tuple(f"model-{number:02}" for number in range(20))
 READY_EACH: Final = 3
 TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_time_s=2.0) for name in MODELS})
+TOKENS: Final = 1000  # of an answer, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # as workers do
 Asks: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]  # a certificate, one with a role, a token
 ECHO: Final = "roost.v1.Inference"  # under names that are open to clients: others nobody may call
@@ -125,6 +131,11 @@ class Echo:
             request_id = request.request.request_id
             yield StreamResponse(request_id=request_id, response=answer(request_id))
 
+    async def tokens(self, request: bytes, context: Context) -> AsyncIterator[worker_pb2.GenerateResponse]:
+        """As a worker writes them, with no engine behind."""
+        for index in range(TOKENS):
+            yield worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=1, text=" token"))
+
     async def cpu(self, request: bytes, context: Context) -> bytes:
         """Nanoseconds of CPU this process has used."""
         return str(time.process_time_ns()).encode()
@@ -133,6 +144,7 @@ class Echo:
         handlers: dict[str, Handler] = {}
         handlers["Generate"] = grpc.unary_unary_rpc_method_handler(self.echo, Request.FromString, _bytes_of)
         handlers["Chat"] = grpc.stream_stream_rpc_method_handler(self.echo_stream, StreamRequest.FromString, _bytes_of)
+        handlers["Embed"] = grpc.unary_stream_rpc_method_handler(self.tokens, None, _bytes_of)
         handlers["ListModels"] = grpc.unary_unary_rpc_method_handler(self.cpu)
         server.add_registered_method_handlers(ECHO, handlers)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(ECHO, handlers),))
@@ -155,11 +167,16 @@ async def serve(workers: int, policy: str, front: Front, terms: tuple[TlsFiles |
     decider = Decider(view, Terms("c18b0000000000", policy), rng=random.Random(1), records=DecisionRecords())
     metrics = CoordinatorMetrics(registry, policy)
     shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics])
-    plane = CentralPlane(shell, WorkerStreams("c"), metrics=metrics, log=get_logger().bind())
+    streams, stop, log = WorkerStreams("c"), StopSignal("the benchmark"), get_logger().bind()
+    plane = CentralPlane(shell, streams, metrics=metrics, log=log)
+    connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop)
+    operations = Operations(shell, streams, metrics=metrics.commands, log=log)
+    coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
     reports = states(workers)
-    servicer = SchedulerServicer(Desk(shell, stop=StopSignal("the benchmark")), kind=scheduler_pb2.PLANE_CENTRAL)
+    servicer = SchedulerServicer(Desk(shell, stop=stop), kind=scheduler_pb2.PLANE_CENTRAL)
     services = [
         ServiceBinding("roost.v1.Scheduler", lambda server: add_SchedulerServicer_to_server(servicer, server)),
+        ServiceBinding("roost.v1.Coordinator", lambda server: add_CoordinatorServicer_to_server(coordinator, server)),
         ServiceBinding(ECHO, Echo().add),
     ]
     for state in reports:
@@ -231,6 +248,7 @@ def main() -> None:
     parser.add_argument("--asks", default="plain", choices=get_args(Asks), help="what callers must show (default plain: nothing)")
     parser.add_argument("--certificates", type=Path, default=Path(), metavar="FOLDER", help="made by `roost certs init`")
     options = parser.parse_args()
+    give_back_large_blocks()  # as the services do
     asyncio.run(serve(options.workers, options.policy, options.front, terms_of(options.asks, options.certificates)))
 
 

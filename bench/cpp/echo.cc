@@ -1,5 +1,6 @@
-// What gRPC's own C++ server needs for a call: answers every unary method with its request. Prints its port, then its processor's time in
-// nanoseconds for each line that it reads, and ends with its input.
+// What gRPC's own C++ server needs: echo unary|pipelined|tokens. It answers a call with its request, each message of a stream with itself, or a
+// request with a thousand copies of it. Prints its port, then its processor's time in nanoseconds for each line that it reads, and ends with
+// its input.
 #include <grpcpp/generic/async_generic_service.h>
 #include <grpcpp/grpcpp.h>
 
@@ -23,12 +24,46 @@ class Echo : public grpc::ServerGenericBidiReactor {
   grpc::ByteBuffer message_;
 };
 
-class Service : public grpc::CallbackGenericService {
-  grpc::ServerGenericBidiReactor* CreateReactor(grpc::GenericCallbackServerContext*) override { return new Echo; }
+// Answers each message so many times.
+class Repeat : public grpc::ServerGenericBidiReactor {
+ public:
+  explicit Repeat(int times) : times_(times) { StartRead(&message_); }
+  void OnReadDone(bool ok) override {
+    left_ = times_;
+    OnWriteDone(ok);
+  }
+  void OnWriteDone(bool ok) override {
+    if (!ok) {
+      Finish(grpc::Status::OK);
+    } else if (left_-- > 0) {
+      StartWrite(&message_);
+    } else {
+      StartRead(&message_);
+    }
+  }
+  void OnDone() override { delete this; }
+
+ private:
+  const int times_;
+  int left_ = 0;
+  grpc::ByteBuffer message_;
 };
 
-int main() {
-  Service service;
+class Service : public grpc::CallbackGenericService {
+ public:
+  explicit Service(std::string shape) : shape_(shape) {}
+
+ private:
+  grpc::ServerGenericBidiReactor* CreateReactor(grpc::GenericCallbackServerContext*) override {
+    if (shape_ == "unary") return new Echo;
+    return new Repeat(shape_ == "tokens" ? 1000 : 1);
+  }
+  const std::string shape_;
+};
+
+int main(int count, char** words) {
+  if (count != 2) return 2;
+  Service service(words[1]);
   int port = 0;
   grpc::ServerBuilder builder;
   builder.AddListeningPort("127.0.0.1:0", grpc::InsecureServerCredentials(), &port);

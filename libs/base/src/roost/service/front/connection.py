@@ -98,17 +98,16 @@ class NativeConnection(asyncio.Protocol):
 
     def _take_in(self, events: Sequence[ngh2.Event]) -> None:
         for event in events:
-            kind = type(event)
-            if kind is ngh2.DataReceived:
-                self._data(cast("ngh2.DataReceived", event))
-            elif kind is ngh2.RequestReceived:
-                self._request(cast("ngh2.RequestReceived", event))
-            elif kind is ngh2.StreamClosed or kind is ngh2.StreamReset:
-                self._closed(cast("ngh2.StreamClosed", event).stream_id)
-            elif kind is ngh2.TrailersReceived:
-                if (call := self._calls.get(cast("ngh2.TrailersReceived", event).stream_id)) is not None:
+            if type(event) is ngh2.DataReceived:
+                self._data(event)
+            elif type(event) is ngh2.RequestReceived:
+                self._request(event)
+            elif type(event) is ngh2.StreamClosed or type(event) is ngh2.StreamReset:
+                self._closed(event.stream_id)
+            elif type(event) is ngh2.TrailersReceived:
+                if (call := self._calls.get(event.stream_id)) is not None:
                     call.hear_out()
-            elif kind is ngh2.PingAcknowledged and cast("ngh2.PingAcknowledged", event).opaque_data == _LAST_CALLS:
+            elif type(event) is ngh2.PingAcknowledged and event.opaque_data == _LAST_CALLS:
                 with _unless_over:
                     self._h2.send_goaway()
 
