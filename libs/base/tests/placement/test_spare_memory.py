@@ -198,3 +198,12 @@ def test_a_small_copy_does_not_break_up_the_last_room_for_a_large_model_without_
     ground = Ground(held("w1", "phi-2", memory_capacity_bytes=12 * GB), held("w2", memory_capacity_bytes=free_gb * GB))
     wish = ground.asked(1.0, model="phi-2")
     assert (wish and wish.node_id) == home
+
+
+@pytest.mark.parametrize(("waiting", "makes_room"), [(4, True), (0, False)])
+def test_a_sudden_crowd_has_the_place_of_a_spare_copy_before_its_rate_shows_it(waiting: int, makes_room: bool) -> None:  # noqa: FBT001
+    full = {"memory_used_bytes": 10 * GB}
+    ground = Ground(held("w1", "llama-7b", **full), held("w2", "phi-2", **full), held("w3", "phi-2", **full))
+    for _ in range(waiting):
+        ground.case.placer.demand.waits("llama-7b")
+    assert (ground.asked(LOAD_S) is not None) == makes_room

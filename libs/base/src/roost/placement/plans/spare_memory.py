@@ -22,7 +22,7 @@ paid for again.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from roost.placement.candidate import Candidate
@@ -37,6 +37,9 @@ from roost.placement.request import PlacementRequest
 PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain
 GROWS = 2  # times as many as wait for a load now will when it has ended
 HEADROOM = 1.5  # square roots of the busy slots that are kept free: about one request in twelve then finds none
+# Rates show a sudden crowd ten seconds late, its line at once: so many for each slot of its workers. It may have what is spare on workers
+# that are busy for less than that share; on busier ones copies would take each other's place in turn.
+SURGE, QUIET = 0.5, 0.3
 OFTEN = 5.0  # requests within the window of the demand, before a copy is made for those to come
 
 
@@ -73,7 +76,7 @@ class SpareMemory(Plan):
     def served(self, request: PlacementRequest, now: float) -> Wish | None:
         fleet, model = self._fleet, request.model
         holders = [*fleet.ready_on(model).values(), *fleet.loading_on(model).values(), *fleet.about_to_load(model)]
-        slots, busy = sum([each.state.slots for each in holders]), sum([each.outstanding for each in holders])
+        slots, busy = _slots(holders), sum([each.outstanding for each in holders])
         if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._costs.demand.rate(model, now) * WINDOW_S < OFTEN:
             return None
         home = self._home(request, "", now, may_replace=False)
@@ -90,7 +93,7 @@ class SpareMemory(Plan):
         if self._fleet.has_ready(model):
             return True
         loading = self._fleet.loading_on(model)
-        slots = sum(candidate.state.slots for candidate in (*loading.values(), *self._fleet.about_to_load(model)))
+        slots = _slots((*loading.values(), *self._fleet.about_to_load(model)))
         if self._costs.estimates.is_service_known:
             holder = next(iter(loading.values()))
             return self._costs.demand.rate(model, now) * self._costs.estimates.own_service_s(holder, model) >= CROWDED * slots
@@ -121,7 +124,9 @@ class SpareMemory(Plan):
         size_bytes = costs.estimates.size_bytes(candidate, wanted.model)
         if wanted.rate * costs.estimates.own_service_s(candidate, wanted.model) > SPARE_SHARE * candidate.state.slots * wanted.copies:
             return size_bytes <= costs.unmissed_bytes(candidate)
-        if any(costs.busy_share(holder) <= SPARE_SHARE for holder in self._fleet.ready_on(wanted.model).values()):
+        holders = self._fleet.ready_on(wanted.model).values()
+        is_surging = costs.busy_share(candidate) < QUIET and costs.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
+        if not is_surging and any(costs.busy_share(holder) <= SPARE_SHARE for holder in holders):
             return False  # its own demand is no reason, and neither is that for what it lives with
         unmissed = (each for each in costs.victims(candidate) if not each.is_held and not each.cost_s)
         spared_bytes = sum(each.size_bytes for each in unmissed if self._is_done_elsewhere(each.model, candidate))
@@ -132,6 +137,10 @@ class SpareMemory(Plan):
         costs, holders = self._costs, self._fleet.ready_on(model)
         moves = costs.demand.rate(model, costs.now) * costs.estimates.own_service_s(there, model) / len(holders) / there.state.slots
         return any(costs.busy_share(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not there)
+
+
+def _slots(holders: Iterable[Candidate]) -> int:
+    return sum([each.state.slots for each in holders])
 
 
 def _waiting_for(model: str, candidate: Candidate) -> int:
