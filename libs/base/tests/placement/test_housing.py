@@ -58,3 +58,7 @@ def test_what_is_pinned_stays() -> None:
 
 def test_nothing_goes_to_a_worker_that_cannot_load_it() -> None:
     assert begun(UNEVEN, holding("quiet", "cd", catalogue=CATALOGUE[2:])) == []
+
+
+def test_a_worker_with_a_queue_is_not_taken_for_a_quiet_one() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd", busy_slots=1, queue_depth=2)) == []

@@ -101,7 +101,7 @@ class Costs:
         """What had best leave for the model, and the worker cannot know: idle copies of which others have enough."""
         if self.has_room(candidate, model):
             return ()
-        return tuple([name for name in self._residents(candidate).spare if name not in candidate.reserved.by_model])
+        return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))  # who expects a request, last
 
     def room(self, candidate: Candidate, model: str) -> Room:
         """What has to happen on the worker before it can load a model that is not there."""

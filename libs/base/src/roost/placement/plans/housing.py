@@ -73,15 +73,22 @@ class Housing(Plan):
         fleet, busy = self._fleet, self._costs.busy_share(home)
         if busy < CROWDED:
             return
-        # While some model waits for memory, who lives where changes anyway.
-        may_exchange = busy >= BUSIEST and _is_at_rest(home) and all(map(fleet.has_ready, self._costs.demand.lines))
+        may_exchange = busy >= BUSIEST and self._is_stuck(home)
         others = (each for each in fleet.candidates() if each is not home and each.node_id not in request.excluded and _is_at_rest(each))
         for other in heapq.nsmallest(LOOKED_AT, others, key=load):
+            if other.state.queue_depth:  # shares take copies for equally used; who has a queue is helping out already
+                continue
             gap = busy - self._costs.busy_share(other)
             if gap >= LEAST_GAP and (copy := self._copy(request.model, other, gap / busy)) is not None:
                 yield copy
             if may_exchange and gap >= 2 * LEAST_GAIN:
                 yield from self._exchanges(home, other, gap)
+
+    def _is_stuck(self, home: Candidate) -> bool:
+        """Whether nothing else relieves it: no copies that take its requests, no models that wait for memory and change who lives where."""
+        fleet = self._fleet
+        is_alone = all(fleet.copies(model) == 1 for model in home.ready)
+        return is_alone and _is_at_rest(home) and all(map(fleet.has_ready, self._costs.demand.lines))
 
     def _copy(self, model: str, there: Candidate, spared: float) -> _Change | None:
         """`spared`: the share of the waits that it is expected to spare."""
