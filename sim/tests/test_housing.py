@@ -1,0 +1,34 @@
+"""Eight models in memory for eight, and 32 clients who ask again at once: who lives with whom is mended, and comes to rest."""
+
+from __future__ import annotations
+
+import pytest
+
+from roost.sim import Reports, Run, Simulation, closed_loop, zipf
+
+
+def played(seed: int, duration_s: float) -> Run:
+    return Simulation(
+        workers=4,
+        slots=2,
+        cache_models=2,
+        warm=False,
+        models=8,
+        popularity=zipf(8, 0.9),
+        arrivals=closed_loop(32),
+        service=0.02,
+        load=0.5,
+        policy="expected-wait",
+        reports=Reports(),
+        may_queue=True,
+        seed=seed,
+    ).run(duration_s=duration_s)
+
+
+@pytest.mark.theory
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_the_busiest_model_comes_to_live_with_a_quiet_one_and_then_nothing_is_loaded(seed: int) -> None:
+    early, late = played(seed, 20.0), played(seed, 50.0)
+    assert (len(late.ttfts) - len(early.ttfts)) / 30.0 >= 235  # with the quietest it would be 252 a second, with the second busiest 190
+    assert late.totals["loads"] == early.totals["loads"]

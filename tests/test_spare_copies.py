@@ -1,0 +1,35 @@
+"""What a coordinator knows of copies reaches the worker that needs memory, by way of the client. Real processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from local_cluster import LocalCluster, State
+
+from roost.client import RoostClient
+
+pytestmark = pytest.mark.slow
+
+
+def held(state: State) -> dict[str, str]:
+    return {each.report.node_id: "".join(sorted(each.report.loaded_models)) for each in state.workers}
+
+
+async def test_a_second_copy_leaves_before_an_only_one_that_was_used_longer_ago(tmp_path: Path) -> None:
+    models = tmp_path / "models.toml"
+    models.write_text("".join(f'[models.{name}]\nengine = "simulated"\nsource = "published"\nsize = "10MB"\n' for name in "abcd"))
+    cluster = LocalCluster(tmp_path, models, "expected-wait", worker_args=("--memory", "25MB"))
+    try:
+        cluster.start_coordinator()
+        cluster.start_workers("w1", "w2")
+        cluster.await_live(2)
+        async with RoostClient(cluster.address) as client:
+            for node_id, model in (("w1", "a"), ("w2", "b"), ("w1", "c"), ("w2", "c")):
+                await client.load_model(model, worker_id=node_id)
+            cluster.await_state(lambda state: held(state) == {"w1": "ac", "w2": "bc"})
+            await client.generate_text("d", "one", max_tokens=1)
+        after = held(cluster.await_state(lambda state: "d" in "".join(held(state).values())))
+        assert after in ({"w1": "ad", "w2": "bc"}, {"w1": "ac", "w2": "bd"})
+    finally:
+        cluster.stop()
