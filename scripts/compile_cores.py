@@ -50,6 +50,10 @@ class CompiledCores(BuildHookInterface):  # type: ignore[type-arg]  # the backen
 
 def compile_here(modules: list[str]) -> None:
     """Puts a library beside each module, named by its path from here."""
+    from spell_out import spelled_out  # noqa: PLC0415  # beside this program, where the backend would not look
+
+    for path in map(Path, modules):
+        path.write_text(spelled_out(path.read_text(encoding="utf-8")), encoding="utf-8")
     os.environ["MYPYPATH"] = "."
     options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
     extensions = mypycify([*options, *modules], group_name=GROUP, opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"), debug_level="0")

@@ -1,6 +1,7 @@
 """Tables that are told again with every report, as values that do not change.
 
-Of a small one a copy is made. Of a large one that would cost what is in it, and not what has changed: its editions share one table, which
+Of a small one a copy is made, to which only the type checker refuses to write: behind a proxy it is read at half the speed.
+Of a large one that would cost what is in it, and not what has changed: its editions share one table, which
 is as the newest has it, and each of the others keeps what the next one changed.
 """
 
@@ -79,7 +80,7 @@ class Edition(Mapping[str, T], Generic[T]):
 
 def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
     """What `before` says, with these entries instead of its own or beside them, and without those `removed`. `before` stays as it is."""
-    if isinstance(before, MappingProxyType):  # which copies as a whole; `dict` asks it for each entry, and takes seventy times as long
+    if isinstance(before, (dict, MappingProxyType)):  # `dict()` would ask a proxy for each entry, and take seventy times as long
         table = before.copy()
     elif isinstance(before, Edition):
         newer = None if removed else before.next(named)
@@ -91,4 +92,4 @@ def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[
     for name in removed:
         table.pop(name, None)
     table.update(named)
-    return Edition(table, len(table)) if len(table) > SMALL else MappingProxyType(table)
+    return Edition(table, len(table)) if len(table) > SMALL else table

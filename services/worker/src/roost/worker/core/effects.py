@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from roost.cluster.errors import RoostError
+from roost.cluster.values import value
 from roost.worker.core.jobs import Holder, Job, Preload
 from roost.worker.core.residency import Close, StartLoad
 
 __all__ = ["SAY", "SAY_LOAD", "Close", "Effect", "Grant", "Ready", "Refuse", "Say", "StartLoad"]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Grant:
     """The job holds a slot and its model is ready: run it, then let it `leave`."""
 

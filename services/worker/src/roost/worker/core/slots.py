@@ -6,8 +6,6 @@ State: the waiting jobs (a priority queue that raises each by one priority per `
 
 from __future__ import annotations
 
-from collections import Counter
-
 from roost.cluster.errors import NoCapacity
 from roost.placement.queue import PriorityQueue
 from roost.worker.core.jobs import Job
@@ -24,8 +22,8 @@ class Slots:
         self.queue_capacity = queue_capacity
         self.busy = 0
         self._queue: PriorityQueue[Job] = PriorityQueue(capacity=queue_capacity, aging_s=aging_s)
-        self._queued: Counter[str] = Counter()
-        self._running: Counter[str] = Counter()
+        self._queued: dict[str, int] = {}
+        self._running: dict[str, int] = {}
         self._changed: set[str] = set()
 
     @property
@@ -77,7 +75,7 @@ class Slots:
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
         """The job waits, and has waited so long elsewhere. Raises NoCapacity when the queue is full: ask `is_full` first."""
         job.ticket = self._queue.push(job, job.priority, now, waited_s)
-        self._queued[job.model] += 1
+        self._queued[job.model] = self._queued.get(job.model, 0) + 1
         self._changed.add(job.model)
 
     def start_at_once(self, job: Job, now: float) -> bool:
@@ -102,7 +100,7 @@ class Slots:
     def _run(self, job: Job, now: float) -> None:
         job.granted_at = now
         self.busy += 1
-        self._running[job.model] += 1
+        self._running[job.model] = self._running.get(job.model, 0) + 1
         self._changed.add(job.model)
 
     def leave(self, job: Job) -> None:
@@ -123,7 +121,7 @@ def _can_run(job: Job) -> bool:
     return job.lease.residency.can_run
 
 
-def _less(counter: Counter[str], name: str) -> None:
+def _less(counter: dict[str, int], name: str) -> None:
     """One less; a name at zero is forgotten, so that the counter is bounded by what is alive."""
     counter[name] -= 1
     if not counter[name]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import replace
-from types import MappingProxyType
 
 from roost.cluster.change_log import ChangeLog
 from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
@@ -30,7 +29,7 @@ class LearnedTimes:
     def timings(self) -> Mapping[str, ModelTiming]:
         """What is known now, as a value that does not change; the same one while nothing was measured."""
         if self._shown_version != self.log.version:
-            self._shown, self._shown_version = MappingProxyType(self._timings.copy()), self.log.version
+            self._shown, self._shown_version = self._timings.copy(), self.log.version
         return self._shown
 
     def served(self, name: str, service_time_s: float) -> None:

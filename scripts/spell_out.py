@@ -1,0 +1,104 @@
+"""Writes out for mypyc what Python works out by itself, in the copy of a module that is about to be compiled.
+
+mypyc looks a constant up by its name each time unless it is `Final`, and leaves the methods that `dataclass` generates to the interpreter.
+So constants become `Final`, and dataclasses that are not frozen, as those of `roost.cluster.values`, get their methods in writing.
+That adds up to four lines behind each: by so many a traceback is off from the source that lies beside the library.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from typing import NamedTuple
+
+_FUTURE = "from __future__ import annotations"
+_NEEDED = "; from dataclasses import dataclass; from typing import Final"
+
+
+class _Field(NamedTuple):
+    """As source, "" for none. `factory` makes a new default for each instance."""
+
+    name: str
+    annotation: str
+    default: str = ""
+    factory: str = ""
+    is_compared: bool = True
+
+    @property
+    def parameter(self) -> str:
+        if self.factory:
+            return f"{self.name}: {self.annotation} | None = None"
+        return f"{self.name}: {self.annotation}" + (f" = {self.default}" if self.default else "")
+
+    @property
+    def assignment(self) -> str:
+        return f"self.{self.name} = " + (f"{self.factory} if {self.name} is None else {self.name}" if self.factory else self.name)
+
+
+def spelled_out(source: str) -> str:
+    """A module that does the same. Raises ValueError where a dataclass uses what is not known here."""
+    lines = source.split("\n")
+    for statement in ast.parse(source).body:
+        if isinstance(statement, ast.ClassDef):
+            _write_methods(statement, lines)
+        elif isinstance(statement, ast.Assign | ast.AnnAssign):
+            lines[statement.lineno - 1] = _as_final(statement, lines[statement.lineno - 1])
+    return "\n".join(lines).replace(_FUTURE, _FUTURE + _NEEDED, 1)
+
+
+def _as_final(statement: ast.Assign | ast.AnnAssign, line: str) -> str:
+    """`line` is its first one."""
+    target, given = statement.targets[0] if isinstance(statement, ast.Assign) else statement.target, statement.value
+    if isinstance(target, ast.Tuple) and isinstance(given, ast.Tuple) and statement.lineno == statement.end_lineno:
+        pairs = [(ast.unparse(name), ast.unparse(each)) for name, each in zip(target.elts, given.elts, strict=True)]
+        return "; ".join(f"{name}: Final = {each}" for name, each in pairs) if all(_is_constant(name) for name, _ in pairs) else line
+    if not isinstance(target, ast.Name) or not _is_constant(target.id) or "Final" in line:
+        return line
+    kind = f"[{ast.unparse(statement.annotation)}]" if isinstance(statement, ast.AnnAssign) else ""
+    return f"{target.id}: Final{kind} = {line.partition(' = ')[2]}"
+
+
+def _is_constant(name: str) -> bool:
+    """Single letters name types."""
+    return name == "_new_tuple" or (name.isupper() and len(name.lstrip("_")) > 1)
+
+
+def _write_methods(cls: ast.ClassDef, lines: list[str]) -> None:
+    decorator = ast.unparse(cls.decorator_list[0]) if len(cls.decorator_list) == 1 else ""
+    if not decorator.startswith(("value", "dataclass")) or "frozen=True" in decorator:
+        return
+    if decorator not in ("value", "dataclass(slots=True)", "dataclass(eq=False, slots=True)"):
+        raise ValueError(f"{cls.name}: @{decorator} cannot be spelled out; leave its module out of those that are compiled")
+    lines[cls.decorator_list[0].lineno - 1] = "" if cls.bases else "@dataclass(init=False, eq=False)"
+    for each in cls.body if cls.bases else ():  # a generic dataclass fails at import: it becomes a plain class
+        if isinstance(each, ast.AnnAssign):
+            lines[each.lineno - 1] = lines[each.lineno - 1].partition(" = ")[0]
+    lines[(cls.end_lineno or 0) - 1] += "".join(f"\n    {method}" for method in _methods(cls, decorator))
+
+
+def _methods(cls: ast.ClassDef, decorator: str) -> Iterator[str]:
+    fields = [_field(each) for each in cls.body if isinstance(each, ast.AnnAssign)]
+    steps = [each.assignment for each in fields]
+    if any(isinstance(each, ast.FunctionDef) and each.name == "__post_init__" for each in cls.body):
+        steps.append("self.__post_init__()")
+    yield f"def __init__(self, {', '.join(each.parameter for each in fields)}) -> None: {'; '.join(steps)}"
+    if "eq=False" in decorator:
+        return
+    compared = [each.name for each in fields if each.is_compared]
+    alike = " and ".join(f"self.{name} == other.{name}" for name in compared)
+    yield f"def __eq__(self, other: object) -> bool: return self is other or (isinstance(other, {cls.name}) and {alike})"
+    yield f"def __reduce__(self) -> tuple[object, ...]: return {cls.name}, ({''.join(f'self.{each.name}, ' for each in fields)})"
+    if decorator == "value":
+        yield f"def __hash__(self) -> int: return hash(({''.join(f'self.{name}, ' for name in compared)}))"
+
+
+def _field(statement: ast.AnnAssign) -> _Field:
+    name, annotation, given = ast.unparse(statement.target), ast.unparse(statement.annotation), statement.value
+    if not (isinstance(given, ast.Call) and ast.unparse(given.func) == "field"):
+        return _Field(name, annotation, "" if given is None else ast.unparse(given))
+    said = {each.arg: ast.unparse(each.value) for each in given.keywords}
+    if unknown := said.keys() - {"default", "default_factory", "compare", "repr"}:
+        raise ValueError(f"{name}: field({unknown.pop()}=...) cannot be spelled out; leave its module out of those that are compiled")
+    factory = said.get("default_factory", "")
+    made = factory.removeprefix("lambda: ") if factory.startswith("lambda") else factory and f"{factory}()"
+    return _Field(name, annotation, said.get("default", ""), made, said.get("compare") != "False")
