@@ -117,7 +117,7 @@ class CentralPlane:
 
     def report(self, state: WorkerState, stream: int) -> None:
         """A worker's report arrived."""
-        self._deciding.hear(Reported(state, is_streamed=True, stream=stream), self._agenda.now)
+        self._deciding.hear(Reported(state, True, stream), self._agenda.now)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
         """A worker's stream broke."""

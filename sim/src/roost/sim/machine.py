@@ -252,11 +252,11 @@ class Machine:
 
     def _do(self, effect: Effect) -> None:
         match effect:
-            case Say(is_load_only):
-                for listener in self.on_arrival if is_load_only else self.on_change:
+            case Say():
+                for listener in self.on_arrival if effect.is_load_only else self.on_change:
                     listener()
-            case Grant(job):
-                self._work.started(self, self.flights[job], job.lease.residency)
+            case Grant():
+                self._work.started(self, self.flights[effect.job], effect.job.lease.residency)
             case StartLoad(residency):
                 fails_after_s, now = self.fails_after_s(residency.name, self._agenda.now), self._agenda.now
                 if fails_after_s is not None:

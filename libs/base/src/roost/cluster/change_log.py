@@ -8,15 +8,17 @@ MAX_NAMES = 2_048  # remembered; who asks about what lies further back than the 
 class ChangeLog:
     """State: `version`, which counts the changes, and the version of each name's last change, latest last."""
 
-    __slots__ = ("_changed_at", "_forgotten", "version")
+    __slots__ = ("_changed_at", "_forgotten", "_last", "version")
 
     def __init__(self) -> None:
         self.version = 0
         self._changed_at: dict[str, int] = {}
         self._forgotten = 0  # the version of the last change that is not remembered
+        self._last = ""  # the name that changed last: most readers have missed no more
 
     def changed(self, name: str) -> None:
         self.version += 1
+        self._last = name
         changed_at = self._changed_at
         changed_at.pop(name, None)
         changed_at[name] = self.version
@@ -27,6 +29,8 @@ class ChangeLog:
         """The names that have changed after that version, in no order that means anything; None if that is not remembered."""
         if version == self.version:
             return ()
+        if version == self.version - 1:
+            return (self._last,)
         if version < self._forgotten:
             return None
         newer: list[str] = []

@@ -39,7 +39,7 @@ class ServiceTimes:
     def of(self, node_id: str, model: str) -> float | None:
         """Seconds on that worker; None where nobody has measured."""
         usual_s = self.by_model.get(model)
-        return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and self.longer_by_worker else usual_s
+        return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and node_id in self.longer_by_worker else usual_s
 
     def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
         """Take over what a worker has measured of these models since `before`. One that has gone has measured nothing."""

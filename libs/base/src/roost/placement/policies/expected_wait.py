@@ -296,7 +296,9 @@ class ExpectedWait(Policy):
             candidate.filed_at[model] = filed_at
             if filed_at > candidate.filed_below:
                 candidate.keep_filed_below(filed_at)
-            return base_s + FIRST_TOKEN_SHARE * services.longer_s(candidate.node_id, model) if services.longer_by_worker else base_s
+            if candidate.node_id in services.longer_by_worker:
+                return base_s + FIRST_TOKEN_SHARE * services.longer_s(candidate.node_id, model)
+            return base_s
 
         return key
 

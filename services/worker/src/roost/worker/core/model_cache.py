@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from roost.cluster.errors import ModelInUse, ModelTooLarge, NoCapacity, RoostError
+from roost.cluster.values import value
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.residency import CacheEffect, Close, Lease, RefuseLeases, Residency, Stage, StartLoad
 from roost.worker.core.victims import LeastRecentlyUsed, VictimOrder
@@ -33,7 +34,7 @@ _WAITING = Stage.WAITING
 PINNED_RETRY_S = 5.0  # pins go when an operator lets them; asking more often does not help
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Acquired:
     """A new lease, and what its holder found."""
 

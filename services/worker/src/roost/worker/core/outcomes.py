@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable
 
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
@@ -18,14 +18,14 @@ class Outcomes:
     """
 
     def __init__(self) -> None:
-        self.lookups: Counter[CacheResult] = Counter()
+        self.lookups: dict[CacheResult, int] = {}
         self.dropped = 0
         self._unsent: deque[DecisionOutcome] = deque()
         self._unsure: deque[tuple[float, DecisionOutcome]] = deque(maxlen=MAX_OUTCOMES)
 
     def looked_up(self, result: CacheResult) -> None:
         """A request was accepted, with or without a decision behind it."""
-        self.lookups[result] += 1
+        self.lookups[result] = self.lookups.get(result, 0) + 1
 
     def arrived(self, outcome: DecisionOutcome) -> None:
         """The request of a decision has arrived. With 4,096 unsent, the oldest is dropped and counted: its reservation ends by itself."""
@@ -39,9 +39,9 @@ class Outcomes:
 
     def sent(self, count: int, now: float) -> None:
         """The first `count` unsent ones were written to a stream."""
-        for _ in range(min(count, len(self._unsent))):
-            self._unsure.append((now, self._unsent.popleft()))
-        if self._unsure:
+        if count:
+            for _ in range(min(count, len(self._unsent))):
+                self._unsure.append((now, self._unsent.popleft()))
             self._forget(now)
 
     def stream_lost(self, now: float) -> None:

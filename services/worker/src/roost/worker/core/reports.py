@@ -42,7 +42,7 @@ class Reports:
         self.life = Life(epoch)
         self._sequence = 0
         self._versions: dict[int, tuple[int, int]] = {}  # of the statuses and the times, by report
-        self._counted: tuple[int, int, int, int, int] | None = None
+        self._counted = 0  # the sum of the counts, each of which only grows
         self._counts = CacheCounters()
 
     @property
@@ -65,8 +65,7 @@ class Reports:
         state = self.state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
         versions = self._versions
         versions[self._sequence] = (self._core.statuses.log.version, self._core.times.log.version)
-        if len(versions) > MAX_FOLLOWED:
-            del versions[next(iter(versions))]
+        versions.pop(self._sequence - MAX_FOLLOWED, None)
         return state
 
     def state(
@@ -122,7 +121,8 @@ class Reports:
     def _counters(self) -> CacheCounters:
         core = self._core
         lookups = core.outcomes.lookups
-        counted = (lookups.get(_HIT, 0), lookups.get(_COLD_START, 0), lookups.get(_JOIN, 0), core.loads, core.evictions)
+        hits, cold_starts, joins = lookups.get(_HIT, 0), lookups.get(_COLD_START, 0), lookups.get(_JOIN, 0)
+        counted = hits + cold_starts + joins + core.loads + core.evictions
         if counted != self._counted:
-            self._counted, self._counts = counted, CacheCounters(*counted)
+            self._counted, self._counts = counted, CacheCounters(hits, cold_starts, joins, core.loads, core.evictions)
         return self._counts
