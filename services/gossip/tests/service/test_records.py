@@ -22,8 +22,9 @@ from roost.cluster.worker_state import (
     Phase,
     WorkerState,
 )
+from roost.gossip.core.hearing import Hearing, Told
 from roost.gossip.core.publishing import Publishing
-from roost.gossip.core.records import ASKED, MODEL, SIDECAR, Record, SidecarRecord, load_of, records_of, told_by
+from roost.gossip.core.records import ASKED, MODEL, SIDECAR, Record, SidecarRecord, load_of, records_of
 from roost.gossip.protocol.cold_state import MAX_COLD_VALUE_BYTES, ColdLimit, ColdState
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.hot_state import Load
@@ -58,18 +59,33 @@ def written(records: Mapping[str, Record]) -> dict[str, bytes]:
     return {key: record_to_bytes(record) for key, record in records.items()}
 
 
-def read(records: Mapping[str, bytes]) -> dict[str, Record]:
-    found = ((key, record_from_bytes(key, data)) for key, data in records.items())
-    return {key: record for key, record in found if record is not None}
+def told_by(keys: Mapping[str, bytes]) -> Told | None:
+    return Hearing("worker-1", record_from_bytes).told(keys)
+
+
+@given(st.lists(st.tuples(states, catalogues, st.booleans()), min_size=2, max_size=4))
+def test_who_hears_change_after_change_knows_what_a_newcomer_does_and_what_was_heard_before_stays(
+    said: list[tuple[WorkerState, tuple[CatalogueModel, ...] | None, bool]],
+) -> None:
+    hearing, heard = Hearing("worker-1", record_from_bytes), []
+    for state, catalogue, is_broken in said:
+        keys = written(records_of(state, Liveness.LIVE, catalogue))
+        if is_broken:
+            with pytest.raises(InvalidField):
+                hearing.told({**keys, "w": b"\xff"})
+        else:
+            heard.append((hearing.told(keys), keys))
+    assert [told for told, _ in heard] == [told_by(keys) for _, keys in heard]
 
 
 @given(states, catalogues, st.sampled_from([Liveness.LIVE, Liveness.SUSPECT]))
 def test_what_is_told_is_what_is_heard(state: WorkerState, catalogue: tuple[CatalogueModel, ...] | None, liveness: Liveness) -> None:
-    told = told_by("worker-1", read(written(records_of(state, liveness, catalogue))))
+    told = told_by(written(records_of(state, liveness, catalogue)))
     assert told is not None
     assert told.liveness is liveness
     used_bytes = sum(model.size_bytes for model in state.models.values())
     assert told.state == replace(state, catalogue=catalogue, memory_used_bytes=used_bytes)
+    assert told.with_load(Load(), timestamp=0.0, loading_for_s={}) == told.state
 
 
 @given(states, catalogues)
@@ -80,7 +96,7 @@ def test_every_record_fits_a_packet(state: WorkerState, catalogue: tuple[Catalog
 @given(st.dictionaries(st.sampled_from(["w", "m/a", "t/a", "c/a", "f/a", "d/a", "s", "x", "m/"]), st.binary(max_size=40)))
 def test_whatever_another_member_tells_is_read_or_refused(records: Mapping[str, bytes]) -> None:
     with contextlib.suppress(InvalidField):
-        told_by("worker-1", read(records))
+        told_by(records)
 
 
 def state(**fields: object) -> WorkerState:
@@ -95,7 +111,7 @@ def test_a_worker_that_is_gone_holds_nothing_and_one_that_is_away_takes_nothing(
 
 
 def test_a_load_comes_nearer_to_its_end_while_nothing_is_told() -> None:
-    told = told_by("worker-1", records_of(state(), Liveness.LIVE, None))
+    told = told_by(written(records_of(state(), Liveness.LIVE, None)))
     assert told is not None
     nearer = told.with_load(Load(queue_depth=2), timestamp=5.0, loading_for_s={"sim-a": 0.5})
     assert (nearer.models["sim-a"].ready_in_s, nearer.queue_depth, nearer.timestamp) == (1.5, 2, 5.0)
@@ -105,7 +121,7 @@ def test_a_load_comes_nearer_to_its_end_while_nothing_is_told() -> None:
 def test_a_catalogue_that_has_not_arrived_as_a_whole_is_not_taken_for_the_whole() -> None:
     records = records_of(state(), Liveness.LIVE, (CatalogueModel("a", "simulated", 1), CatalogueModel("b", "simulated", 1)))
     del records["c/a"]
-    told = told_by("worker-1", records)
+    told = told_by(written(records))
     assert told is not None
     assert told.state.catalogue is None
 
@@ -157,7 +173,7 @@ def test_only_so_much_is_told_of_failures_as_fits() -> None:
     failing = {f"model-{number:04}": Failing(1, 0, "é" * 200) for number in range(256)}
     replica, counters = Replica(), Counters()
     Publishing(replica.publish, counters, write=record_to_bytes).tell(state(failing=failing), Liveness.LIVE, 0.0)
-    told = told_by("worker-1", read(replica.cold.items()))
+    told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.failing), counters["publish_too_large"]) == (32, 0)
 
@@ -180,13 +196,13 @@ def test_a_worker_with_thousands_of_models_is_told_as_far_as_it_fits() -> None:
     catalogue = tuple(CatalogueModel(name, "simulated", 1) for name in models)
     replica = Replica()
     Publishing(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, catalogue=catalogue), Liveness.LIVE, 0.0)
-    told = told_by("worker-1", read(replica.cold.items()))
+    told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.models), told.state.catalogue) == (500, None)
 
 
 def in_use(replica: Replica) -> bool:
-    told = told_by("worker-1", read(replica.cold.items()))
+    told = told_by(replica.cold.items())
     assert told is not None
     return told.state.models["sim-a"].in_flight > 0
 
@@ -246,6 +262,6 @@ def test_what_others_are_asked_for_is_heard_with_their_workers_state() -> None:
     publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
     publishing.tell(state(), Liveness.LIVE, 30.0)
     publishing.tell_asked(demand, 30.0)
-    told = told_by("worker-1", read(replica.cold.items()))
+    told = told_by(replica.cold.items())
     assert told is not None
     assert dict(told.asked) == {"sim-a": pytest.approx(2.0, rel=0.1)}

@@ -15,7 +15,7 @@ from typing import Protocol
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.cluster.worker_entry import WorkerEntry
 from roost.cluster.worker_state import Liveness
-from roost.gossip.core.records import Record, Told, told_by
+from roost.gossip.core.hearing import Hearing, ReadRecord, Told
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import ColdChanged, Event, Happening, HotChanged, MemberChanged, Peer
 from roost.gossip.protocol.hot_state import Load
@@ -51,10 +51,6 @@ Hear = Callable[[Fact, float], bool]
 """`Decider.hear`, and whatever taps it."""
 
 
-ReadRecord = Callable[[str, bytes], Record | None]
-"""A record from its key and bytes; None for a key that nobody knows. Raises InvalidField."""
-
-
 class Spread(Protocol):
     """What the gossip node knows of others."""
 
@@ -67,17 +63,16 @@ class Spread(Protocol):
 
 @dataclass(slots=True)
 class _Other:
-    """Another member. `told` None: it has no worker, or nothing readable was heard of it. `is_shown`: the view has what was told;
-    `asked` is what the decider knows of what clients ask it for, `loading_since` when each load under way was heard of first,
-    `read` each record with what it was read from.
+    """Another member. `told` None: it has no worker, or nothing readable was heard of it. `is_shown`: the view has its catalogue;
+    `asked` is what the decider knows of what clients ask it for, `loading_since` when each load under way was heard of first.
     """
 
     status: Status
+    hearing: Hearing
     told: Told | None = None
     told_at: float = 0.0
     loading_since: Mapping[str, float] = field(default_factory=dict)
     asked: Rates = ()
-    read: Mapping[str, tuple[bytes, Record | None]] = field(default_factory=dict)
     is_told_anew: bool = True
     is_shown: bool = False
 
@@ -128,7 +123,9 @@ class LocalView:
                 pass
 
     def _other(self, name: str, status: Status) -> _Other:
-        return self._others.setdefault(name, _Other(status))
+        if name not in self._others:
+            self._others[name] = _Other(status, Hearing(name, self._read_record))
+        return self._others[name]
 
     # --- looking ------------------------------------------------------------------------------------
 
@@ -179,7 +176,7 @@ class LocalView:
     def _read(self, name: str, other: _Other, now: float) -> None:
         other.is_told_anew = False
         try:
-            told = told_by(name, self._records(name, other))
+            told = other.hearing.told(self._spread.keys_of(name))
         except InvalidField:
             self._counters.count("records_invalid")
             told = None
@@ -189,16 +186,7 @@ class LocalView:
             loading = {} if told is None else {name: status for name, status in told.state.models.items() if status.ready_in_s}
             since = other.loading_since
             other.loading_since = {name: since[name] if models.get(name) == status else now for name, status in loading.items()}
-        other.told, other.is_shown = told, False
-
-    def _records(self, name: str, other: _Other) -> dict[str, Record]:
-        """What can be understood of what it spreads. Raises InvalidField."""
-        before = other.read
-        other.read = {
-            key: known if (known := before.get(key)) is not None and known[0] == data else (data, self._read_record(key, data))
-            for key, data in self._spread.keys_of(name).items()
-        }
-        return {key: record for key, (_, record) in other.read.items() if record is not None}
+        other.told, other.is_shown = told, other.is_shown and _has_same_catalogue(other.told, told)
 
     def _show(self, name: str, other: _Other, told: Told, now: float) -> None:
         """One member's worker as the decider should know it."""
@@ -212,7 +200,7 @@ class LocalView:
             load,
             timestamp=max(0.0, written_at + self._wall_offset_s),
             loading_for_s={name: now - since for name, since in other.loading_since.items()},
-            has_catalogue=not other.is_shown,
+            has_catalogue=not (other.is_shown and name in self._entries),
         )
         try:
             other.is_shown = self._hear(ToldOf(state, liveness, written_at, written_at - ARRIVAL_S), now)
@@ -226,6 +214,12 @@ class LocalView:
 
     def __repr__(self) -> str:
         return f"<LocalView {len(self._others)} others, {len(self._changed)} changed>"
+
+
+def _has_same_catalogue(before: Told | None, after: Told | None) -> bool:
+    if before is None or after is None:
+        return False
+    return before.state.epoch == after.state.epoch and before.state.catalogue is after.state.catalogue
 
 
 _ORDER = {Liveness.LIVE: 0, Liveness.SUSPECT: 1, Liveness.DEAD: 2}

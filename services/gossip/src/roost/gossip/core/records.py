@@ -1,24 +1,19 @@
 """A worker's state as sidecars spread it: what changes seldom in records under keys, what changes all the time in a `Load`.
 
-`records_of` makes the records of one worker, `told_by` takes them as another sidecar told them, and puts them together to a state. A record
-that is out of its range cannot be made, and a state neither: each raises InvalidField and nothing else.
+`records_of` makes the records of one worker; `hearing` puts them together to a state again. A record that is out of its range cannot be
+made, and a state neither: each raises InvalidField and nothing else.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.names import check_model_name
 from roost.cluster.worker_state import (
     ENOUGH_SAMPLES,
-    MAX_FAILING,
-    NOTHING_FAILS,
-    SOONEST_READY_S,
     CacheCounters,
     CatalogueModel,
     Failing,
@@ -29,7 +24,6 @@ from roost.cluster.worker_state import (
     WorkerState,
 )
 from roost.gossip.protocol.hot_state import Load
-from roost.placement.demand import Rates
 from roost.placement.failures import strikes
 
 SIDECAR: Final = "s"
@@ -99,7 +93,6 @@ class AskedRecord:
 
 Record = SidecarRecord | WorkerRecord | CountersRecord | ModelStatus | ModelTiming | CatalogueModel | Failing | AskedRecord
 """Under MODEL, TIMING, CATALOGUE and FAILING stand what the worker itself reports, by the model's name."""
-R = TypeVar("R", SidecarRecord, WorkerRecord, CountersRecord, ModelStatus, ModelTiming, CatalogueModel, Failing, AskedRecord)
 
 
 def load_of(state: WorkerState, liveness: Liveness) -> Load:
@@ -185,80 +178,3 @@ def asked_records(rates: Mapping[str, float]) -> dict[str, Record]:
     """What a sidecar is asked for, as far as it is told."""
     most = sorted(rates, key=lambda model: (-rates[model], model))[:MAX_TOLD_ASKED]
     return {ASKED + model: AskedRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}
-
-
-# --- being told -----------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Told:
-    """What a sidecar tells of its worker. `state` has no load; `liveness` is its own judgement, `asked` what clients ask it for."""
-
-    state: WorkerState
-    liveness: Liveness
-    asked: Rates = ()
-
-    def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
-        """The worker's state under that load. `timestamp`: when the load was written; `loading_for_s`: how long each load is known of.
-
-        `has_catalogue` False: as a report that leaves the catalogue as it was.
-        """
-        return replace(
-            self.state,
-            models=_nearer(self.state.models, loading_for_s) if loading_for_s else self.state.models,
-            queue_depth=load.queue_depth,
-            busy_slots=load.busy_slots,
-            gpu_utilization=load.gpu_utilization,
-            is_draining=load.is_draining,
-            timestamp=timestamp,
-            catalogue=self.state.catalogue if has_catalogue else None,
-        )
-
-
-def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float]) -> Mapping[str, ModelStatus]:
-    """The models, with loads that much nearer to their end."""
-    return {
-        name: replace(status, ready_in_s=max(SOONEST_READY_S, status.ready_in_s - by_s[name])) if name in by_s else status
-        for name, status in models.items()
-    }
-
-
-def told_by(node_id: str, records: Mapping[str, Record]) -> Told | None:
-    """What the sidecar of that name tells; None if it has told of no worker. Raises InvalidField."""
-    worker = records.get(WORKER)
-    if worker is None:
-        return None
-    if not isinstance(worker, WorkerRecord):
-        raise InvalidField("record", f"of {node_id} is no worker's")
-    models = dict(_under(MODEL, records, ModelStatus))
-    counters = records.get(COUNTERS)
-    catalogue = dict(_under(CATALOGUE, records, CatalogueModel))
-    is_whole = worker.catalogue_models == len(catalogue)  # else a part of it is still on its way
-    return Told(
-        WorkerState(
-            node_id,
-            models,
-            epoch=worker.epoch,
-            address=worker.address,
-            http_address=worker.http_address,
-            peer_address=worker.peer_address,
-            memory_capacity_bytes=worker.memory_capacity_bytes,
-            memory_used_bytes=sum(status.size_bytes for status in models.values()),
-            slots=worker.slots or 1,
-            timings=dict(_under(TIMING, records, ModelTiming)),
-            gpu_source=worker.gpu_source,
-            catalogue=tuple(catalogue[name] for name in sorted(catalogue)) if is_whole else None,
-            failing=dict(islice(_under(FAILING, records, Failing), MAX_FAILING)) or NOTHING_FAILS,
-            cache=counters.counters if isinstance(counters, CountersRecord) else None,
-        ),
-        worker.presence,
-        tuple((model, asked.rate_per_s) for model, asked in islice(_under(ASKED, records, AskedRecord), MAX_TOLD_ASKED)),
-    )
-
-
-def _under(prefix: str, records: Mapping[str, Record], kind: type[R]) -> Iterator[tuple[str, R]]:
-    for key, record in records.items():
-        if key.startswith(prefix):
-            if not isinstance(record, kind):
-                raise InvalidField("record", f"{key!r} is of another kind")
-            yield check_model_name(key.removeprefix(prefix), "record"), record

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
+from itertools import takewhile
 
 from roost.gossip.protocol.messages import ColdDelta, ColdEntry
 from roost.gossip.protocol.versions import successor
@@ -95,8 +96,7 @@ class ColdState:
                 raise ColdLimit(f"a key must have 1-{MAX_COLD_KEY_BYTES} bytes (got {key[:40]!r})")
             if value is not None and len(value) > MAX_COLD_VALUE_BYTES:
                 raise ColdLimit(f"the value of {key[:40]!r} has {len(value)} bytes; at most {MAX_COLD_VALUE_BYTES} are allowed")
-        after = {entry.key: entry for entry in self._entries.values()} | {k: ColdEntry(k, 0, v) for k, v in changes.items()}
-        if len(after) > MAX_COLD_KEYS or sum(entry_bytes(entry) for entry in after.values()) > MAX_COLD_BYTES:
+        if not self._has_room([ColdEntry(key, 0, value) for key, value in changes.items()]):
             raise ColdLimit(f"more than {MAX_COLD_KEYS} keys or {MAX_COLD_BYTES} bytes, deleted keys included")
 
     # --- exchange ---
@@ -108,7 +108,7 @@ class ColdState:
         if held < self.floor:
             complete = ColdDelta(self.owner, 0, self.version, self.floor, True, self.entries())
             return complete if size_of(complete) <= room_bytes else None
-        missing = [entry for entry in reversed(self._entries.values()) if entry.version > held][::-1]
+        missing = list(takewhile(lambda entry: entry.version > held, reversed(self._entries.values())))[::-1]
         room = room_bytes - size_of(ColdDelta(self.owner, held, 0, 0, False, ()))
         fitting = _prefix_that_fits(missing, room)
         if len(fitting) == len(missing):
@@ -129,8 +129,9 @@ class ColdState:
         for entry in news:
             self._put(entry)
         self.version = delta.version
-        self.floor = max(self.floor, delta.floor)
-        self._sweep()
+        if delta.floor > self.floor:
+            self.floor = delta.floor
+            self._sweep()
         return Applied.NEWS
 
     def _replace(self, delta: ColdDelta) -> Applied:
@@ -143,7 +144,7 @@ class ColdState:
         return Applied.NEWS
 
     def _has_room(self, news: list[ColdEntry]) -> bool:
-        keys = len(self._entries.keys() | {entry.key for entry in news})
+        keys = len(self._entries) + len({entry.key for entry in news if entry.key not in self._entries})
         replaced = sum(entry_bytes(self._entries[e.key]) for e in news if e.key in self._entries)
         return keys <= MAX_COLD_KEYS and self._bytes - replaced + sum(map(entry_bytes, news)) <= MAX_COLD_BYTES
 

@@ -138,7 +138,7 @@ class Want:
     cold: tuple[tuple[int, int], ...]  # (owner, version held)
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ColdEntry:
     """One key at one version; value None is a tombstone."""
 
@@ -147,7 +147,7 @@ class ColdEntry:
     value: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ColdDelta:
     """Changes of one owner's keys after `after`, up to `version`, oldest first.
 
