@@ -14,7 +14,7 @@ from roost.service.calling.channel import open_native_channel
 @pytest.fixture(params=[None, open_native_channel], ids=["grpc", "native"])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[StandInCluster]:
     async with AsyncExitStack() as stack:
-        made = StandInCluster(stack, dial_worker=request.param)
+        made = StandInCluster(stack, dial=request.param)
         made.scheduler.address = await made.add_scheduler()
         yield made
 

@@ -56,7 +56,9 @@ from roost.v1 import coordinator_pb2, worker_pb2
 
 
 def client_of(cluster: StandInCluster, timeout_s: float = 5.0) -> RoostClient:
-    return RoostClient(cluster.scheduler.address, timeout_s=timeout_s, rng=random.Random(7), dial_worker=cluster.dial_worker)
+    return RoostClient(
+        cluster.scheduler.address, timeout_s=timeout_s, rng=random.Random(7), dial_worker=cluster.dial, dial_decider=cluster.dial
+    )
 
 
 async def test_schedule_returns_the_decision_with_its_reason(cluster: StandInCluster) -> None:

@@ -38,6 +38,7 @@ class Subject:
 
     def __init__(self) -> None:
         self.written = 0
+        self.may_read = asyncio.Event()
         self.begun = asyncio.Event()
         self.ended = asyncio.Event()
 
@@ -62,11 +63,19 @@ class Subject:
         finally:
             self.ended.set()
 
+    async def echo(self, requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
+        await self.may_read.wait()
+        async for request in requests:
+            if request == b"refuse":
+                raise NoCapacity("enough", 0.5)
+            yield request
+
     def add(self, server: grpc.aio.Server) -> None:
         methods = {"ModelInfer": self.thrice, "ModelConfig": self.pages, "ModelMetadata": self.refuse, "ServerLive": self.hang}
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             name: grpc.unary_stream_rpc_method_handler(method) for name, method in methods.items()
         }
+        handlers["ModelStreamInfer"] = grpc.stream_stream_rpc_method_handler(self.echo)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(NAME, handlers),))
 
 
@@ -210,3 +219,56 @@ async def test_certificates_that_were_renewed_are_shown_from_the_next_connection
         for name in ("client.pem", "client.key", "authority.pem"):
             (shown / name).write_bytes((ours / name).read_bytes())
         assert len(await answers(await begin(channel, "ModelInfer"))) == 3
+
+
+async def converse(channel: grpc.aio.Channel) -> grpc.aio.StreamStreamCall[bytes, bytes]:
+    assert await connected(channel)
+    calling: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(f"/{NAME}/ModelStreamInfer", bytes, bytes)
+    return calling(timeout=60)
+
+
+async def write_pages(call: grpc.aio.StreamStreamCall[bytes, bytes], written: list[int]) -> None:
+    for number in range(PAGES):
+        await call.write(b"%d" % number + PAGE)
+        written.append(number)
+
+
+async def test_a_conversation_goes_back_and_forth_until_it_is_refused(run: Run, subject: Subject) -> None:
+    subject.may_read.set()
+    async with run() as (channel, _):
+        call = await converse(channel)
+        for message in (b"", b"one", 3 * PAGE):
+            await call.write(message)
+            assert await call.read() == message
+        await call.write(b"refuse")
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await call.read()
+        assert isinstance(from_rpc_error(caught.value), NoCapacity)
+        with pytest.raises(asyncio.InvalidStateError):
+            await call.write(b"more")
+
+
+async def test_who_writes_to_a_server_that_does_not_read_waits_holds_up_nobody_and_loses_nothing(run: Run, subject: Subject) -> None:
+    async with run() as (channel, _), asyncio.TaskGroup() as tasks:
+        call, written = await converse(channel), list[int]()
+        tasks.create_task(write_pages(call, written))
+        for _ in range(20):
+            assert await answers(await begin(channel, "ModelInfer", b"m")) == [b"", b"m", b"x"]
+        assert 0 < len(written) < PAGES / 10
+        subject.may_read.set()
+        for number in range(PAGES):
+            assert await call.read() == b"%d" % number + PAGE
+
+
+@pytest.mark.parametrize("how", ["cancelled", "closed"])
+async def test_who_waits_to_write_hears_that_the_call_has_ended(run: Run, how: str) -> None:
+    async with run() as (channel, _):
+        call = await converse(channel)
+        writing = asyncio.create_task(write_pages(call, []))
+        await answers(await begin(channel, "ModelInfer"))
+        if how == "cancelled":
+            call.cancel()
+        else:
+            await channel.close()
+        with pytest.raises(asyncio.InvalidStateError):
+            await writing

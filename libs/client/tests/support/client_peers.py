@@ -313,7 +313,7 @@ class StandInCluster:
     scheduler: StandInScheduler = field(default_factory=StandInScheduler)
     servers: dict[str, grpc.aio.Server] = field(default_factory=dict)
     tls: TlsFiles | None = None
-    dial_worker: Callable[[str], grpc.aio.Channel] | None = None  # how clients of it are to call workers; None: as they do by themselves
+    dial: Callable[[str], grpc.aio.Channel] | None = None  # how clients of it are to call; None: as they do by themselves
 
     async def serve(self, name: str, add: Callable[[grpc.aio.Server], None], here: str = "127.0.0.1:0") -> str:
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])

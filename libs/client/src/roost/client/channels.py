@@ -33,6 +33,8 @@ async def connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
 
 async def _settled(channel: grpc.aio.Channel, timeout_s: float) -> grpc.ChannelConnectivity:
     state = channel.get_state(try_to_connect=True)
+    if state in _SETTLED:  # nearly always, and a timer costs more than all the rest
+        return state
     async with asyncio.timeout(timeout_s):
         while state not in _SETTLED:
             await channel.wait_for_state_change(state)

@@ -68,7 +68,7 @@ class RoostClient:
     Errors are `roost.cluster.errors` (what a server refused), those of `roost.client.errors`, and `RemoteError` for any other status; a
     `tls` file that cannot be used is `CannotStart`. `tls` holds for the scheduler and the workers alike. `draw_id` gives 16 bytes that
     nobody can guess: the name of a generation over all its attempts. `dial_worker` opens the channels to workers, by their
-    addresses, in place of gRPC's own.
+    addresses, in place of gRPC's own; `dial_decider` those on which generations ask for a worker.
     """
 
     def __init__(  # noqa: PLR0913 - each is a choice of its own, and has a default
@@ -81,6 +81,7 @@ class RoostClient:
         rng: Rng | None = None,
         draw_id: Callable[[], bytes] = lambda: secrets.token_bytes(GENERATION_ID_BYTES),
         dial_worker: Callable[[str], grpc.aio.Channel] | None = None,
+        dial_decider: Callable[[str], grpc.aio.Channel] | None = None,
     ) -> None:
         self._deciders = parse_deciders(targets)
         self._timeout_s = timeout_s
@@ -92,7 +93,8 @@ class RoostClient:
         self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)))
         self._prober = DeciderProber(self._deciders, self._channels)
         self._caller = ClusterCaller(self._deciders, self._channels, self._prober.look)
-        self._questions = Questions(self._channels, self._learn)
+        self._question_channels = self._channels if dial_decider is None else ChannelCache(dial_decider)
+        self._questions = Questions(self._question_channels, self._learn)
         self._served_times = ServedTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
 
@@ -106,6 +108,7 @@ class RoostClient:
         """Closes every channel. Calls still running end."""
         await self._prober.close()
         await self._questions.close()
+        await self._question_channels.close()
         await self._worker_channels.close()
         await self._channels.close()
 

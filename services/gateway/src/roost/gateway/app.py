@@ -60,7 +60,9 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
     tenants = None if settings.tenants is None else Tenants(settings.tenants)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as open_things:
-        client = await open_things.enter_async_context(RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial))
+        client = await open_things.enter_async_context(
+            RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial)
+        )
         spans = open_things.enter_context(exporting("gateway"))
         generations = Generations(client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=tenants, spans=spans)
         application: ASGIApp = openai_application(client, generations, max_body_bytes=settings.max_body_bytes)

@@ -20,6 +20,7 @@ from roost.service.front.messages import MessageReader, NotGrpc, TooLarge
 if TYPE_CHECKING:
     from roost.service.calling.connection import ClientConnection
 
+Request = TypeVar("Request")
 Response = TypeVar("Response")
 _CODES: Mapping[bytes, grpc.StatusCode] = {b"%d" % code.value[0]: code for code in grpc.StatusCode}
 _OF_HTTP: Mapping[bytes, grpc.StatusCode] = {
@@ -109,6 +110,10 @@ class NativeAnswers(Generic[Response]):
         await self._ended.wait()
         return cast("grpc.StatusCode", self._code)
 
+    def done(self) -> bool:
+        """Whether it has ended."""
+        return self._code is not None
+
     def cancel(self) -> bool:
         """False if it has ended."""
         if self._code is not None:
@@ -139,3 +144,23 @@ class NativeAnswers(Generic[Response]):
         return grpc.aio.AioRpcError(
             self._code or grpc.StatusCode.UNKNOWN, grpc.aio.Metadata(), grpc.aio.Metadata(*self._trailing), self._details
         )
+
+
+class NativeConversation(Generic[Request, Response]):
+    """A call whose caller goes on writing for as long as it lasts. `read`, `code` and `cancel` are those of its answers."""
+
+    def __init__(self, connection: ClientConnection, answers: NativeAnswers[Response], write: Callable[[Request], bytes]) -> None:
+        self.read, self.code, self.cancel = answers.read, answers.code, answers.cancel
+        self._connection = connection
+        self._answers = answers
+        self._write = write
+
+    async def write(self, request: Request) -> None:
+        """Sends a request as soon as few wait for the server. Raises InvalidStateError if the call has ended: `read` tells how."""
+        connection, answers = self._connection, self._answers
+        while not answers.done():
+            if connection.has_room(answers.stream_id):
+                connection.send(answers.stream_id, self._write(request))
+                return
+            await connection.next_flush()
+        raise asyncio.InvalidStateError("the call has ended")

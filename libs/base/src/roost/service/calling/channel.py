@@ -1,4 +1,4 @@
-"""A channel for calls with one request, in place of gRPC's own where much is received: what such a channel does of which callers here ask.
+"""A channel for calls with many answers, in place of gRPC's own where much is received: what such a channel does of which callers here ask.
 
 State: the connection in use, what is under way to have one, and how that went last. Invariants: at most one attempt at a time; calls that
 have begun stay with their connection, also where its server parts with it, and later ones get another.
@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar, cast
+from typing import Final, TypeVar, cast
 
 import grpc
 
-from roost.service.calling.call import NativeAnswers
+from roost.service.calling.call import NativeAnswers, NativeConversation
 from roost.service.calling.connection import ClientConnection
 from roost.service.channels import CONNECT_TIMEOUT_S
 from roost.service.front.headers import metadata_to_wire
@@ -38,7 +38,7 @@ def open_native_channel(target: str, *, tls: TlsFiles | None = None) -> grpc.aio
 
 
 class NativeChannel:
-    """`get_state`, `wait_for_state_change`, `unary_stream` and `close` are as gRPC's own."""
+    """`get_state`, `wait_for_state_change`, `unary_stream`, `stream_stream` and `close` are as gRPC's own."""
 
     def __init__(self, target: str, tls: TlsFiles | None) -> None:
         self._target = target
@@ -80,22 +80,45 @@ class NativeChannel:
         request_serializer: Callable[[Request], bytes],
         response_deserializer: Callable[[bytes], Response],
         _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code says it
-    ) -> OneMethod[Request, Response]:
+    ) -> Callable[[Request], NativeAnswers[Response]]:
         """What calls that method."""
-        return OneMethod(self, method, request_serializer, response_deserializer)
+
+        def call(request: Request, *, timeout: float | None = None) -> NativeAnswers[Response]:
+            message = request_serializer(request)
+            connection, answers = self.begin(method, response_deserializer, timeout)
+            connection.send(answers.stream_id, message, is_last=True)
+            return answers
+
+        return call
+
+    def stream_stream(
+        self,
+        method: str,
+        request_serializer: Callable[[Request], bytes],
+        response_deserializer: Callable[[bytes], Response],
+        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code says it
+    ) -> Callable[[], NativeConversation[Request, Response]]:
+        """What calls that method; requests are written to the call."""
+
+        def call(*, timeout: float | None = None) -> NativeConversation[Request, Response]:
+            return NativeConversation(*self.begin(method, response_deserializer, timeout), request_serializer)
+
+        return call
 
     def unary_unary(self, method: str, *_: object, **__: object) -> _NotHere:
         """Generated code wants one for every method, called or not."""
         return _NotHere(method)
 
-    def begin(self, method: str, request: bytes, read: Callable[[bytes], Response], timeout_s: float | None) -> NativeAnswers[Response]:
-        """Raises AioRpcError if there is no connection."""
+    def begin(
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None
+    ) -> tuple[ClientConnection, NativeAnswers[Response]]:
+        """A call that has no request yet, and where these go. Raises AioRpcError if there is no connection."""
         if self._connection is None:
             raise grpc.aio.AioRpcError(
                 grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), f"{self._target} is not connected"
             )
         shown = () if self._token is None else metadata_to_wire(self._token.metadata())
-        return self._connection.begin(method, request, read, timeout_s, shown)
+        return self._connection, self._connection.begin(method, read, timeout_s, shown)
 
     def left(self, connection: ClientConnection) -> None:
         """It takes no new calls."""
@@ -141,20 +164,6 @@ class NativeChannel:
 
     def __repr__(self) -> str:
         return f"<NativeChannel {self._target} {self.get_state().name}>"
-
-
-class OneMethod(Generic[Request, Response]):
-    """One method with many answers."""
-
-    def __init__(self, channel: NativeChannel, method: str, write: Callable[[Request], bytes], read: Callable[[bytes], Response]) -> None:
-        self._channel = channel
-        self._method = method
-        self._write = write
-        self._read = read
-
-    def __call__(self, request: Request, *, timeout: float | None = None) -> NativeAnswers[Response]:
-        """Begins a call."""
-        return self._channel.begin(self._method, self._write(request), self._read, timeout)
 
 
 class _NotHere:

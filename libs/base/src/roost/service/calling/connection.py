@@ -16,6 +16,7 @@ import ngh2
 
 from roost.service.calling.call import NativeAnswers
 from roost.service.channels import MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
+from roost.service.front.call import UNSENT_BYTES
 from roost.service.front.connection import CONNECTION_WINDOW_BYTES, SENT_AT_ONCE_BYTES, STREAM_WINDOW_BYTES
 from roost.service.front.headers import Header
 from roost.service.front.messages import ACCEPTED, framed
@@ -49,6 +50,7 @@ class ClientConnection(asyncio.Protocol):
         self._calls: dict[int, NativeAnswers[object]] = {}
         self._is_flush_due = self._is_paused = self._is_lost = False
         self._loop = asyncio.get_running_loop()
+        self._flushed = asyncio.Event()
         self.greeted: asyncio.Future[None] = self._loop.create_future()
         self._hears = cast(
             "Mapping[type[ngh2.Event], Callable[[ngh2.Event], None]]",
@@ -79,12 +81,14 @@ class ClientConnection(asyncio.Protocol):
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error:
+            self._is_lost = True
             self._transport.abort()
             return
+        self._is_flush_due = True  # once, after all that comes of this
         for event in self._h2.events():
             if (hear := self._hears.get(type(event))) is not None:
                 hear(event)
-        self._flush_soon()
+        self._flush()
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -96,6 +100,7 @@ class ClientConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
         self._watch.stop()
+        self._flushed.set()
         if not self.greeted.done():
             self.greeted.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("it closed the connection at once"))
         self._channel.lost(self)
@@ -134,14 +139,13 @@ class ClientConnection(asyncio.Protocol):
     # --- what its channel and its calls do --------------------------------------------------------
 
     def begin(
-        self, method: str, request: bytes, read: Callable[[bytes], Response], timeout_s: float | None, shown: Sequence[Header]
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, shown: Sequence[Header]
     ) -> NativeAnswers[Response]:
         """A call of that method, which has `timeout_s`; `shown` goes with it."""
         headers = [*self._always, (b":path", method.encode()), *_ALWAYS, *shown]
         if timeout_s is not None:
             headers.append((b"grpc-timeout", _timeout(timeout_s)))
         stream_id = self._h2.send_request(headers)
-        self._h2.send_data(stream_id, framed(request), end_stream=True)
         call = NativeAnswers(self, stream_id, read)
         self._calls[stream_id] = cast("NativeAnswers[object]", call)
         if timeout_s is not None:
@@ -149,12 +153,32 @@ class ClientConnection(asyncio.Protocol):
         self._flush_soon()
         return call
 
+    def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
+        """One of a call's requests."""
+        with _unless_over:
+            self._h2.send_data(stream_id, framed(request), end_stream=is_last)
+        self._flush_soon()
+
+    def has_room(self, stream_id: int) -> bool:
+        """Whether few of a call's requests wait for the server or the socket."""
+        with _unless_over:
+            return not self._is_lost and self._h2.queued_body_size(stream_id) <= UNSENT_BYTES
+        return True
+
+    async def next_flush(self) -> None:
+        """Returns when more may have left, or a call may have ended."""
+        self._flushed.clear()
+        await self._flushed.wait()
+
     def give_room(self, stream_id: int, size: int) -> None:
         """The server may send that many bytes more."""
-        if not self._is_lost:
-            with _unless_over:
-                self._h2.acknowledge_received_data(size, stream_id)
-            self._flush_soon()
+        if self._is_lost:
+            return
+        try:
+            self._h2.acknowledge_received_data(size, stream_id)
+        except ngh2.NGH2Error:  # the stream is closed: nobody would send them
+            return
+        self._flush_soon()
 
     def reset(self, stream_id: int) -> None:
         """Nobody wants the call's answers any more."""
@@ -182,6 +206,7 @@ class ClientConnection(asyncio.Protocol):
 
     def _flush(self) -> None:
         self._is_flush_due = False
+        self._flushed.set()
         while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(SENT_AT_ONCE_BYTES)):
             self._transport.write(data)
         if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # its last call after a farewell has ended
