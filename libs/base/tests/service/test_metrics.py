@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -14,6 +15,7 @@ def test_the_exposition_holds_what_every_service_has(registry: CollectorRegistry
     assert {name for name in names if name.startswith("roost_")} == {
         "roost_build_info",
         "roost_event_loop_lag_seconds",
+        "roost_gc_pause_seconds",
         "roost_grpc_handled_total",
         "roost_grpc_handling_seconds",
         "roost_log_write_errors_total",
@@ -34,3 +36,15 @@ async def test_the_lag_of_the_event_loop_is_sampled(registry: CollectorRegistry)
         async with asyncio.timeout(0.2):
             await metrics.measure_event_loop_lag(0.01)
     assert (registry.get_sample_value("roost_event_loop_lag_seconds_count") or 0) > 3
+
+
+async def test_pauses_of_the_garbage_collector_are_told_while_the_service_runs(registry: CollectorRegistry) -> None:
+    measuring = asyncio.create_task(ServiceMetrics("service", registry).measure_event_loop_lag())
+    await asyncio.sleep(0)
+    gc.collect(0)
+    measuring.cancel()
+    await asyncio.wait({measuring})
+    paused_s = registry.get_sample_value("roost_gc_pause_seconds_sum")
+    assert paused_s
+    gc.collect(0)
+    assert registry.get_sample_value("roost_gc_pause_seconds_sum") == paused_s

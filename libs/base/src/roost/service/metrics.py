@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import gc
+import time
+from collections.abc import Iterable, Mapping
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final, NoReturn
 
@@ -76,18 +78,38 @@ class ServiceMetrics:
         self._lag = Histogram(
             "roost_event_loop_lag_seconds", "How late the event loop woke up a timer.", registry=registry, buckets=_LAG_BUCKETS
         )
+        self._pauses = _CollectorPauses(registry)
         registry.register(_LogErrors())
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
         GCCollector(registry=registry)
 
     async def measure_event_loop_lag(self, interval_s: float = LAG_INTERVAL_S) -> NoReturn:
-        """Samples the lag until it is cancelled. Start it in the service's TaskGroup."""
+        """Samples the lag, and times the garbage collector, until it is cancelled. Start it in the service's TaskGroup."""
         loop = asyncio.get_running_loop()
-        while True:
-            due = loop.time() + interval_s
-            await asyncio.sleep(interval_s)
-            self._lag.observe(max(0.0, loop.time() - due))
+        gc.callbacks.append(self._pauses)
+        try:
+            while True:
+                due = loop.time() + interval_s
+                await asyncio.sleep(interval_s)
+                self._lag.observe(max(0.0, loop.time() - due))
+        finally:
+            gc.callbacks.remove(self._pauses)
+
+
+class _CollectorPauses:
+    """Called before and after each collection. That may be while this very thread holds a metric's lock, so it counts without one."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        about = "How long the garbage collector stopped the process."
+        self._pauses = HistogramTally("roost_gc_pause_seconds", about, registry, bounds=_LAG_BUCKETS).series()
+        self._began_at = time.perf_counter()
+
+    def __call__(self, phase: str, _: Mapping[str, int]) -> None:
+        if phase == "start":
+            self._began_at = time.perf_counter()
+        else:
+            self._pauses.observe(time.perf_counter() - self._began_at)
 
 
 class _LogErrors(Collector):
