@@ -125,6 +125,7 @@ bench: $(STAMP) ## decisions by policy and size; recording them; policies on the
 	$(BIN)/python bench/bench_policies.py
 	$(BIN)/python bench/bench_rpc.py
 	$(BIN)/python bench/bench_fronts.py
+	$(BIN)/python bench/bench_fleet.py
 	$(BIN)/python bench/bench_security.py
 	$(BIN)/python bench/bench_traces.py
 	$(BIN)/python bench/bench_gossip.py

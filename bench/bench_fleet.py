@@ -1,0 +1,154 @@
+"""Whether one coordinator carries a large fleet: `python bench/bench_fleet.py [--workers 1000] [--reports 20] [--decisions 5000] [--json]`.
+
+The coordinator is a process as it is shipped. The workers are stand-ins, each with a connection and a `Connect` stream of its own, that
+tell what has changed so many times a second: a model's requests, and the decisions that have named them since. Decisions are asked for on
+one stream, by the clock and not after an answer. Told is what the coordinator itself has counted, and the share of a core that it took.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import statistics
+import tempfile
+import time
+from collections import deque
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import httpx
+import uvloop
+from bench_gateway import await_listening, processor_s, started
+from own_ports import free_port
+from scheduler_beside_echo import MODELS, states
+
+from roost.client.channels import connect
+from roost.cluster.worker_state import CacheCounters, WorkerState
+from roost.service.calling.channel import open_native_channel
+from roost.service.codec import state_to_wire
+from roost.service.open_files import allow_many
+from roost.service.process import freeze_after_start
+from roost.v1.coordinator_pb2 import ConnectRequest
+from roost.v1.coordinator_pb2_grpc import CoordinatorStub
+from roost.v1.messages_pb2 import CACHE_RESULT_HIT, ScheduleRequest
+from roost.v1.scheduler_pb2 import ScheduleStreamRequest, ScheduleStreamResponse
+from roost.v1.scheduler_pb2_grpc import SchedulerStub
+
+TICK_S = 0.002
+WARM_S = 2.0
+ACCEPTED = 'roost_reports_total{result="accepted"}'
+
+
+class Reporter:
+    """One worker's stream. State: its next report."""
+
+    def __init__(self, state: WorkerState, channel: grpc.aio.Channel) -> None:
+        self._call = CoordinatorStub(channel).Connect()
+        self._message = ConnectRequest(report=state_to_wire(replace(state, queue_by_priority=(0,) * 10, cache=CacheCounters())))
+        self.next = self._message.report
+
+    async def begin(self) -> None:
+        await self._call.write(self._message)
+        await self._call.read()
+        del self.next.loaded_models[:], self.next.timings[:], self.next.models[1:]
+
+    async def report(self) -> None:
+        report = self.next
+        report.base_sequence = report.sequence
+        report.sequence += 1
+        report.busy_slots = report.models[0].in_flight = report.sequence % 2
+        await self._call.write(self._message)
+        del report.outcomes[:]
+
+
+class Load:
+    """State: when each unanswered question was due, and how long the others took from then."""
+
+    def __init__(self, reporters: dict[str, Reporter], channel: grpc.aio.Channel) -> None:
+        self.took_s: list[float] = []
+        self._reporters = reporters
+        self._call = SchedulerStub(channel).ScheduleStream()
+        self._due: deque[float] = deque()
+
+    async def send(self, reports_per_s: float, decisions_per_s: float) -> None:
+        reporters, began_at, reported, asked = list(self._reporters.values()), time.monotonic(), 0, 0
+        questions = [ScheduleStreamRequest(request=ScheduleRequest(request_id=name, model_required=name)) for name in MODELS]
+        while True:
+            await asyncio.sleep(TICK_S)
+            passed_s = time.monotonic() - began_at
+            while reported < passed_s * reports_per_s:
+                await reporters[reported % len(reporters)].report()
+                reported += 1
+            while asked < passed_s * decisions_per_s:
+                self._due.append(began_at + asked / decisions_per_s)
+                await self._call.write(questions[asked % len(questions)])
+                asked += 1
+
+    async def hear(self) -> None:
+        while isinstance(answer := await self._call.read(), ScheduleStreamResponse):
+            if answer.HasField("refusal"):
+                raise RuntimeError(f"a request was refused: {answer.refusal}")
+            self.took_s.append(time.monotonic() - self._due.popleft())
+            decided = answer.response
+            self._reporters[decided.worker_id].next.outcomes.add(decision_id=decided.decision_id, cache_result=CACHE_RESULT_HIT)
+
+
+async def measure(options: argparse.Namespace, pid: int, port: int, metrics_port: int) -> dict[str, float]:
+    async with AsyncExitStack() as stack, httpx.AsyncClient(trust_env=False, timeout=60) as http, asyncio.TaskGroup() as tasks:
+
+        async def dial() -> grpc.aio.Channel:
+            channel = open_native_channel(f"127.0.0.1:{port}")
+            stack.push_async_callback(channel.close, None)
+            await connect(channel, 30)
+            return channel
+
+        async def counts() -> tuple[float, ...]:
+            lines = (await http.get(f"http://127.0.0.1:{metrics_port}/metrics")).text.splitlines()
+            told = dict(line.rsplit(" ", 1) for line in lines)
+            return time.monotonic(), processor_s(pid), float(told[ACCEPTED]), float(told["roost_gc_pause_seconds_sum"])
+
+        reporters = {state.node_id: Reporter(state, await dial()) for state in states(options.workers)}
+        await asyncio.gather(*(each.begin() for each in reporters.values()))
+        load = Load(reporters, await dial())
+        freeze_after_start()
+        running = tasks.create_task(load.send(options.workers * options.reports, options.decisions)), tasks.create_task(load.hear())
+        await asyncio.sleep(WARM_S)
+        before = await counts()
+        load.took_s.clear()
+        await asyncio.sleep(options.seconds)
+        seconds, cpu_s, reports, paused_s = (now - then for now, then in zip(await counts(), before, strict=True))
+        for task in running:
+            task.cancel()
+    took_s = statistics.quantiles(load.took_s, n=100)
+    return {
+        "reports_per_s": round(reports / seconds),
+        "decisions_per_s": round(len(load.took_s) / seconds),
+        "share_of_a_core": round(cpu_s / seconds, 2),
+        "decision_ms_p50": round(1000 * took_s[49], 1),
+        "decision_ms_p99": round(1000 * took_s[98], 1),
+        "gc_pauses_ms_per_s": round(1000 * paused_s / seconds, 1),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--workers", type=int, default=1000)
+    parser.add_argument("--reports", type=float, default=20, help="of each worker, a second (default 20, the most that one sends)")
+    parser.add_argument("--decisions", type=float, default=5000, help="a second")
+    parser.add_argument("--seconds", type=float, default=10)
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    allow_many()
+    port, metrics_port = free_port(), free_port()
+    command = "-m", "roost.coordinator", f"--port={port}", f"--metrics-port={metrics_port}"
+    with tempfile.TemporaryDirectory() as folder, started(Path(folder), port, *command) as pid:
+        await_listening(port)
+        row = uvloop.run(measure(options, pid, port, metrics_port))
+    print(json.dumps(row) if options.json else ", ".join(f"{key} {value}" for key, value in row.items()))
+
+
+if __name__ == "__main__":
+    main()
