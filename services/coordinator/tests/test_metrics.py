@@ -7,7 +7,7 @@ import random
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from roost.cluster.errors import InvalidField, UnknownModel, WorkerSuperseded, WorkerUnreachable
+from roost.cluster.errors import UnknownModel, WorkerSuperseded, WorkerUnreachable
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
@@ -150,8 +150,7 @@ def test_the_exposition_is_as_documented() -> None:
     metrics.recorded(True, 120)
     metrics.reported(is_accepted=True)
     metrics.reported(is_accepted=False)
-    with pytest.raises(InvalidField), metrics.counting_bad_reports():
-        raise InvalidField("gpu_utilization", "is wrong")
+    metrics.bad_report()
     superseded = WorkerSuperseded("worker-1", 1, 2)
     for ended_with in (superseded, ExceptionGroup("a stream's tasks", [superseded])):
         with pytest.raises(ExceptionGroup), metrics.counting_superseded():

@@ -6,12 +6,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from types import MappingProxyType
-from typing import Final
+from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.names import MAX_REQUEST_ID, check_model_name
+from roost.cluster.names import MAX_REQUEST_ID, MAX_SEEN, PRIORITIES, check_model_name
 from roost.cluster.worker_state import (
     MAX_FAILING,
     MAX_OUTCOMES,
@@ -63,21 +64,20 @@ _PHASE_OF: Final = {number: phase for phase, number in PHASES.items()}
 _GPU_SOURCE_OF: Final = {number: source for source, number in GPU_SOURCES.items()}
 _CACHE_RESULT_OF: Final = {number: result for result, number in CACHE_RESULTS.items()}
 
-
-_LONGEST_LISTS: Final = (
-    ("loaded_models", MAX_RESIDENT_MODELS),
-    ("models", MAX_RESIDENT_MODELS),
-    ("timings", MAX_TIMINGS),
-    ("outcomes", MAX_OUTCOMES),
-    ("failing", MAX_FAILING),
-    ("removed_models", MAX_RESIDENT_MODELS),
-    ("removed_timings", MAX_TIMINGS),
-)  # of a report
+T = TypeVar("T")
 
 
 def check_length(field: str, length: int, at_most: int) -> None:
     if length > at_most:
         raise InvalidField(field, f"has {length} entries; at most {at_most} are allowed")
+
+
+def listed(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
+    """A repeated field as a list: a loop over the field itself ends with an exception, and takes twice as long. Raises InvalidField."""
+    length = len(entries)
+    if length > at_most:
+        check_length(field, length, at_most)
+    return entries[:] if length else ()
 
 
 # --- models ---------------------------------------------------------------------------------------
@@ -187,9 +187,8 @@ def state_from_wire(wire: state_pb2.WorkerLoadReport) -> WorkerState:
         raise InvalidField("base_sequence", "must be 0 here: a report of changes follows a full one on the same stream")
     if wire.removed_models or wire.removed_timings:
         raise InvalidField("removed_models" if wire.removed_models else "removed_timings", "must be empty in a full report")
-    check_report_lists(wire)
     check_addresses(wire)
-    return state_of(wire, models_from_wire(wire), timings_from_wire(wire), None)
+    return state_of(wire, _resident_from_wire(wire), timings_from_wire(wire), None)
 
 
 def state_of(
@@ -209,12 +208,12 @@ def state_of(
         wire.memory_used_bytes,
         wire.slots or 1,
         wire.busy_slots,
-        tuple(wire.queue_by_priority),
+        _depths_from_wire(wire),
         timings,
         wire.draining,
         _GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
         catalogue_from_wire(wire.catalogue) if wire.HasField("catalogue") else None,
-        tuple(map(_outcome_from_wire, wire.outcomes)),
+        tuple([_outcome_from_wire(each) for each in listed("outcomes", wire.outcomes, MAX_OUTCOMES)]),
         counters_from_wire(wire.cache) if wire.HasField("cache") else None,
         _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
         wire.http_address,
@@ -223,6 +222,7 @@ def state_of(
     )
 
 
+@lru_cache(MAX_SEEN)
 def check_address(address: str, field: str = "address") -> None:
     """Clients dial it, so it must not be anything that gRPC reads as more than a host and a port. Raises InvalidField."""
     if not address:
@@ -241,37 +241,46 @@ def check_addresses(wire: state_pb2.WorkerLoadReport) -> None:
     check_address(wire.peer_address, "peer_address")
 
 
-def check_report_lists(wire: state_pb2.WorkerLoadReport) -> None:
-    """That none is too long. Raises InvalidField."""
-    for field, at_most in _LONGEST_LISTS:
-        length = len(getattr(wire, field))
-        if length > at_most:
-            check_length(field, length, at_most)
-    if wire.queue_by_priority and sum(wire.queue_by_priority) != wire.queue_depth:
-        raise InvalidField("queue_by_priority", f"sums to {sum(wire.queue_by_priority)}, but queue_depth is {wire.queue_depth}")
+def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
+    depths = tuple(listed("queue_by_priority", wire.queue_by_priority, PRIORITIES))
+    if depths and sum(depths) != wire.queue_depth:
+        raise InvalidField("queue_by_priority", f"sums to {sum(depths)}, but queue_depth is {wire.queue_depth}")
+    return depths
 
 
-def models_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelStatus]:
-    """Those that the report lists. Raises InvalidField."""
-    loaded = {check_model_name(name, "loaded_models"): ModelStatus(name, Phase.READY) for name in wire.loaded_models}
-    if len(loaded) != len(wire.loaded_models):
+def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelStatus]:
+    """Those of a full report, by either of its lists."""
+    names, models = listed("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire)
+    loaded = set(names)
+    if len(loaded) != len(names):
         raise InvalidField("loaded_models", "names a model twice")
-    if not wire.models:
-        return MappingProxyType(loaded)
-    models = {status.name: status for status in map(model_from_wire, wire.models)}
-    if len(models) != len(wire.models):
-        raise InvalidField("models", "names a model twice")
-    if loaded and loaded.keys() != {name for name, status in models.items() if status.is_ready}:
+    if not models:
+        return {check_model_name(name, "loaded_models"): ModelStatus(name, Phase.READY) for name in names}
+    if loaded and loaded != {name for name, status in models.items() if status.is_ready}:
         raise InvalidField("loaded_models", "must name the models that `models` lists as ready, or be empty")
-    return MappingProxyType(models)
+    return models
 
 
-def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelTiming]:
+def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]:
+    """Those that the report lists under `models`. Raises InvalidField."""
+    models: dict[str, ModelStatus] = {}
+    for each in listed("models", wire.models, MAX_RESIDENT_MODELS):
+        status = model_from_wire(each)
+        if status.name in models:
+            raise InvalidField("models", "names a model twice")
+        models[status.name] = status
+    return models
+
+
+def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
     """Those that the report lists. Raises InvalidField."""
-    timings = {check_model_name(timing.name, "timings.name"): _timing_from_wire(timing) for timing in wire.timings}
-    if len(timings) != len(wire.timings):
-        raise InvalidField("timings", "names a model twice")
-    return MappingProxyType(timings)
+    timings: dict[str, ModelTiming] = {}
+    for each in listed("timings", wire.timings, MAX_TIMINGS):
+        name = check_model_name(each.name, "timings.name")
+        if name in timings:
+            raise InvalidField("timings", "names a model twice")
+        timings[name] = _timing_from_wire(each)
+    return timings
 
 
 def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
@@ -295,6 +304,7 @@ def _failing_to_wire(name: str, failing: Failing) -> state_pb2.FailingModel:
 
 
 def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, Failing]:
+    check_length("failing", len(wire.failing), MAX_FAILING)
     failing = {
         check_model_name(each.name, "failing.name"): Failing(each.failed_loads, each.lost_calls, each.why, each.silent)
         for each in wire.failing

@@ -42,7 +42,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         wire.deadline_s,
         frozenset(excluded) if excluded else NO_WORKERS,
         wire.allow_queueing,
-        tuple(wire.prefix_blocks),
+        tuple(wire.prefix_blocks[:]),  # see `codec.listed`
     )
     if not wire.tenant:
         return request

@@ -15,14 +15,14 @@ from typing import Final, TypeVar
 from roost.cluster.editions import edited
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
-from roost.cluster.worker_state import CatalogueModel, Changes, ModelStatus, WorkerState
+from roost.cluster.worker_state import MAX_RESIDENT_MODELS, CatalogueModel, Changes, ModelStatus, WorkerState
 from roost.service.channels import MAX_REPORT_BYTES
 from roost.service.codec import (
     MAX_CATALOGUE,
     MAX_TIMINGS,
     check_addresses,
     check_length,
-    check_report_lists,
+    listed,
     model_to_wire,
     models_from_wire,
     rest_to_wire,
@@ -122,20 +122,21 @@ def _changed_state(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> 
             f"must be {before.sequence}, the last report of this worker's life on this stream (got {wire.base_sequence}); "
             "open the stream anew with a full report",
         )
-    check_report_lists(wire)
     if wire.address != before.address or wire.http_address != before.http_address or wire.peer_address != before.peer_address:
         check_addresses(wire)
     if wire.loaded_models:
         raise InvalidField("loaded_models", "must be empty in a report of changes")
     named, measured = models_from_wire(wire), timings_from_wire(wire)
-    models = _changed("models", before.models, named, wire.removed_models)
-    timings = _changed("timings", before.timings, measured, wire.removed_timings)
+    removed = listed("removed_models", wire.removed_models, MAX_RESIDENT_MODELS)
+    forgotten = listed("removed_timings", wire.removed_timings, MAX_TIMINGS)
+    models = _changed("models", before.models, named, removed)
+    timings = _changed("timings", before.timings, measured, forgotten)
     check_length("timings", len(timings), MAX_TIMINGS)
-    changed = (*named, *wire.removed_models)
+    changed = (*named, *removed)
     pinned_bytes = before.pinned_bytes
     for name in changed:
         pinned_bytes += _pinned_bytes(models, name) - _pinned_bytes(before.models, name)
-    changes = Changes(before.sequence, changed, (*measured, *wire.removed_timings), models, timings, pinned_bytes)
+    changes = Changes(before.sequence, changed, (*measured, *forgotten), models, timings, pinned_bytes)
     return state_of(wire, models, timings, changes)
 
 

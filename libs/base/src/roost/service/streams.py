@@ -42,16 +42,20 @@ async def open_writer(call: Answering[T]) -> Write[T]:
     The metadata goes ahead of the first answer: if a cancelled `write` had taken it along, grpc.aio would send it twice and fail.
     """
     await call.send_initial_metadata(())
-    turn = asyncio.Lock()
 
-    async def write_in_turn(answer: T) -> None:
-        await turn.acquire()  # `async with` would cost every answer two more coroutines
+    async def write(answer: T) -> None:
         try:
             await call.write(answer)
         except aio.InternalError as error:
             raise PeerGone from error
-        finally:
-            turn.release()
+
+    if getattr(call, "is_shared", False):  # several may write to it at once
+        return write
+    turn = asyncio.Lock()
+
+    async def write_in_turn(answer: T) -> None:
+        async with turn:
+            await write(answer)
 
     return write_in_turn
 

@@ -8,12 +8,13 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from roost.cluster.errors import InvalidField, WorkerSuperseded
+from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
 from roost.placement.decider import Decider
 from roost.placement.workers_wanted import WorkersWanted
 from roost.service.operating.metrics import CommandMetrics
 from roost.service.scheduler.metrics import DecisionMetrics
+from roost.service.tallies import CounterTally
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # as requests wait
 
@@ -26,10 +27,10 @@ class CoordinatorMetrics(DecisionMetrics):
         workers = Gauge("roost_workers", "Known workers by what is believed of their life.", ["liveness"], registry=registry)
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
-        reports = Counter("roost_reports", "Reports received, by what became of them.", ["result"], registry=registry)
-        self._accepted_reports = reports.labels("accepted")
-        self._stale_reports = reports.labels("stale")
-        self._invalid_reports = reports.labels("invalid")
+        reports = CounterTally("roost_reports", "Reports received, by what became of them.", ["result"], registry)
+        self._accepted_reports = reports.series("accepted")
+        self._stale_reports = reports.series("stale")
+        self._invalid_reports = reports.series("invalid")
         self._superseded = Counter(
             "roost_superseded_streams", "Workers' streams refused or ended because a newer one of that name exists.", registry=registry
         )
@@ -55,7 +56,7 @@ class CoordinatorMetrics(DecisionMetrics):
         self.commands = CommandMetrics(registry)
 
     def reported(self, *, is_accepted: bool) -> None:
-        (self._accepted_reports if is_accepted else self._stale_reports).inc()
+        (self._accepted_reports if is_accepted else self._stale_reports).count()
 
     def compared(self, regret_s: float | None) -> None:
         """A sidecar named a worker for a request, too; None: one that gets nothing new."""
@@ -67,9 +68,9 @@ class CoordinatorMetrics(DecisionMetrics):
         """The sidecar that was asked could not be reached, or named no worker."""
         self._compared["unanswered"].inc()
 
-    def counting_bad_reports(self) -> contextlib.AbstractContextManager[object]:
-        """Around the reading of a report: counts it if it is refused as invalid."""
-        return self._invalid_reports.count_exceptions(InvalidField)
+    def bad_report(self) -> None:
+        """One was refused as invalid."""
+        self._invalid_reports.count()
 
     @contextlib.contextmanager
     def counting_superseded(self) -> Iterator[None]:

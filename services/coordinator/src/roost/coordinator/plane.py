@@ -79,9 +79,9 @@ class CentralPlane:
             raise refusal
         return is_accepted
 
-    def counting_bad_reports(self) -> contextlib.AbstractContextManager[object]:
-        """Around the reading of a report."""
-        return self._metrics.counting_bad_reports()
+    def bad_report(self) -> None:
+        """One was refused as invalid."""
+        self._metrics.bad_report()
 
     def stream_lost(self, worker_id: str, epoch: int, stream: int) -> None:
         """The worker's current stream broke."""

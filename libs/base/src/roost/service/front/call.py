@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, NoReturn, cast
+from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, cast
 
 import grpc
 
@@ -19,7 +19,7 @@ from roost.service.access.guard import Shown
 from roost.service.front.headers import Header, Metadata, metadata_from_wire, seconds_of
 from roost.service.front.inbox import Inbox
 from roost.service.front.messages import ACCEPTED, MessageReader, NotGrpc, Packed, TooLarge, only_message
-from roost.service.front.methods import Method
+from roost.service.front.methods import Method, Read
 from roost.service.interceptors import Context
 from roost.service.prompt import rest_of
 
@@ -34,6 +34,8 @@ _CODE: Final = grpc.StatusCode
 class NativeCall:
     """Made by its connection, which tells it what comes: `begin`, `hear`, and `lose` if the peer goes before the end."""
 
+    is_shared: ClassVar = True  # see `streams.open_writer`
+
     # What few calls ever change stands here once, and costs the others nothing.
     task: asyncio.Task[None] | None = None
     has_answered = False  # the headers have been sent
@@ -43,8 +45,7 @@ class NativeCall:
     _deadline: float | None = None
     _timer: asyncio.TimerHandle | None = None
     _unsent = 0
-    _room: asyncio.Future[None] | None = None
-    _code: grpc.StatusCode | int | None = None
+    _room: asyncio.Event | None = None
     _details = ""
     _trailing: Metadata = ()
     _is_over = False
@@ -55,6 +56,7 @@ class NativeCall:
         self.connection = connection
         self._method = method
         self._headers = headers
+        self._code: grpc.StatusCode | int | None = None
 
     # --- what its connection tells it -------------------------------------------------------------
 
@@ -69,7 +71,7 @@ class NativeCall:
                 self._encoding = fields[b"grpc-encoding"]
                 self._open_inbox()
             if self._method.takes_many:
-                self._start(self._requests(self._inbox or self._open_inbox()))
+                self._start(_Requests(self._inbox or self._open_inbox(), self._method.read, self._refuse))
         except ValueError as error:
             self.lose(_CODE.INTERNAL, str(error))
         except NotGrpc as error:
@@ -131,7 +133,7 @@ class NativeCall:
         """Whether enough of what was answered has left, of which its handler then hears."""
         if self._room is None or self.connection.unsent_bytes(self.stream_id) > UNSENT_BYTES:
             return False
-        _wake(self._room)
+        self._room.set()
         self._room = None
         return True
 
@@ -148,10 +150,10 @@ class NativeCall:
         if self._unsent > UNSENT_BYTES:  # as if nothing had left since it was last looked
             await asyncio.sleep(0)  # now all that can leave does; and others have their turn, however fast this one writes
             self._unsent = connection.unsent_bytes(self.stream_id)
-            if self._unsent > UNSENT_BYTES:
-                self._room = asyncio.get_running_loop().create_future()
+            if self._unsent > UNSENT_BYTES and not self._is_over:
+                self._room = self._room or asyncio.Event()
                 connection.crowded.add(self)
-                await self._room
+                await self._room.wait()
 
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
         """Goes ahead of the first answer."""
@@ -214,15 +216,6 @@ class NativeCall:
         reader = MessageReader(connection.longest, self._encoding)
         self._inbox = Inbox(reader, connection.gate, lambda size: connection.give_room(stream_id, size))
         return self._inbox
-
-    async def _requests(self, inbox: Inbox) -> AsyncIterator[object]:
-        read = self._method.read
-        try:
-            while (message := await inbox.next()) is not None:
-                yield read(message)
-        except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
-            await asyncio.sleep(0)  # which ends its handler
 
     async def _unpack(self, inbox: Inbox, message: Packed) -> None:
         try:
@@ -294,7 +287,33 @@ class NativeCall:
         if self._inbox is not None:
             self._inbox.close()
         if self._room is not None:
-            _wake(self._room)
+            self._room.set()
+
+
+class _Requests:
+    """Those of a call that has many, as its handler reads them."""
+
+    def __init__(self, inbox: Inbox, read: Read, refuse: Callable[[TooLarge | NotGrpc], None]) -> None:
+        self._inbox = inbox
+        self._read = read
+        self._refuse = refuse
+
+    def __aiter__(self) -> _Requests:
+        return self
+
+    async def __anext__(self) -> object:
+        try:
+            message = await self._inbox.next()
+        except (TooLarge, NotGrpc) as error:
+            self._refuse(error)
+            await asyncio.sleep(0)  # which ends its handler
+            message = None
+        if message is None:
+            raise StopAsyncIteration
+        return self._read(message)
+
+    async def aclose(self) -> None:
+        """As of gRPC's own, which is a generator. The inbox is closed with its call."""
 
 
 def _header(call: NativeCall) -> bytes:
@@ -306,8 +325,3 @@ def _names(call: NativeCall) -> tuple[bytes, ...]:
 
 
 SHOWN: Final = Shown(cast("Callable[[Context], bytes]", _header), cast("Callable[[Context], tuple[bytes, ...]]", _names))  # to this door
-
-
-def _wake(waiting: asyncio.Future[None]) -> None:
-    if not waiting.done():
-        waiting.set_result(None)

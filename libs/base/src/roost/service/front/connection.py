@@ -192,8 +192,10 @@ class NativeConnection(asyncio.Protocol):
         """How many bytes that makes."""
         data = framed(message)
         if not self._is_lost:
-            with _unless_over:
+            try:
                 self._h2.send_data(stream_id, data)
+            except ngh2.NGH2Error:  # its peer is gone, of which we hear next
+                return len(data)
             self._flush_soon()
         return len(data)
 

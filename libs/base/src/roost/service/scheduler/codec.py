@@ -35,9 +35,10 @@ def _withdrawn(message: scheduler_pb2.ScheduleStreamRequest) -> InvalidField:
 
 
 def answer_to_wire(answer: Answer, plane: scheduler_pb2.Plane.ValueType) -> scheduler_pb2.ScheduleStreamResponse:
-    request_id, result, number = answer
+    request_id, result, number = answer.request_id, answer.result, answer.number
     if isinstance(result, Decision):  # first: it is the most frequent
-        wire = scheduler_pb2.ScheduleStreamResponse(request_id=request_id, number=number)
+        wire = scheduler_pb2.ScheduleStreamResponse()
+        wire.request_id, wire.number = request_id, number
         write_decision(wire.response, result, plane)
         return wire
     if isinstance(result, RoostError):

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.values import value
 from roost.placement.decision import Decision
 from roost.placement.records import DecisionRecord
 from roost.placement.request import PlacementRequest
@@ -25,7 +26,8 @@ from roost.service.streams import StopSignal, Write, stream_tasks
 MAX_IN_FLIGHT: Final = 1_000  # requests of one stream that wait for a worker; the waiting room of the process is as large
 
 
-class Question(NamedTuple):
+@value
+class Question:
     """One request of a stream, or why it is none: a bad one is answered like any other and the stream lives.
 
     `is_dry_run`: it is asked for where the request would go, and nothing else. With a `number`, which names it on its stream, its asker
@@ -44,7 +46,8 @@ class Question(NamedTuple):
         return self.number or self.request_id
 
 
-class Answer(NamedTuple):
+@value
+class Answer:
     """What is said to the question: its answer, or how it waits. Beside no question: the sidecars that may be asked instead of us."""
 
     request_id: str

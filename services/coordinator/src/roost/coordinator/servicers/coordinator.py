@@ -6,6 +6,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 
 from grpc import aio
 
+from roost.cluster.errors import InvalidField
 from roost.coordinator.codec import downward_to_wire, upward_from_wire
 from roost.coordinator.connections import Connections, Downward
 from roost.coordinator.plane import CentralPlane
@@ -47,8 +48,11 @@ class CoordinatorServicer(OperatorServicer):
 
     @prompt
     async def ReportLoad(self, request: coordinator_pb2.ReportLoadRequest, context: ReportContext) -> coordinator_pb2.ReportLoadResponse:
-        with self._plane.counting_bad_reports():
+        try:
             state = state_from_wire(request.report)
+        except InvalidField:
+            self._plane.bad_report()
+            raise
         check_speaks_for(state.node_id)
         return coordinator_pb2.ReportLoadResponse(accepted=self._plane.report(state, is_streamed=False))
 
@@ -56,10 +60,13 @@ class CoordinatorServicer(OperatorServicer):
         reports = ReportReader()
         with refusing_garbage():
             async for request in requests:
-                with self._plane.counting_bad_reports():
+                try:
                     message = upward_from_wire(request, reports)
                     if request.sidecar_address:
                         check_address(request.sidecar_address, "sidecar_address")
                         check_address(request.sidecar_peer_address, "sidecar_peer_address")
                         self._sidecars.tell(request.report.node_id, request.sidecar_address, request.sidecar_peer_address)
+                except InvalidField:
+                    self._plane.bad_report()
+                    raise
                 yield message
