@@ -30,9 +30,9 @@ from roost.placement.costs import SPARE_SHARE
 from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Ground, Plan, Wish
 from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
-from roost.placement.plans.spare import Spare
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
+from roost.placement.spare import Spare
 
 PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain
 GROWS = 2  # times as many as wait for a load now will when it has ended
@@ -57,7 +57,7 @@ class SpareMemory(Plan):
     def __init__(self, ground: Ground) -> None:
         self._fleet, self._costs, _ = ground
         self._rents = Rents(ground)
-        self._spare = Spare(ground)
+        self._spare = Spare(ground.fleet, ground.costs)
 
     def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
         model, rent = request.model, self._rents.pay(request, choice, backlog, now)

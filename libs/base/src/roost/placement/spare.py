@@ -9,8 +9,9 @@ import math
 from collections.abc import Iterator
 
 from roost.placement.candidate import Candidate
+from roost.placement.costs import Costs
 from roost.placement.demand import WINDOW_S
-from roost.placement.plans.plan import Ground
+from roost.placement.fleet import Fleet
 
 COUNTED_FOR_S = 0.25
 WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked for once a while ago may do with memory that is in use
@@ -19,8 +20,8 @@ WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked
 class Spare:
     """In a decider's first seconds, before the demand is known, any model of the catalogue may be asked for next."""
 
-    def __init__(self, ground: Ground) -> None:
-        self._fleet, self._costs, _ = ground
+    def __init__(self, fleet: Fleet, costs: Costs) -> None:
+        self._fleet, self._costs = fleet, costs
         self._as_of = -math.inf
         self._bytes = 0.0
         self._scarce_bytes = 0.0  # the size of the largest without a home, where there is no more room in one piece than they need
