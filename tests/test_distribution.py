@@ -25,6 +25,13 @@ PACKAGES = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
 BUILD_S = 600.0
 INSTALL_S = 900.0  # some 60 packages from an index or its cache
 UP_S = 300.0
+# Compiled code holds values to their annotations and lets no Python class inherit from it: that shows only where it runs.
+SERVED_COMPILED = (
+    "libs/base/tests/service/test_fronts.py",
+    "services/coordinator/tests/test_scheduling.py",
+    "services/gossip/tests/service/test_sidecars.py",
+    "services/worker/tests/test_servicer.py",
+)
 # What a program that only asks for text must install: Roost itself, and these.
 BARE = {"roost-serving", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}
 MODELS = """
@@ -169,7 +176,7 @@ def starts_a_cluster_that_answers(roost: Path, folder: Path) -> None:
 @pytest.mark.theory
 @pytest.mark.timeout(3 * BUILD_S + INSTALL_S)
 @pytest.mark.skipif(c_compiler() is None, reason="needs a C compiler and Python's headers")
-def test_compiled_cores_decide_as_plain_ones_do_and_take_a_policy_written_in_python(tmp_path: Path) -> None:
+def test_compiled_cores_decide_and_serve_as_plain_ones_do_and_take_a_policy_written_in_python(tmp_path: Path) -> None:
     build = (sys.executable, "-m", "build", "--wheel", "--outdir", tmp_path, ROOT)
     run("env", "HATCH_BUILD_HOOK_ENABLE_CUSTOM=1", "MYPYC_OPT_LEVEL=0", *build, cwd=tmp_path, deadline_s=3 * BUILD_S)
     (wheel,) = tmp_path.glob("*.whl")
@@ -182,3 +189,6 @@ def test_compiled_cores_decide_as_plain_ones_do_and_take_a_policy_written_in_pyt
     plain = run("env", "PYTHONHASHSEED=0", sys.executable, outcomes, cwd=tmp_path, deadline_s=HANGS_S)
     assert plain.splitlines()[-1] == "c b a"
     assert run("env", "PYTHONHASHSEED=0", python, outcomes, cwd=tmp_path, deadline_s=HANGS_S) == plain
+    shutil.unpack_archive(wheel, tmp_path / "compiled", "zip")
+    again = (sys.executable, "-m", "pytest", "-q", "-m", "not slow", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'again'}")
+    run("env", f"PYTHONPATH={tmp_path / 'compiled'}", *again, *SERVED_COMPILED, cwd=ROOT, deadline_s=BUILD_S)
