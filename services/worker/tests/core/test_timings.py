@@ -47,3 +47,13 @@ def test_only_so_many_models_are_remembered_the_latest_measured_ones() -> None:
         times.served(f"m{number}", 1.0)
     assert len(times.timings) == MAX_TIMED_MODELS
     assert "m0" not in times.timings
+
+
+def test_of_short_answers_many_count_and_a_real_change_shows_within_half_a_minute() -> None:
+    times = LearnedTimes()
+    for service_s in [0.05] * 500 + [0.25]:
+        times.served("a", service_s)
+    assert times.expected_service_s("a") == pytest.approx(0.051, rel=0.01)
+    for _ in range(150):
+        times.served("a", 0.2)
+    assert times.expected_service_s("a") == pytest.approx(0.2, rel=0.15)

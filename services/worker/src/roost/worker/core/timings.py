@@ -11,6 +11,9 @@ from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # what one report carries; the least recently measured ones go first
 NEWEST_SHARE = 0.2  # weight of a new load or prompt: about the last ten count
+# A mean of twenty answers misses by a sixth, and deciders take that for slow workers and busy models. Of short ones more count: as many as
+# take that long together, so that a real change shows as soon as one of the demand does.
+SMOOTHED_S, MOST_SAMPLES = 10.0, 200
 UNMEASURED = ModelTiming()
 UNMEASURED_SERVICE_S = 1.0  # a short answer of a small model on one core
 
@@ -21,7 +24,7 @@ class LearnedTimes:
     def __init__(self) -> None:
         self.log = ChangeLog()
         self._timings: dict[str, ModelTiming] = {}
-        self._recent: OrderedDict[str, None] = OrderedDict()
+        self._recent: OrderedDict[str, int] = OrderedDict()  # with the requests that count for its mean
         self._shown: Mapping[str, ModelTiming] = {}
         self._shown_version = 0
 
@@ -35,9 +38,13 @@ class LearnedTimes:
     def served(self, name: str, service_time_s: float) -> None:
         """A completed request of `name` held a slot for so long."""
         known = self._timings.get(name, UNMEASURED)
-        samples = min(known.service_samples + 1, ENOUGH_SAMPLES)
-        mean_s = known.service_time_s + (max(service_time_s, SHORTEST_S) - known.service_time_s) / samples
-        self._keep(name, ModelTiming(mean_s, known.load_time_s, known.prompt_token_s, samples))  # `replace` takes three times as long
+        counted = self._recent.get(name, 0) + 1
+        if counted > ENOUGH_SAMPLES:
+            counted = max(ENOUGH_SAMPLES, min(counted, MOST_SAMPLES, int(SMOOTHED_S / known.service_time_s)))
+        mean_s = known.service_time_s + (max(service_time_s, SHORTEST_S) - known.service_time_s) / counted
+        self._recent[name] = counted
+        # `replace` takes three times as long.
+        self._keep(name, ModelTiming(mean_s, known.load_time_s, known.prompt_token_s, min(counted, ENOUGH_SAMPLES)))
 
     def loaded(self, name: str, load_time_s: float) -> None:
         """A load of `name` took so long."""
@@ -68,7 +75,7 @@ class LearnedTimes:
 
     def _keep(self, name: str, timing: ModelTiming) -> None:
         self._timings[name] = timing
-        self._recent[name] = None
+        self._recent.setdefault(name, 0)
         self._recent.move_to_end(name)
         self.log.changed(name)
         if len(self._timings) > MAX_TIMED_MODELS:
