@@ -98,3 +98,20 @@ def test_a_regime_that_is_lost_in_one_measure_is_worth_playing_again() -> None:
     other = replace(SMALL, models=4)
     played = {SMALL: {"ours": slower, "theirs": OUTCOME}, other: {"ours": OUTCOME, "theirs": slower}}
     assert lost_in_any(played, "ours") == [SMALL]
+
+
+def test_where_models_just_fit_each_is_loaded_once_and_stays() -> None:
+    regime = Regime(workers=5, slots=1, spaces=1, models=5, skew=0.0, service_s=0.05, load_s=3.0, busy=0.7)
+    assert play(Game(regime, "expected-wait", 2)).loads == regime.models
+
+
+@pytest.mark.slow
+def test_a_model_that_outgrows_its_worker_gets_a_copy_although_all_memory_is_in_use() -> None:
+    regime = Regime(workers=5, slots=2, spaces=2, models=10, skew=1.2, service_s=0.05, load_s=3.0, busy=0.85)
+    assert play(Game(regime, "expected-wait", 2)).p95 <= 4 * regime.load_s
+
+
+def test_with_memory_for_all_a_crowd_at_the_first_load_waits_hardly_longer_than_if_everybody_loaded_at_once() -> None:
+    regime = Regime(workers=3, slots=8, spaces=2, models=1, skew=0.0, service_s=3.0, load_s=10.0, busy=0.85)
+    ours, everywhere = (regime.simulation(policy, 3).run(duration_s=30.0).ttfts for policy in ("expected-wait", "least-loaded"))
+    assert sum(ours) <= 1.1 * sum(everywhere)

@@ -156,6 +156,8 @@ def test_those_who_wait_together_wait_shorter() -> None:
         desk = Desk(holding("w", "phi-2", slots=8))
         desk.ask("phi", "phi-2")
         desk.report(holding("w", "phi-2", slots=8, sequence=2, outcomes=desk.outcomes("w")), 0.5)
+        for _ in range(20):  # more are to be expected
+            desk.case.placer.demand.arrived("llama-7b", 1.0)
         for number in range(crowd):
             assert not desk.ask(f"r{number}", now=1.0)
         now = 1.0

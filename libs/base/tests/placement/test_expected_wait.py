@@ -328,8 +328,8 @@ def test_a_copy_is_loaded_beside_a_wait_that_may_well_outlast_it(service_s: floa
     assert found.copy_to == copy_to
 
 
-@pytest.mark.parametrize(("asked", "waits"), [(1, False), (60, True)])
-def test_a_load_is_not_put_off_for_others_to_share_it_where_none_are_expected(asked: int, waits: bool) -> None:  # noqa: FBT001
+@pytest.mark.parametrize(("asked", "waits"), [(1, False), (60, False), (240, True)])
+def test_a_load_is_not_put_off_for_others_to_share_it_where_few_are_expected(asked: int, waits: bool) -> None:  # noqa: FBT001
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * asked):
         case.placer.asked(PlacementRequest("r", model), now)

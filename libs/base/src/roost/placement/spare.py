@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from itertools import accumulate
 
 from roost.placement.candidate import Candidate
 from roost.placement.costs import Costs
@@ -40,6 +41,11 @@ class Spare:
         largest = max(wanted, default=0.0)
         is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in rooms) <= wanted.count(largest)
         self._scarce_bytes = largest if is_scarce else 0.0
+
+    def is_ample(self, there: Candidate) -> bool:
+        """Whether the worker has room for all that it can load at once: then no copy there is in any model's way."""
+        sizes = accumulate(self._costs.estimates.size_bytes(there, name) for name in there.group.loadable)
+        return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
 
     def take(self, size_bytes: float) -> None:
         """Something is loaded that was not wanted when they were counted."""

@@ -4,7 +4,8 @@ Models come to live together by what was asked for first, and popularity drifts.
 that, but all later ones wait again. So their waits are added up as rent, and when the share of it that would be spared has reached the
 price (the loads, and what those wait who ask meanwhile), one of two things is begun:
 
-- a copy on a worker with little to do, in place of a model that others have, too, or that is hardly asked for;
+- a copy on a worker with little to do, in place of a model that others have, too, or that is hardly asked for; in place of any
+  quieter one where a model alone is asked for more than its workers can do;
 - where there is no such model, an exchange: a busy one and a quiet one take each other's place. Each exchange makes the two workers more
   alike by LEAST_GAIN, so a steady demand comes to rest.
 
@@ -30,6 +31,7 @@ from roost.placement.request import PlacementRequest
 
 LEAST_GAP = 0.3  # share of slots by which the home of a copy is less busy
 QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
+OVERRUN = 1.2  # share of slots; beyond 1 by what rates and service times are wrong
 LEAST_GAIN = 0.08  # share of slots; rates that are counted over 30 s are wrong by about as much
 EXCHANGE_CAUTION = 2.0  # times its price: both models are away meanwhile. At 1 drawn clusters waited 1 % longer than without any
 LOOKED_AT = 12  # workers with least to do, and models of each that are cheapest to put out
@@ -88,7 +90,13 @@ class Housing(Plan):
         """Whether nothing else relieves it: no copies that take its requests, no models that wait for memory and change who lives where."""
         fleet = self._fleet
         is_alone = all(fleet.copies(model) == 1 for model in home.ready)
+        if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # it is not the company that crowds it
+            return False
         return is_alone and _is_at_rest(home) and all(map(fleet.has_ready, self._costs.demand.lines))
+
+    def _is_overrun(self, model: str, there: Candidate) -> bool:
+        """Whether its own demand is more than its copies could serve if they had their workers to themselves."""
+        return self._costs.share_of(there, model) > OVERRUN and self._costs.demand.waiting(model) > 0
 
     def _copy(self, model: str, there: Candidate, spared: float) -> _Change | None:
         """`spared`: the share of the waits that it is expected to spare."""
@@ -106,10 +114,12 @@ class Housing(Plan):
         return _Change((load_s + sum(costs.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
 
     def _may_yield(self, resident: str, model: str, there: Candidate) -> bool:
-        """An only copy may where less than one request comes within its load, and models share workers: else it would find no home."""
+        """An only copy may where less than one request comes within its load, or the other's line would grow without end; and models
+        share workers: else it would find no home.
+        """
         costs, copies = self._costs, len(self._fleet.ready_on(resident))
         is_rare = costs.demand.rate(resident, costs.now) * costs.estimates.whole_load_s(there, resident) <= 1.0
-        if copies == 1 and not (is_rare and len(there.ready) > 1):
+        if copies == 1 and not ((is_rare or self._is_overrun(model, there)) and len(there.ready) > 1):
             return False
         return costs.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * costs.share_of(there, model)
 

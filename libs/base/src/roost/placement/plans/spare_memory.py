@@ -7,7 +7,7 @@ miss have to go for it, the price is a whole load. It goes to the worker with ro
 that the demand for its own models keeps least busy. So one request's wait is not weighed against a load that all later ones gain by.
 Nothing is bought beside a model's first load unless its demand would keep the loader's slots busier than CROWDED: a thousand at once that
 are answered in a moment are one load. Before anybody has measured how long answers take, GROWS times those who wait must be more than
-there are slots.
+there are slots. Where a worker has memory for all models, that is reason enough.
 And memory is free for copies only beyond what models without a home will want of it (`Spare`).
 
 Who pays rent has waited already. So a model in demand is also copied into memory that is free when its workers' slots are nearly all
@@ -61,17 +61,24 @@ class SpareMemory(Plan):
 
     def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
         model, rent = request.model, self._rents.pay(request, choice, backlog, now)
+        told = choice.copy_to if isinstance(choice, Patience) else ""
+        if isinstance(choice, Choice) and self._costs_nothing(model, choice.candidate) and self._is_crowded(model, backlog, now):
+            home = self._home(request, told, now, may_replace=False)
+            return () if home is None else (self._bought(home, model, "a crowd waits for its first load, and memory is ample", now),)
         if rent is None or now < rent.looks_at:
             return ()
         load_s = self._rents.load_s(model)
         if rent.paid_s < PRICE_LOADS * load_s or not self._is_crowded(model, backlog, now):
             return ()
-        told = choice.copy_to if isinstance(choice, Patience) else ""
         home = self._home(request, told, now, may_replace=rent.paid_s >= load_s)
         if home is None:
             rent.looks_at = now + LOOK_AGAIN_S
             return ()
         return (self._bought(home, model, f"{rent.told(now)}, a load takes {load_s:.1f} s", now),)
+
+    def _costs_nothing(self, model: str, chosen: Candidate) -> bool:
+        """Whether no rent need be paid first: its first loads are under way, and a copy would be in no model's way."""
+        return model in chosen.loading and not self._fleet.has_ready(model) and self._spare.is_ample(chosen)
 
     def served(self, request: PlacementRequest, now: float) -> Wish | None:
         fleet, model = self._fleet, request.model

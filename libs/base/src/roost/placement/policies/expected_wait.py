@@ -36,6 +36,7 @@ from roost.placement.policies.readers import Readers
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.sampling import draw
+from roost.placement.spare import Spare
 
 # Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
 # tell little of its last.
@@ -76,6 +77,7 @@ class ExpectedWait(Policy):
         self._coming = Coming(fleet)
         self._readers = Readers(fleet, costs)
         self._patience = LateBinding(fleet, costs).patience
+        self._spare = Spare(fleet, costs)
         self._cheapest: tuple[str, ...] = ()
         self._cheapest_as_of = float("-inf")
 
@@ -128,12 +130,19 @@ class ExpectedWait(Policy):
         worth_s = COPY_HASTE * waits_s + first_token_s
         if worth_s <= self._costs.estimates.whole_load_s(holder[0], request.model) or not self._fleet.may_copy(request.model):
             return holder
-        copy = self._best_without(request, considered, worth_s - load_s)
+        copy = None if self._is_rash(holder[0], request.model) else self._best_without(request, considered, worth_s - load_s)
         if copy is None:
             return holder
         if not self._costs.has_room(copy[0], request.model):
             worth_s = waits_s + first_token_s
         return copy if copy[1].total_s + load_s < worth_s else holder
+
+    def _is_rash(self, holder: Candidate, model: str) -> bool:
+        """Whether a copy would take another model's home for a guess: all just fit, and nobody knows yet how long answers take."""
+        estimates, fleet = self._costs.estimates, self._fleet
+        if estimates.is_service_known or fleet.has_ready(model):
+            return False
+        return not self._spare.allows(holder, estimates.size_bytes(holder, model), self._costs.now) and fleet.has_room_for_all()
 
     def _hedge(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best) -> Best | None:
         """A copy that is loaded while the request waits for a slot, which may come far later than expected: it takes what is first.

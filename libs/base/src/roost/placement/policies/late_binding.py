@@ -22,7 +22,9 @@ DEEPEST_QUEUE = 128
 # what the best would have paid.
 PATIENCE = 1.0
 NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
-COMPANY = 0.5  # requests that are expected during a delay, below which the load is only later and not shared
+# Where others lose less than so many loads, and fewer requests than so many are expected during the delay, it would double a cold start's
+# wait and spare hardly a load.
+CHEAP_LOADS, COMPANY = 2.0, 2.0
 
 
 class LateBinding:
@@ -71,7 +73,7 @@ class LateBinding:
         loses_s = PATIENCE * cost.eviction_s
         if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
             return None
-        if loses_s < cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
+        if loses_s < CHEAP_LOADS * cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
             return None
         return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
 
