@@ -118,6 +118,13 @@ def test_a_load_comes_nearer_to_its_end_while_nothing_is_told() -> None:
     assert told.with_load(Load(), timestamp=5.0, loading_for_s={"sim-a": 99.0}).models["sim-a"].ready_in_s == pytest.approx(0.05)
 
 
+@pytest.mark.parametrize(("busy_slots", "queued"), [(1, 5), (2, 0)])
+def test_who_waits_beside_a_free_slot_is_taken_to_wait_for_the_load_under_way(busy_slots: int, queued: int) -> None:
+    told = told_by(written(records_of(state(slots=2), Liveness.LIVE, None)))
+    assert told is not None
+    assert told.with_load(Load(5, busy_slots), timestamp=5.0, loading_for_s={"sim-a": 0.5}).models["sim-a"].queued == queued
+
+
 def test_a_catalogue_that_has_not_arrived_as_a_whole_is_not_taken_for_the_whole() -> None:
     records = records_of(state(), Liveness.LIVE, (CatalogueModel("a", "simulated", 1), CatalogueModel("b", "simulated", 1)))
     del records["c/a"]

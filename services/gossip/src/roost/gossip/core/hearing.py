@@ -65,9 +65,10 @@ class Told:
         `has_catalogue` False: as a report that leaves the catalogue as it was.
         """
         state = self.state
+        held_up = load.queue_depth if load.busy_slots < state.slots else 0  # who waits beside a free slot waits for a load
         return WorkerState(  # `replace` takes three times as long
             state.node_id,
-            _nearer(state.models, loading_for_s) if loading_for_s else state.models,
+            _nearer(state.models, loading_for_s, held_up) if loading_for_s else state.models,
             load.queue_depth,
             load.gpu_utilization,
             timestamp,
@@ -89,12 +90,12 @@ class Told:
         )
 
 
-def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float]) -> Mapping[str, ModelStatus]:
-    """The models, with loads that much nearer to their end."""
-    return {
-        name: replace(status, ready_in_s=max(SOONEST_READY_S, status.ready_in_s - by_s[name])) if name in by_s else status
-        for name, status in models.items()
-    }
+def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
+    """The models, with loads that much nearer to their end, for which so many wait in equal shares: nobody tells who waits for which."""
+    nearer, queued = dict(models), waiting // len(by_s)
+    for name, seconds in by_s.items():
+        nearer[name] = replace(models[name], queued=queued, ready_in_s=max(SOONEST_READY_S, models[name].ready_in_s - seconds))
+    return nearer
 
 
 class Hearing:
