@@ -115,3 +115,9 @@ def test_with_memory_for_all_a_crowd_at_the_first_load_waits_hardly_longer_than_
     regime = Regime(workers=3, slots=8, spaces=2, models=1, skew=0.0, service_s=3.0, load_s=10.0, busy=0.85)
     ours, everywhere = (regime.simulation(policy, 3).run(duration_s=30.0).ttfts for policy in ("expected-wait", "least-loaded"))
     assert sum(ours) <= 1.1 * sum(everywhere)
+
+
+def test_slots_of_short_answers_do_not_stand_idle_while_requests_wait_in_the_decider() -> None:
+    regime = Regime(workers=3, slots=1, spaces=4, models=2, skew=0.0, service_s=0.2, load_s=3.0, busy=0.85)
+    ours, at_once = (mean_of([play(Game(regime, policy, seed)) for seed in (2, 3, 4)]) for policy in ("expected-wait", "least-loaded"))
+    assert ours.mean <= 1.1 * at_once.mean

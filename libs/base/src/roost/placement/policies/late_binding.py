@@ -8,12 +8,16 @@ from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.costs import Costs
 from roost.placement.fleet import Fleet
+from roost.placement.occupancy import ahead_and_free
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.request import PlacementRequest
 
 # A request is bound to a busy worker if it would wait there no longer than this: two reports at the rate at which they come at most, so
 # that a slot that frees has its next request already, and not more, so that the best request can still be chosen.
 LOOKAHEAD_S = 0.1
+# A slot that waits for its report to be answered loses about 10 ms: a twentieth of an answer of 0.2 s, and in a busy cluster a quarter more
+# waiting. So where there is a line, and no better worker is left without a request, a worker whose slots free so soon has its next one.
+NEXT_IN_LINE_S = 0.3
 UNLUCKY = 1.0  # standard deviations, of how many slots free in that time
 # However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
 DEEPEST_QUEUE = 128
@@ -49,17 +53,25 @@ class LateBinding:
         # The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
         waits_there_s = math.inf if cost.load_s else LOOKAHEAD_S
         if cost.queue_s > waits_there_s:
-            waits_there_s = self._waits_there_s(candidate, request.model)
+            waits_there_s = self._waits_there_s(candidate, request)
         return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
 
-    def _waits_there_s(self, candidate: Candidate, model: str) -> float:
+    def _waits_there_s(self, candidate: Candidate, request: PlacementRequest) -> float:
         """How long a request may wait at the worker, not here. Where every worker has the model nobody waits for a better one, and where
         more than one slot frees within LOOKAHEAD_S on average, more than the average may: none of them shall find nothing to do.
         """
+        model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
+        if not ahead and self._is_in_line_for_each(candidate):
+            return NEXT_IN_LINE_S
         if len(self._fleet.ready_on(model)) < len(self._fleet):
             return LOOKAHEAD_S
         turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
         return LOOKAHEAD_S if turn_s >= LOOKAHEAD_S else LOOKAHEAD_S + UNLUCKY * math.sqrt(LOOKAHEAD_S * turn_s)
+
+    def _is_in_line_for_each(self, candidate: Candidate) -> bool:
+        """Whether so many wait here for its models that each of their workers could have one."""
+        lines = self._costs.demand.lines
+        return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready]) >= 1.0
 
     def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
         """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
