@@ -4,24 +4,30 @@
 a closed loop in this process, which ask for models by Zipf's law (0.9) and measure by their own clock. `8x8` are 8 models where there is
 memory for 8. Hits are the scheduler's count, in which a request that waited there for a load is none; loads are those of the time that is
 measured. `--drift 10` makes the model that is asked for least the most wanted every ten seconds. All processes share this machine.
+
+`--policies ray,expected-wait` has the same clients ask Ray Serve's multiplexed models, too (`ray_peer.py`; `ray[serve]` must be installed).
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import importlib
 import json
+import multiprocessing
 import random
 import signal
 import socket
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from time import perf_counter
+from typing import Protocol
 
 from rich.console import Console
 from rich.table import Table
@@ -123,10 +129,10 @@ async def until_ready(client: RoostClient) -> None:
 
 
 class Run:
-    """32 clients in a closed loop; what they measured."""
+    """32 clients in a closed loop; what they measured. `ask` gives the time of the first token."""
 
-    def __init__(self, client: RoostClient, models: list[str], seed: int, drift_s: float) -> None:
-        self.client = client
+    def __init__(self, ask: Callable[[str], Awaitable[float]], models: list[str], seed: int, drift_s: float) -> None:
+        self._ask = ask
         self.models = models
         self.drift_s = drift_s
         self.popularity = Popularity(models, ZIPF)
@@ -146,34 +152,62 @@ class Run:
         while (started := perf_counter()) < ends_at:
             model = self._drifted(self.popularity.choose(self.rng), started)
             try:
-                async with aclosing(self.client.generate(model, PROMPT, max_tokens=1)) as events:
-                    async for event in events:
-                        if isinstance(event, Token) and started >= warm_at:
-                            self.waits_s.append(perf_counter() - started)
-                            self.by_model[model].append(self.waits_s[-1])
+                waited_s = await self._ask(model) - started
             except RoostError as error:
                 self.failed[error.reason] += 1
+                continue
+            if started >= warm_at:
+                self.waits_s.append(waited_s)
+                self.by_model[model].append(waited_s)
 
 
-async def loads_of(client: RoostClient) -> int:
-    state = await client.state()
-    return sum(worker.state.cache.loads for worker in state.workers if worker.state.cache is not None)
+class Asked(Protocol):
+    """A cluster, ours or another's."""
+
+    async def ask(self, model: str) -> float:
+        """When the first token came, by `perf_counter`."""
+
+    async def counts(self) -> tuple[int, float]:
+        """Loads so far, and the share of hits."""
+
+
+class Ours:
+    def __init__(self, client: RoostClient) -> None:
+        self._client = client
+
+    async def ask(self, model: str) -> float:
+        async with aclosing(self._client.generate(model, PROMPT, max_tokens=1)) as events:
+            return min([perf_counter() async for event in events if isinstance(event, Token)])
+
+    async def counts(self) -> tuple[int, float]:
+        state = await self._client.state()
+        return sum(worker.state.cache.loads for worker in state.workers if worker.state.cache is not None), state.cache_hit_rate
+
+
+@asynccontextmanager
+async def serving(policy: str, models: list[str], spaces: int) -> AsyncIterator[Asked]:
+    if policy == "ray":
+        with importlib.import_module("ray_peer").multiplexed(WORKERS, spaces // WORKERS) as theirs:
+            yield theirs
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        async with cluster(policy, models, spaces, Path(folder)) as target, RoostClient(target) as client:
+            await until_ready(client)
+            yield Ours(client)
 
 
 async def measure(policy: str, models: int, spaces: int, duration_s: float, seed: int, drift_s: float) -> Result:
     names = [f"sim-{number:02}" for number in range(models)]
-    with tempfile.TemporaryDirectory() as folder:
-        async with cluster(policy, names, spaces, Path(folder)) as target, RoostClient(target) as client:
-            await until_ready(client)
-            run = Run(client, names, seed, drift_s)
-            begin = perf_counter()
-            async with asyncio.TaskGroup() as tasks:
-                for _ in range(CLIENTS):
-                    tasks.create_task(run.ask(begin + WARM_UP_S, begin + WARM_UP_S + duration_s))
-                await asyncio.sleep(WARM_UP_S)
-                loads_before = await loads_of(client)
-            state = await client.state()
-            loads = await loads_of(client) - loads_before
+    async with serving(policy, names, spaces) as asked:
+        run = Run(asked.ask, names, seed, drift_s)
+        begin = perf_counter()
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(CLIENTS):
+                tasks.create_task(run.ask(begin + WARM_UP_S, begin + WARM_UP_S + duration_s))
+            await asyncio.sleep(WARM_UP_S)
+            loads_before, _ = await asked.counts()
+        loads, hit_rate = await asked.counts()
+    loads -= loads_before
     waits_s = sorted(run.waits_s)
     mean_waits = [sum(waits) / len(waits) for waits in run.by_model.values() if waits]
     return Result(
@@ -182,7 +216,7 @@ async def measure(policy: str, models: int, spaces: int, duration_s: float, seed
         requests=len(waits_s),
         failed=run.failed.total(),
         requests_per_s=len(waits_s) / duration_s,
-        hit_rate=state.cache_hit_rate,
+        hit_rate=hit_rate,
         p50_s=waits_s[len(waits_s) // 2],
         p95_s=waits_s[int(len(waits_s) * 0.95)],
         p99_s=waits_s[int(len(waits_s) * 0.99)],
@@ -196,7 +230,11 @@ async def measure(policy: str, models: int, spaces: int, duration_s: float, seed
     )
 
 
-async def main() -> None:
+def measured(policy: str, models: int, spaces: int, duration_s: float, seed: int, drift_s: float) -> Result:
+    return asyncio.run(measure(policy, models, spaces, duration_s, seed, drift_s))
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(description="Closed-loop clients on a cluster of real processes.")
     parser.add_argument("--policies", default=",".join(POLICIES), help="names, with commas")
     parser.add_argument("--cases", default="6x12,8x8,12x8", help="models x spaces for them, a multiple of the four workers; with commas")
@@ -225,7 +263,8 @@ async def main() -> None:
     for case in asked.cases.split(","):
         models, spaces = map(int, case.split("x"))
         for policy in asked.policies.split(","):
-            result = await measure(policy, models, spaces, asked.duration, asked.seed, asked.drift)
+            with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as own:  # Ray cannot begin twice in one
+                result = own.submit(measured, policy, models, spaces, asked.duration, asked.seed, asked.drift).result()
             if asked.json:
                 print(json.dumps(asdict(result)), flush=True)
             table.add_row(
@@ -245,4 +284,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    main()

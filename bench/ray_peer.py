@@ -1,0 +1,78 @@
+"""Ray Serve's multiplexed models, as `bench_peer_cases.py` asks them: by a handle, without HTTP, and set for throughput.
+
+A replica is like a worker there: two slots, loads of 0.5 s, answers of 20 ms. Unlike one, it may put out a model that is in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import perf_counter
+
+os.environ.setdefault("RAY_SERVE_THROUGHPUT_OPTIMIZED", "1")  # read when it is imported
+os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # else what is left of a handle starts another Ray when this one has ended
+ray, serve = importlib.import_module("ray"), importlib.import_module("ray.serve")  # no dependency of ours, nor of the type checker
+
+SLOTS, LOAD_S, ANSWER_S = 2, 0.5, 0.02
+NAME = "models"
+
+
+class Replica:
+    """Its `load` is put behind Ray's cache."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(SLOTS)
+        self._loads = 0
+
+    async def load(self, name: str) -> str:
+        await asyncio.sleep(LOAD_S)
+        self._loads += 1
+        return name
+
+    async def __call__(self) -> tuple[int, int, bool]:
+        """Who it is, its loads so far, and whether the model was ready."""
+        loads = self._loads
+        await self.load(serve.get_multiplexed_model_id())
+        is_hit = loads == self._loads
+        async with self._slots:
+            await asyncio.sleep(ANSWER_S)
+        return os.getpid(), self._loads, is_hit
+
+
+class Theirs:
+    """State: what the replicas have told with their answers."""
+
+    def __init__(self) -> None:
+        self._handle = serve.get_app_handle(NAME)
+        self._loads: dict[int, int] = {}
+        self._hits: list[bool] = []
+
+    async def ask(self, model: str) -> float:
+        replica, loads, is_hit = await self._handle.options(multiplexed_model_id=model).remote()
+        self._loads[replica] = loads
+        self._hits.append(is_hit)
+        return perf_counter()
+
+    async def counts(self) -> tuple[int, float]:
+        return sum(self._loads.values()), sum(self._hits) / max(1, len(self._hits))
+
+
+@contextmanager
+def multiplexed(replicas: int, models_each: int) -> Iterator[Theirs]:
+    """A Ray of its own on this machine, while the block runs."""
+    ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    ray.init("local", num_cpus=replicas, include_dashboard=False, log_to_driver=False, logging_level="error", _node_ip_address="127.0.0.1")
+    try:
+        serve.start(proxy_location="Disabled")
+        cached = type("Cached", (Replica,), {"load": serve.multiplexed(max_num_models_per_replica=models_each)(Replica.load)})
+        deployment = serve.deployment(cached, num_replicas=replicas, max_ongoing_requests=100, logging_config={"enable_access_log": False})
+        serve.run(deployment.bind(), name=NAME, route_prefix=None)
+        yield Theirs()
+    finally:
+        serve.shutdown()
+        ray.shutdown()
