@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import cast
 
 import grpc
 import ngh2
+import pytest
 from prometheus_client import CollectorRegistry
 
 from roost.service.access.guard import AccessTerms
@@ -19,7 +20,8 @@ from roost.service.front.door import NativeDoor
 from roost.service.metrics import GrpcMetrics
 from roost.service.server import ServiceBinding, rpc_server
 
-MUTATED_STREAMS = int(os.environ.get("MUTATED_STREAMS", "500"))  # 300,000 were read by hand
+MUTATED_STREAMS = int(os.environ.get("MUTATED_STREAMS", "500"))  # a million take minutes: --timeout 0
+PREFACE_BYTES = 24
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
@@ -112,14 +114,37 @@ def mutations(rng: random.Random, count: int) -> Iterator[bytes]:
         yield bytes(stream)
 
 
-async def test_whatever_comes_is_answered_or_ends_its_own_connection() -> None:
+def mutated_frames(rng: random.Random, count: int) -> Iterator[bytes]:
+    """Frames stay whole, so that what follows is read, too: of another kind, stream, flags or content; twice, elsewhere, or not at all."""
+    good, frames = honest(), list[bytes]()
+    rest = good[PREFACE_BYTES:]
+    while rest:
+        size = 9 + int.from_bytes(rest[:3])
+        frames.append(rest[3:size])
+        rest = rest[size:]
+    for _ in range(count):
+        sent = frames.copy()
+        for _ in range(rng.randint(1, 3)):
+            at = rng.randrange(1, len(sent))
+            frame = bytearray(sent.pop(at) if rng.random() < 0.7 else sent[at])
+            place, values = rng.choice([(0, 11), (1, 64), (5, 9), (rng.randrange(len(frame)), 256)])
+            frame[place] = rng.randrange(values)
+            if rng.random() < 0.3:
+                frame[6:] = rng.randbytes(rng.choice([0, 4, 5, 8, 12]))
+            if rng.random() < 0.9:
+                sent.insert(rng.choice([at, rng.randint(1, len(sent))]), bytes(frame))
+        yield good[:PREFACE_BYTES] + b"".join((len(frame) - 6).to_bytes(3) + frame for frame in sent)
+
+
+@pytest.mark.parametrize("mutated", [mutations, mutated_frames])
+async def test_whatever_comes_is_answered_or_ends_its_own_connection(mutated: Callable[[random.Random, int], Iterator[bytes]]) -> None:
     seed = 7
     print(f"seed {seed}, {MUTATED_STREAMS} streams")
     rng, escaped = random.Random(seed), list[dict[str, object]]()
     asyncio.get_running_loop().set_exception_handler(lambda _, what: escaped.append(what))
     door = NativeDoor((), longest=1024, shares_port=False)
     add(door.registry)
-    for stream in mutations(rng, MUTATED_STREAMS):
+    for stream in mutated(rng, MUTATED_STREAMS):
         connection, wire = NativeConnection(door, lives_s=600), Wire()
         connection.connection_made(wire)
         at = 0
