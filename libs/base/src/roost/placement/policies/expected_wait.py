@@ -43,6 +43,7 @@ from roost.placement.spare import Spare
 COPY_HASTE = 1.1
 # What a copy that may not be needed must spare, in loads; more if what it puts out will have to be loaded again some day.
 HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
+BY_CHANCE = 2.0  # standard deviations of a count of requests; at 3 the first seconds of 300 workers have a sixth more at p95
 LOAD_WEIGHT_S = 1e-6
 # Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
 # a decision costs a fifth more.
@@ -138,9 +139,14 @@ class ExpectedWait(Policy):
         return copy if copy[1].total_s + load_s < worth_s else holder
 
     def _is_rash(self, holder: Candidate, model: str) -> bool:
-        """Whether a copy would take another model's home for a guess: all just fit, and nobody knows yet how long answers take."""
+        """Whether a copy would take another model's home for a guess: all just fit, nobody knows yet how long answers take, and the
+        holder has no more requests than chance would give any worker.
+        """
         estimates, fleet = self._costs.estimates, self._fleet
         if estimates.is_service_known or fleet.has_ready(model):
+            return False
+        usual = holder.group.outstanding / len(holder.group.members)
+        if holder.outstanding > usual + BY_CHANCE * math.sqrt(max(1.0, usual)):
             return False
         return not self._spare.allows(holder, estimates.size_bytes(holder, model), self._costs.now) and fleet.has_room_for_all()
 
