@@ -333,8 +333,7 @@ def test_workers_deciders_and_clients_count_the_same_hits_joins_and_cold_starts(
     workers: Counter[str] = Counter()
     for machine in simulation.machines:
         workers.update({result.value: count for result, count in machine.outcomes.lookups.items()})
-    handed_on = sum(request.attempts - 1 for request in records)  # by a sidecar's worker to another one, and looked up by both
-    assert (handed_on, clients - workers) == (workers.total() - 1_500, Counter())
+    assert clients == workers
     assert set(workers) == {"hit", "join", "cold_start"}
     deciders: Counter[str] = Counter()
     for decider in simulation.plane.deciders:  # type: ignore[attr-defined]

@@ -36,7 +36,7 @@ class Arriving(Protocol):
 class Job:
     """One accepted request. Times are the caller's clock; `granted_at` is None until it holds a slot. `number` counts what arrived.
 
-    `may_be_handed_on`: as of who arrives.
+    `may_be_handed_on`: as of who arrives. `is_counted`: among the hits, cold starts and joins that reports tell.
     """
 
     model: str
@@ -48,6 +48,7 @@ class Job:
     ticket: Place | None = field(default=None, repr=False)
     granted_at: float | None = None
     may_be_handed_on: bool = False
+    is_counted: bool = False
 
 
 @dataclass(eq=False, slots=True)

@@ -107,14 +107,16 @@ class WorkerCore:
         result = _JOIN if found is _HIT and request.waited_for_load else found
         job = Job(spec.name, request.priority, now, result, lease, next(self._numbers), may_be_handed_on=request.may_be_handed_on)
         self._holders[lease] = job
-        self.outcomes.looked_up(result)
         self._tell(request.decision_id, result)
         if acquired.effects:
             self._take(acquired.effects)
         if found is _HIT and slots.start_at_once(job, now):
             cache.start(lease)
+            self._count(job)
             self._effects.append(Grant(job))
         else:
+            if not job.may_be_handed_on:
+                self._count(job)
             slots.admit(job, now, waited_s)
             self._grant(now)  # others may wait for a model while a slot is free: who comes for one that is ready passes them
         if found is _HIT:
@@ -139,6 +141,7 @@ class WorkerCore:
             if is_ok and holder.granted_at is not None:
                 self.times.served(holder.model, now - holder.granted_at)
                 self.failures.served(holder.model)
+            self._count(holder)
             self.slots.leave(holder)
         else:
             self._preloads.remove(holder)
@@ -301,6 +304,12 @@ class WorkerCore:
 
     # --- deciding -----------------------------------------------------------------------------------
 
+    def _count(self, job: Job) -> None:
+        """What it found, once, and not while it may still be handed on: the next worker would count it again."""
+        if not job.is_counted:
+            job.is_counted = True
+            self.outcomes.looked_up(job.cache_result)
+
     def _tell(self, decision_id: str, found: CacheResult) -> None:
         """Deciders hear, with the next report, what became of the decision. An id that no report may carry is no decider's."""
         if 0 < len(decision_id) <= MAX_DECISION_ID:
@@ -339,6 +348,8 @@ class WorkerCore:
 
     def _refuse(self, holder: Holder, error: RoostError) -> None:
         if isinstance(holder, Job):
+            if not isinstance(error, HandedOver):
+                self._count(holder)
             self.slots.leave(holder)
         else:
             self._preloads.remove(holder)
@@ -364,6 +375,7 @@ class WorkerCore:
         slots = self.slots
         while slots.may_run and (job := slots.next(now)) is not None:
             self.cache.start(job.lease)
+            self._count(job)
             self._effects.append(Grant(job))
 
     def __repr__(self) -> str:
