@@ -1,7 +1,7 @@
 """How fast the simulator is: requests and events a second from 10 to 1,000 workers. `python bench/bench_sim.py [--json]`.
 
-Each worker has 4 slots and holds 4 of 20 models; exponential service of 1 s at 70 % load, loads of 1 s, least-loaded among holders
-(weighted-score). "fresh": the decider knows everything at once, and all models are in memory. "central": workers report as they do, every
+Each worker has 4 slots and holds 4 of 20 models; exponential service of 1 s at 70 % load, loads of 1 s, placed by the
+default policy. "fresh": the decider knows everything at once, and all models are in memory. "central": workers report as they do, every
 report is built, sent and taken in. "gossip": the protocol itself up to 50 nodes, drawn delays beyond. Times are of one thread's processor
 time.
 """
@@ -74,10 +74,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--requests", type=int, default=REQUESTS)
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
+    parser.add_argument("--workers", type=int, nargs="+", default=SIZES)
     arguments = parser.parse_args()
     results = []
-    for kind in KINDS:
-        for workers in SIZES:
+    for kind in arguments.kinds:
+        for workers in arguments.workers:
             # The protocol of a small cluster runs by time, not by requests: a tenth of them shows as much.
             requests = arguments.requests // 10 if kind == "gossip" and workers <= 50 else arguments.requests
             results.append(measure(kind, workers, requests))

@@ -6,12 +6,14 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
+from roost.cluster.values import value
 from roost.sim.distributions import Distribution, as_distribution, exponential, gamma_time
 
 
-class Arrival(NamedTuple):
+@value
+class Arrival:
     """One request comes. `model` is its place in the list of models where the arrivals decide that, else None."""
 
     at_s: float

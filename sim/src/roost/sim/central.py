@@ -18,7 +18,7 @@ from roost.placement.request import PlacementRequest
 from roost.sim.agenda import Agenda
 from roost.sim.deciding import Deciding
 from roost.sim.flight import Flight
-from roost.sim.links import Board, ReportLink, Reports
+from roost.sim.links import Board, Hears, ReportLink, Reports
 from roost.sim.machine import Machine
 from roost.sim.planes import Asker, Door
 from roost.sim.seeds import rng_for
@@ -51,7 +51,7 @@ MakeDecider = Callable[[ClusterView, str, float], Decider]
 _WORDS = {Life.SUSPECTED: "suspect", Life.DIED: "dead", Life.FORGOTTEN: "forgotten"}
 
 
-class CentralPlane:
+class CentralPlane(Hears):
     """One coordinator; `note` is told what happens to it."""
 
     name = "central"
@@ -66,7 +66,7 @@ class CentralPlane:
         seed: int,
         note: Callable[[str], None],
     ) -> None:
-        self.is_up = False
+        self._is_up = False
         self._agenda = agenda
         self._machines = machines
         self._by_name = {machine.node_id: machine for machine in machines}
@@ -79,9 +79,7 @@ class CentralPlane:
         self._board: Board | None = None
         if knowing.reports is not None:
             rng = rng_for(seed, "links to the coordinator")
-            for machine in machines:
-                link = ReportLink(machine, self, knowing.reports, agenda, rng, outcomes=lambda machine=machine: machine.outcomes)  # type: ignore[misc]
-                self._links.append(link)
+            self._links = [ReportLink(machine, self, knowing.reports, agenda, rng) for machine in machines]
 
     def start(self) -> None:
         """Workers connect, and time begins when their first reports are there."""
@@ -96,10 +94,10 @@ class CentralPlane:
 
     @property
     def answers(self) -> bool:
-        return self.is_up
+        return self._is_up
 
     def ask(self, flight: Flight, request: PlacementRequest, asker: Asker) -> None:
-        if self.is_up:
+        if self._is_up:
             self._deciding.ask(flight, request, asker)
         else:
             asker.unreachable(flight)
@@ -115,26 +113,30 @@ class CentralPlane:
 
     # --- hearing ----------------------------------------------------------------------------------
 
+    @property
+    def is_up(self) -> bool:
+        return self._is_up
+
     def report(self, state: WorkerState, stream: int) -> None:
         """A worker's report arrived."""
         self._deciding.hear(Reported(state, True, stream), self._agenda.now)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
         """A worker's stream broke."""
-        if self.is_up and self._deciding.hear(StreamLost(node_id, epoch, stream), self._agenda.now):
+        if self._is_up and self._deciding.hear(StreamLost(node_id, epoch, stream), self._agenda.now):
             self._note(f"coordinator suspects {node_id}")
 
     def _somebody_changed(self) -> None:
         """Where all is known at once, those who wait are looked at as soon as anything changes."""
-        if self.is_up and self._deciding.awaits_news:
+        if self._is_up and self._deciding.awaits_news:
             self._agenda.at(self._agenda.now, self._renew, None)
 
     def _renew(self, _: None) -> None:
-        if self.is_up and self._deciding.awaits_news:
+        if self._is_up and self._deciding.awaits_news:
             self._refresh()
 
     def _tick(self, life: int) -> None:
-        if life != self._lives or not self.is_up:
+        if life != self._lives or not self._is_up:
             return
         self._deciding.hear(SilenceJudged(TICK_S), self._agenda.now)
         self._agenda.at(self._agenda.now + TICK_S, self._tick, life)
@@ -147,7 +149,7 @@ class CentralPlane:
     # --- falling and rising -----------------------------------------------------------------------
 
     def boot_decider(self) -> None:
-        if self.is_up:
+        if self._is_up:
             return
         self._lives += 1
         is_told = self._knowing.reports is not None
@@ -156,7 +158,7 @@ class CentralPlane:
         self.deciders.append(decider)
         self._deciding = Deciding(self._agenda, decider, load=self._have_done, changed=self._befell)
         self._deciding.refresh = self._refresh
-        self.is_up = True
+        self._is_up = True
         if is_told:
             self._agenda.at(self._agenda.now + TICK_S, self._tick, self._lives)
             if self._lives == 1:
@@ -171,9 +173,9 @@ class CentralPlane:
                 machine.on_change.append(self._somebody_changed)
 
     def crash_decider(self) -> None:
-        if not self.is_up:
+        if not self._is_up:
             return
-        self.is_up = False
+        self._is_up = False
         for link in self._links:
             link.lost()
         for flight, asker in self._deciding.fall():
@@ -182,7 +184,7 @@ class CentralPlane:
     def worker_crashed(self, number: int) -> None:
         if self._links:
             self._links[number].lost()
-        elif self.is_up:
+        elif self._is_up:
             machine = self._machines[number]
             self._deciding.hear(StreamLost(machine.node_id, machine.lives), self._agenda.now)
 
@@ -211,4 +213,4 @@ class CentralPlane:
         return self._deciding.decider.placer
 
     def __repr__(self) -> str:
-        return f"<CentralPlane {self._deciding!r}>" if self.is_up else "<CentralPlane down>"
+        return f"<CentralPlane {self._deciding!r}>" if self._is_up else "<CentralPlane down>"

@@ -7,7 +7,7 @@ has served them: all clients are one client.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -31,7 +31,7 @@ from roost.sim.agenda import Agenda
 from roost.sim.flight import Flight
 from roost.sim.ledger import Ledger
 from roost.sim.machine import Machine
-from roost.sim.planes import Plane
+from roost.sim.planes import Asker, Plane
 from roost.sim.records import FAILED, REFUSED
 from roost.worker.core.jobs import Job
 
@@ -63,6 +63,7 @@ NO_DELAYS = Delays()
 
 USUAL_TIMEOUT_S = 300.0
 _COMPLETED = Completed(FinishReason.LENGTH, Usage(), Timings(), None)
+_RESULTS = {found: found.value for found in CacheResult}  # to ask a member for its value is slow
 _FIRST_TOKEN = Token(0, -1, "")
 _DIED = Lost("the worker died")
 _HANDED_OVER = Declined(HandedOver("its worker"), setback_of(HandedOver("its worker")))
@@ -89,7 +90,7 @@ class Manners:
         )
 
 
-class Clients:
+class Clients(Asker):
     """`ended` is called with each request that is over."""
 
     def __init__(  # noqa: PLR0913  # who talks to everybody
@@ -103,13 +104,12 @@ class Clients:
         *,
         delays: Delays,
         manners: Manners,
-        ended: Callable[[Flight], None],
     ) -> None:
         self._agenda = agenda
         self._doors = {door.name: door for door in plane.doors}
         self._deciders = Deciders(tuple(self._doors)[:1], tuple(self._doors)[1:])
         self._is_probing = False
-        self._machines: Mapping[str, Machine] = {machine.node_id: machine for machine in machines}
+        self._machines = {machine.node_id: machine for machine in machines}
         self._ledger = ledger
         self._rng = rng
         self._delay_rng = delay_rng
@@ -117,7 +117,8 @@ class Clients:
         self._terms = manners.terms()
         self._served_times = ServedTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
-        self._ended = ended
+        self.ended: Callable[[Flight], None] | None = None
+        self._recalls = {model: partial(self._recall, model) for model in ledger.models}
         self._requests: dict[tuple[str, int, bool, Tenant | None], PlacementRequest] = {}
         self._cut: dict[int, float] = {}
         self._held: list[Flight] = []
@@ -133,7 +134,7 @@ class Clients:
             served_s = self._served_times.expected_s((flight.model, flight.output_tokens))
             self._agenda.at(flight.arrival_s + terms.timeout_s, self._time_out, flight)
         flow: Flow[str, Decision] = Flow(
-            terms, self._deciders, self._rng, self._agenda.now, served_s=served_s, recall=partial(self._recall, flight.model)
+            terms, self._deciders, self._rng, self._agenda.now, served_s=served_s, recall=self._recalls[flight.model]
         )
         flight.flow = flow
         self._do(flight, flow.begin(), FAILED)
@@ -147,7 +148,8 @@ class Clients:
                     self._agenda.at(now + self._drawn_s(delays.ask_s), self._ask, (flight, effect))
                 else:
                     self._ask((flight, effect))
-            case Call(decision):
+            case Call():
+                decision = effect.decision
                 machine = self._machines[decision.worker_id]
                 flight.decision = decision
                 self._ledger.sent(flight.number, machine.number, decision.action)
@@ -155,8 +157,8 @@ class Clients:
                     self._agenda.at(now + self._drawn_s(delays.send_s), self._reach, (flight, machine))
                 else:
                     self._reach((flight, machine))
-            case Pause(wait_s):
-                self._agenda.at(now + wait_s, self._wake, flight)
+            case Pause():
+                self._agenda.at(now + effect.wait_s, self._wake, flight)
             case Fail():
                 self._close(flight, otherwise)
 
@@ -189,7 +191,8 @@ class Clients:
         self._do(flight, flow.handle_timer(self._agenda.now), FAILED)
 
     def _ask(self, asked: tuple[Flight, Ask[str]]) -> None:
-        self._doors[asked[1].target].ask(asked[0], self._request(*asked), self)
+        flight, ask = asked
+        self._doors[ask.target].ask(flight, self._request(flight, ask), self)
 
     def _request(self, flight: Flight, ask: Ask[str]) -> PlacementRequest:
         if ask.excluded or ask.deadline_s or flight.excluded:
@@ -298,7 +301,7 @@ class Clients:
             self._known_workers.served(flight.model, flight.decision, job.cache_result)
         if self._terms.is_told and not is_resumed:
             self._served_times.note((flight.model, flight.output_tokens), self._agenda.now - job.granted_at)
-        self._close(flight, job.cache_result.value, reply_s)
+        self._close(flight, _RESULTS[job.cache_result], reply_s)
 
     def _note_wait(self, flight: Flight, job: Job) -> None:
         """Of the worker that told its first token."""
@@ -311,13 +314,15 @@ class Clients:
             load_s = min(queue_s, max(0.0, job.lease.residency.ready_at - job.accepted_at))
             ledger.load_s[number] = load_s
             queue_s -= load_s
-        ledger.queue_s[number] = queue_s
+        if queue_s:
+            ledger.queue_s[number] = queue_s
 
     def _close(self, flight: Flight, result: str, reply_s: float = 0.0) -> None:
         flight.job = None
         attempts = 0 if flight.flow is None else flight.flow.attempt
         self._ledger.close(flight.number, result, self._agenda.now - flight.arrival_s + reply_s, attempts)
-        self._ended(flight)
+        if self.ended is not None:
+            self.ended(flight)
 
     # --- cut networks -----------------------------------------------------------------------------
 

@@ -38,7 +38,7 @@ def deterministic(value_s: float) -> Distribution:
 def exponential(mean_s: float) -> Distribution:
     """Without memory, CV 1."""
     rate = 1.0 / _checked("mean_s", mean_s)
-    return Distribution("exponential", mean_s, 1.0, lambda rng: rng.expovariate(rate))
+    return Distribution("exponential", mean_s, 1.0, lambda rng: -math.log(1.0 - rng.random()) / rate)
 
 
 def gamma_time(mean_s: float, cv: float) -> Distribution:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from roost.cluster.view import NEVER_S, ClusterView
@@ -29,7 +28,6 @@ from roost.sim.machine import Machine
 from roost.sim.planes import Asker, Door
 from roost.sim.seeds import rng_for
 from roost.sim.sidecars import Known, ProtocolKnown, RumouredKnown, Rumours
-from roost.worker.core.outcomes import Outcomes
 
 PROTOCOL_NODES: Final = 50  # of which the protocol costs a few seconds a virtual minute
 WARM_S: Final = 8.0  # before time begins: everybody has heard of everybody
@@ -66,11 +64,6 @@ class _Ear:
         sidecar = self._plane.sidecar(self._number)
         if sidecar is not None:
             sidecar.known.own_lost(node_id)
-
-
-def _outcomes_of(machine: Machine, *, is_second: bool) -> Outcomes:
-    """Of the life that the machine is in."""
-    return machine.further if is_second else machine.outcomes
 
 
 class GossipPlane:
@@ -113,8 +106,7 @@ class GossipPlane:
         for machine in machines:
             if is_second:
                 machine.also_tell()
-            outcomes = partial(_outcomes_of, machine, is_second=is_second)
-            self._links.append(ReportLink(machine, _Ear(self, machine.number), reports, agenda, rng, outcomes=outcomes))
+            self._links.append(ReportLink(machine, _Ear(self, machine.number), reports, agenda, rng, is_second=is_second))
 
     def sidecar(self, number: int) -> _Sidecar | None:
         """None while it is down."""

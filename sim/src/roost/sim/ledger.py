@@ -12,6 +12,7 @@ from roost.placement.decision import Action
 from roost.sim.records import RESULTS, RequestRecord
 
 ACTIONS = ("", *(action.name for action in Action))
+BLOCK = 1_024  # rows that are added at once
 OPEN = 255
 NOWHERE = 65_535
 _ACTION_CODES = {action: ACTIONS.index(action.name) for action in Action}
@@ -36,19 +37,35 @@ class Ledger:
         self.result = array("B")
         self.attempts = array("B")
         self.closed = 0
+        self._opened = 0
 
     def open(self, arrival_s: float, model: int) -> int:
         """A request has arrived: its number."""
-        number = len(self.arrival_s)
-        self.arrival_s.append(arrival_s)
-        self.model.append(model)
-        for column in (self.wait_s, self.ttft_s, self.sojourn_s, self.queue_s, self.load_s):
-            column.append(0.0)
-        self.worker.append(NOWHERE)
-        self.action.append(0)
-        self.result.append(OPEN)
-        self.attempts.append(0)
+        number = self._opened
+        if not number % BLOCK:
+            for column, blank in self._columns():
+                column.frombytes(array(column.typecode, [blank]).tobytes() * BLOCK)
+        self._opened += 1
+        self.arrival_s[number] = arrival_s
+        self.model[number] = model
         return number
+
+    def trim(self) -> None:
+        """No more will arrive: from now on the columns are as long as the ledger."""
+        for column, _ in self._columns():
+            del column[self._opened :]
+
+    def _columns(self) -> list[tuple[array[float] | array[int], int]]:
+        """Each with what it says of a request that has only arrived."""
+        times = (self.arrival_s, self.wait_s, self.ttft_s, self.sojourn_s, self.queue_s, self.load_s)
+        return [
+            *[(each, 0) for each in times],
+            (self.model, 0),
+            (self.worker, NOWHERE),
+            (self.action, 0),
+            (self.result, OPEN),
+            (self.attempts, 0),
+        ]
 
     def sent(self, number: int, worker: int, action: Action) -> None:
         """A decision sends it to a worker; the last one counts."""
@@ -88,7 +105,7 @@ class Ledger:
             )
 
     def __len__(self) -> int:
-        return len(self.arrival_s)
+        return self._opened
 
     def __repr__(self) -> str:
         return f"<Ledger {len(self)} requests, {len(self) - self.closed} open>"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -38,22 +38,20 @@ class Hears(Protocol):
 
 
 class ReportLink:
-    """One worker's stream to one decider.
+    """One worker's stream to one decider. `is_second`: another one hears of its arrivals, too.
 
     State: whether it stands, its number, when it was last heard and when its next change is. Invariant: what was put down for another time,
     or for another stream, is void.
     """
 
-    def __init__(
-        self, machine: Machine, hears: Hears, reports: Reports, agenda: Agenda, rng: Rng, *, outcomes: Callable[[], Outcomes]
-    ) -> None:
+    def __init__(self, machine: Machine, hears: Hears, reports: Reports, agenda: Agenda, rng: Rng, *, is_second: bool = False) -> None:
         self.is_open = False
         self.is_cut = False
         self._machine = machine
         self._hears = hears
         self._reports = reports
         self._agenda = agenda
-        self._outcomes = outcomes
+        self._is_second = is_second
         self._backoff = Backoff(rng)
         self._pace = ReportPace(reports.interval_s)
         self._stream = 0
@@ -99,6 +97,9 @@ class ReportLink:
             self._due_at = now + self._pace.due_in(now)
             self._agenda.at(self._due_at, self._due, self._due_at)
 
+    def _outcomes(self) -> Outcomes:
+        return self._machine.further if self._is_second else self._machine.outcomes
+
     def _retry(self, at: float) -> None:
         if at == self._retry_at:
             self.connect()
@@ -134,7 +135,7 @@ class ReportLink:
 
     def _deliver(self, sent: tuple[WorkerState, int]) -> None:
         if self._hears.is_up:
-            self._hears.report(*sent)
+            self._hears.report(sent[0], sent[1])
 
 
 class Board:

@@ -20,7 +20,6 @@ from roost.sim.clients import NO_DELAYS, Clients, Delays, Manners
 from roost.sim.distributions import Distribution
 from roost.sim.faults import FailingLoads, Fault
 from roost.sim.fleet_of import build_of, catalogue_of, equal_models, speeds_of
-from roost.sim.flight import Flight
 from roost.sim.ledger import Ledger
 from roost.sim.links import Reports
 from roost.sim.machine import UNBOUNDED, Machine, Tier
@@ -29,6 +28,7 @@ from roost.sim.plane_of import DeciderFactory, GossipSetting, PlaneParts, knowin
 from roost.sim.popularity import Popularity, uniform
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
+from roost.sim.traffic import ClosedTraffic, OpenTraffic, Traffic
 from roost.sim.work import DrawnWork, TokenWork, Work
 from roost.sim.workload import Ask, Drawn, Tokens, drawn_asks, with_service
 
@@ -157,7 +157,6 @@ class Simulation:
             rng_for(seed, "delays"),
             delays=delays,
             manners=Manners(max_attempts, timeout_s, may_queue),
-            ended=self._ended,
         )
         self._mishaps = Mishaps(self.agenda, self.machines, self.plane, self._clients, faults, self.note)
         self._sampler = Sampler(self.agenda, self.machines, slots=slots, every_s=sample_s)
@@ -165,20 +164,17 @@ class Simulation:
         if len(popularity.shares) != len(specs):
             raise ValueError(f"popularity is of {len(popularity.shares)} models and there are {len(specs)}")
         lengths = (tokens or Tokens()) if self.is_served_by_tokens else tokens
-        self._drawn = Drawn(seed, popularity, lengths, drawn_service)
-        self._loop = arrivals if isinstance(arrivals, ClosedLoop) else None
-        self._asks: Iterator[Ask] = iter(())
-        if trace is not None:
-            self._asks = with_service(in_order(trace, len(specs)), drawn_service, seed)
-        elif arrivals is not None and not isinstance(arrivals, ClosedLoop):
+        drawn = Drawn(seed, popularity, lengths, drawn_service)
+        parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
+        self._traffic: Traffic
+        if arrivals is None:
+            self._traffic = OpenTraffic(*parts, with_service(in_order(trace or (), len(specs)), drawn_service, seed))
+        elif isinstance(arrivals, ClosedLoop):
+            self._traffic = ClosedTraffic(*parts, loop=arrivals, drawn=drawn, rng=rng_for(seed, "think"))
+        else:
             stream = Renewal(arrivals) if isinstance(arrivals, Distribution) else arrivals
-            self._asks = drawn_asks(stream, rng_for(seed, "arrivals"), self._drawn)
-        self._think_rng = rng_for(seed, "think")
-        self._most = 0
-        self._last_s = float("inf")
-        self._is_asking = True
+            self._traffic = OpenTraffic(*parts, drawn_asks(stream, rng_for(seed, "arrivals"), drawn))
         self._has_run, self._is_of_trace = False, trace is not None
-        self._homes = min(workers, setting.entries_of(workers))
 
     # --- running ----------------------------------------------------------------------------------
 
@@ -193,17 +189,17 @@ class Simulation:
         if self._has_run:
             raise ValueError("a simulation runs once; make another one")
         self._has_run = True
-        self._most = requests if requests is not None else 1 << 62
-        self._last_s = duration_s if duration_s is not None else float("inf")
+        last_s = math.inf if duration_s is None else duration_s
         self.plane.start()
         self._mishaps.start()
-        self._sampler.start(self._last_s, lambda: not self._is_asking and self.ledger.closed == len(self.ledger))
-        self._begin()
+        self._sampler.start(last_s, self._traffic.has_ended)
+        self._traffic.begin(requests, duration_s)
         is_over = partial(self._is_over, progress)
         with _rare_collections():
-            self.agenda.run_until(self._last_s, is_over, look_every=LOOK_EVERY)
-            self._is_asking = False
-            self.agenda.run_until(self._last_s + DRAIN_S, is_over, look_every=LOOK_EVERY)
+            self.agenda.run_until(last_s, is_over, look_every=LOOK_EVERY)
+            self._traffic.is_asking = False
+            self.agenda.run_until(last_s + DRAIN_S, is_over, look_every=LOOK_EVERY)
+        self.ledger.trim()
         ran_s = duration_s if duration_s is not None else self.agenda.now
         totals = {
             "events": float(self.agenda.handled),
@@ -221,47 +217,8 @@ class Simulation:
     def _is_over(self, progress: Progress | None) -> bool:
         if progress is not None:
             progress(self.agenda.now, len(self.ledger))
-        if self._is_asking or self.ledger.closed < len(self.ledger):
-            return False
-        return self._last_s == float("inf") or self.agenda.now >= self._last_s
-
-    def _begin(self) -> None:
-        if self._loop is None:
-            self._next_arrival()
-            return
-        for client in range(self._loop.clients):
-            self.agenda.at(self._loop.ramp_s * client / self._loop.clients, self._client_asks, client)
-
-    # --- arrivals ---------------------------------------------------------------------------------
-
-    def _next_arrival(self) -> None:
-        ask = next(self._asks, None)
-        if ask is None or ask.at_s > self._last_s or len(self.ledger) >= self._most:
-            self._is_asking = False
-            return
-        self.agenda.arrival(ask.at_s, self._arrive, ask)
-
-    def _arrive(self, ask: Ask) -> None:
-        self._start(ask, -1)
-        self._next_arrival()
-
-    def _client_asks(self, client: int) -> None:
-        if len(self.ledger) >= self._most or self.agenda.now >= self._last_s or not self._is_asking:
-            self._is_asking = False
-            return
-        self._start(self._drawn.ask(self.agenda.now), client)
-
-    def _start(self, ask: Ask, client: int) -> None:
-        number = self.ledger.open(ask.at_s, ask.model)
-        flight = Flight(number, self.models[ask.model].name, ask.at_s, ask.service_s, ask.prompt_tokens, ask.output_tokens, client)
-        flight.priority, flight.tenant, flight.excluded = ask.priority, ask.tenant, ask.excluded
-        if self.plane_name != "central":
-            flight.home = (number if client < 0 else client) % self._homes  # each by the next sidecar in turn; a client by its own
-        self._clients.begin(flight)
-
-    def _ended(self, flight: Flight) -> None:
-        if flight.client >= 0 and self._loop is not None:
-            self.agenda.at(self.agenda.now + self._loop.think.sample(self._think_rng), self._client_asks, flight.client)
+        last_s = self._traffic.last_s
+        return self._traffic.has_ended() and (last_s == math.inf or self.agenda.now >= last_s)
 
     def note(self, what: str) -> None:
         """Something happened that a reader of the run wants to know."""

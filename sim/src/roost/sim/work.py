@@ -60,7 +60,7 @@ class Loads:
         return self._load_s[spec.name] if self._drawn is None else self._drawn.mean
 
 
-class DrawnWork(Loads):
+class DrawnWork(Loads, Work):
     """`first_share` of the service time lies before the first token."""
 
     def __init__(
@@ -90,7 +90,7 @@ class DrawnWork(Loads):
         """Nothing is kept."""
 
 
-class TokenWork(Loads):
+class TokenWork(Loads, Work):
     """State: for each residency, the generations that run on it, in the order in which they began."""
 
     def __init__(self, agenda: Agenda, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
