@@ -9,12 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from heapq import heapify, heappop, heappush, heapreplace
 
 from roost.placement.candidate import Candidate
 from roost.placement.rng import Rng
 
 _SLACK = 64  # emptied keys an index may carry before it is worth rebuilding
+
+
+@dataclass(eq=False, slots=True)
+class _Place:
+    """Where a candidate is filed: `at` that position of the key's bucket."""
+
+    candidate: Candidate
+    key: float
+    bucket: list[_Place]
+    at: int
 
 
 class LoadIndex:
@@ -28,26 +39,28 @@ class LoadIndex:
 
     def __init__(self, key_of: Callable[[Candidate], float]) -> None:
         self._key_of = key_of
-        self._buckets: dict[float, list[Candidate]] = {}
+        self._buckets: dict[float, list[_Place]] = {}
         self._heap: list[float] = []
-        self._places: dict[Candidate, tuple[float, int]] = {}
+        self._places: dict[Candidate, _Place] = {}
 
     def __len__(self) -> int:
         return len(self._places)
 
     def add(self, candidate: Candidate) -> None:
-        self._file(candidate, self._key_of(candidate))
+        place = _Place(candidate, 0.0, [], 0)
+        self._file(place, self._key_of(candidate))
+        self._places[candidate] = place
 
     def remove(self, candidate: Candidate) -> None:
-        key, position = self._places.pop(candidate)
-        self._take(self._buckets[key], key, position)
+        _take(self._places.pop(candidate))
 
     def lighter(self, candidate: Candidate) -> None:
         """The candidate's key changed. Cheap where it did not fall below where it is filed."""
         true_key = self._key_of(candidate)
         place = self._places[candidate]
-        if true_key < place[0]:
-            self._move(candidate, *place, true_key)
+        if true_key < place.key:
+            _take(place)
+            self._file(place, true_key)
 
     def lightest_key(self) -> float | None:
         """The key of the first bucket that is not empty. No candidate's true key is below it."""
@@ -74,22 +87,18 @@ class LoadIndex:
                 heappop(heap)
                 del buckets[key]
                 continue
-            position = int(rng.random() * filed) if filed > 1 else 0
-            candidate = bucket[position]
-            true_key = key_of(candidate)
+            place = bucket[int(rng.random() * filed) if filed > 1 else 0]
+            true_key = key_of(place.candidate)
             if true_key == key:
-                return candidate
+                return place.candidate
             if filed == 1 and true_key not in buckets:  # alone under its key, as most are: the bucket goes with it
                 heapreplace(heap, true_key)
                 del buckets[key]
                 buckets[true_key] = bucket
-                self._places[candidate] = (true_key, 0)
+                place.key = true_key
                 continue
-            last = bucket.pop()  # as `_take` does
-            if last is not candidate:
-                bucket[position] = last
-                self._places[last] = (key, position)
-            self._file(candidate, true_key)
+            _take(place)
+            self._file(place, true_key)
             heap, buckets = self._heap, self._buckets  # it may have rebuilt them
         return None
 
@@ -97,39 +106,31 @@ class LoadIndex:
         """Up to `count` candidates of those that are filed lightest, none of them moved: the first of the heap and what is next to it."""
         found: list[Candidate] = []
         for key in self._heap[:count]:
-            found += self._buckets[key][: count - len(found)]
+            for place in self._buckets[key]:
+                found.append(place.candidate)
+                if len(found) == count:
+                    return found
         return found
 
     def draw(self, key: float, position: int) -> Candidate | None:
         """The candidate at this position of the key's bucket, or None if it turns out heavier: then it is filed anew."""
-        candidate = self._buckets[key][position]
-        true_key = self._key_of(candidate)
+        place = self._buckets[key][position]
+        true_key = self._key_of(place.candidate)
         if true_key == key:
-            return candidate
-        self._move(candidate, key, position, true_key)
+            return place.candidate
+        _take(place)
+        self._file(place, true_key)
         return None
 
-    def _move(self, candidate: Candidate, key: float, position: int, true_key: float) -> None:
-        """File anew a candidate that is at this position of the key's bucket."""
-        self._take(self._buckets[key], key, position)
-        self._file(candidate, true_key)
-
-    def _take(self, bucket: list[Candidate], key: float, position: int) -> None:
-        """Empty a position of the key's bucket: the last one moves there."""
-        last = bucket.pop()
-        if position < len(bucket):
-            bucket[position] = last
-            self._places[last] = (key, position)
-
-    def _file(self, candidate: Candidate, key: float) -> None:
+    def _file(self, place: _Place, key: float) -> None:
         bucket = self._buckets.get(key)
         if bucket is None:
             if len(self._heap) > 2 * len(self._places) + _SLACK:
                 self._rebuild()
             bucket = self._buckets[key] = []
             heappush(self._heap, key)
-        self._places[candidate] = (key, len(bucket))
-        bucket.append(candidate)
+        place.key, place.bucket, place.at = key, bucket, len(bucket)
+        bucket.append(place)
 
     def _rebuild(self) -> None:
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket}
@@ -138,6 +139,14 @@ class LoadIndex:
 
     def __repr__(self) -> str:
         return f"<LoadIndex {len(self)} candidates under {len(self._buckets)} keys, lightest {self.lightest_key()}>"
+
+
+def _take(place: _Place) -> None:
+    """Out of its bucket: the last one moves there."""
+    last = place.bucket.pop()
+    if last is not place:
+        place.bucket[place.at] = last
+        last.at = place.at
 
 
 def lightest(indexes: Sequence[LoadIndex], rng: Rng, excluded: AbstractSet[str] = frozenset()) -> Candidate | None:
