@@ -15,6 +15,7 @@ import statistics
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
+from itertools import islice
 from time import perf_counter_ns, process_time
 from typing import TypeVar
 
@@ -38,6 +39,7 @@ from roost.worker.core.worker_core import Capacity, WorkerCore
 
 RESIDENT = (1, 20, 100, 1_000)
 REPORTS = 4_000  # each; the first tenth warms up and is not counted
+TURN = 200
 SIMULATED_REQUESTS = 5_000
 MB = 1_000_000
 
@@ -111,31 +113,34 @@ def changes(core: WorkerCore) -> Iterator[float]:
         yield now
 
 
-def measure(resident: int) -> Result:
+def reporting(resident: int, clock: Clock) -> Iterator[int]:
+    """Each step is one report on its whole way; its bytes."""
     core = warm_core(resident)
-    reports, clock = Reports(core, epoch=1), Clock()
+    reports = Reports(core, epoch=1)
     decider = Decider(ClusterView(), Terms("bench"), rng=random.Random(1))
     reader, last = ReportReader(), 0
-    wire_bytes: list[int] = []
     gc.collect()
     gc.freeze()  # as the services do after start
-    for _, now in zip(range(REPORTS), changes(core), strict=False):
+    for now in changes(core):
         state = clock.time("build", lambda now=now, last=last: next_report(reports, now, last))  # type: ignore[misc]
         sent = clock.time("to wire", lambda state=state: changes_to_wire(state).SerializeToString())  # type: ignore[misc]
         known = clock.time("from wire", lambda sent=sent: received(reader, sent))  # type: ignore[misc]
         clock.time("take in", lambda known=known, now=now: decider.hear(Reported(known, is_streamed=True, stream=1), now))  # type: ignore[misc]
-        wire_bytes.append(len(sent))
         last = state.sequence
-    gc.unfreeze()
-    return Result(
-        resident,
-        clock.median_us("build"),
-        clock.median_us("take in"),
-        clock.median_us("to wire"),
-        clock.median_us("from wire"),
-        statistics.median(wire_bytes),
-        simulated_request_us(resident),
-    )
+        yield len(sent)
+
+
+def measure() -> Iterator[Result]:
+    """In short turns, so that whatever else the machine does falls on all."""
+    clocks = {resident: Clock() for resident in RESIDENT}
+    workers = {resident: reporting(resident, clock) for resident, clock in clocks.items()}
+    wire_bytes: dict[int, list[int]] = {resident: [] for resident in RESIDENT}
+    for _ in range(REPORTS // TURN):
+        for resident, worker in workers.items():
+            wire_bytes[resident] += islice(worker, TURN)
+    for resident, clock in clocks.items():
+        build, take_in, to_wire, from_wire = map(clock.median_us, ("build", "take in", "to wire", "from wire"))
+        yield Result(resident, build, take_in, to_wire, from_wire, statistics.median(wire_bytes[resident]), simulated_request_us(resident))
 
 
 def next_report(reports: Reports, now: float, last: int) -> WorkerState:
@@ -159,7 +164,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="What a worker's report costs on its way.")
     parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
     as_json = parser.parse_args().json
-    results = [measure(resident) for resident in RESIDENT]
+    results = list(measure())
     if as_json:
         sys.stdout.writelines(json.dumps(asdict(result)) + "\n" for result in results)
         return 0

@@ -26,7 +26,7 @@ def test_every_edition_goes_on_saying_what_it_said(edits: list[tuple[dict[str, i
     for each, said in told:
         assert each == said
         assert list(each.items()) == list(said.items())  # in the same order
-        assert {name: each[name] for name in each} == said
+        assert {name: each[name] for name in each} == {name: each.get(name) for name in each} == said
         assert (len(each), "nobody" in each, each.get("nobody", -1)) == (len(said), False, -1)
 
 
@@ -39,14 +39,13 @@ def test_a_large_table_is_not_copied_for_each_edition() -> None:
     assert (first["1"], second["1"]) == (1, -1)
 
 
-def test_whoever_keeps_an_edition_does_not_keep_all_that_ever_follow() -> None:
+def test_what_is_copied_for_an_edition_stays_small_however_many_entries_change() -> None:
     edition = large()
-    tables = set()
-    for n in range(3 * len(edition)):
-        edition = edited(edition, {"1": n})
+    for name in list(edition):
+        edition = edited(edition, {name: -1})
         assert isinstance(edition, Edition)
-        tables.add(id(edition._table))
-    assert len(tables) > 1
+        assert len(edition._others) ** 2 <= len(edition)
+    assert set(edition.values()) == {-1}
 
 
 def test_an_old_edition_can_be_edited_too() -> None:

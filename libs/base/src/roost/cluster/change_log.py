@@ -18,9 +18,10 @@ class ChangeLog:
 
     def changed(self, name: str) -> None:
         self.version += 1
-        self._last = name
         changed_at = self._changed_at
-        changed_at.pop(name, None)
+        if name is not self._last and name in changed_at:
+            del changed_at[name]
+        self._last = name
         changed_at[name] = self.version
         if len(changed_at) > MAX_NAMES:
             self._forgotten = changed_at.pop(next(iter(changed_at)))

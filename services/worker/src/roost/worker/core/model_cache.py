@@ -73,7 +73,7 @@ class ModelCache:
         self._resident: dict[str, Residency] = {}
         self._waiting: dict[str, Residency] = {}  # in order of arrival
         self._retiring: dict[str, Residency] = {}
-        self._changed: set[str] = set()
+        self._changed: dict[str, None] = {}
         self._keys = itertools.count(1)
         self._uses = itertools.count(1)
 
@@ -98,9 +98,12 @@ class ModelCache:
         """The residency of that name that has memory."""
         return self._resident.get(name)
 
-    def take_changed(self) -> set[str]:
+    def take_changed(self) -> list[str]:
         """The names of which a stay has begun, ended, or otherwise changed since this was asked last; who holds it is no change."""
-        changed, self._changed = self._changed, set()
+        if not self._changed:
+            return []
+        changed = list(self._changed.keys())
+        self._changed.clear()
         return changed
 
     @property
@@ -127,7 +130,7 @@ class ModelCache:
         if result is _COLD_START:
             self._check_room(name, size_bytes)
             self._waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes, in_place_of=in_place_of)
-            self._changed.add(name)
+            self._changed[name] = None
         residency = self._waiting.get(name) or self._resident[name]
         lease = Lease(residency)
         residency.leases.add(lease)
@@ -155,7 +158,7 @@ class ModelCache:
     def pin(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:
         """The leased model is not evicted to make room until it is unloaded."""
         lease.residency.is_pinned = True
-        self._changed.add(lease.residency.name)
+        self._changed[lease.residency.name] = None
         return self._plan(now)
 
     def unpin(self, name: str, now: float) -> tuple[CacheEffect, ...] | None:
@@ -164,7 +167,7 @@ class ModelCache:
         if resident is None or not resident.is_pinned:
             return None
         resident.is_pinned = False
-        self._changed.add(name)
+        self._changed[name] = None
         return self._plan(now)
 
     def stop_load(self, name: str, now: float) -> tuple[CacheEffect, ...]:
@@ -196,7 +199,7 @@ class ModelCache:
         residency.stage = Stage.READY
         residency.max_parallel = max_parallel
         residency.ready_at = residency.idle_since = now
-        self._changed.add(residency.name)
+        self._changed[residency.name] = None
         return self._plan(now)
 
     def idle(self) -> Iterator[Residency]:
@@ -328,7 +331,7 @@ class ModelCache:
 
     def _close(self, residency: Residency, *, is_eviction: bool) -> Close:
         residency.stage = Stage.CLOSING
-        self._changed.add(residency.name)
+        self._changed[residency.name] = None
         residency.is_pinned = False
         self._retire(residency, is_retiring=False)
         return Close(residency, is_eviction)
@@ -336,7 +339,7 @@ class ModelCache:
     def _retire(self, residency: Residency, *, is_retiring: bool) -> None:
         if residency.is_retiring is not is_retiring:
             residency.is_retiring = is_retiring
-            self._changed.add(residency.name)
+            self._changed[residency.name] = None
             if is_retiring:
                 self._retiring[residency.name] = residency
             else:
@@ -347,11 +350,11 @@ class ModelCache:
             del self._resident[residency.name]
             self.used_bytes -= residency.size_bytes
             residency.stage = Stage.GONE
-            self._changed.add(residency.name)
+            self._changed[residency.name] = None
 
     def _stop_waiting(self, residency: Residency) -> None:
         del self._waiting[residency.name]
-        self._changed.add(residency.name)
+        self._changed[residency.name] = None
 
     def _refuse(self, residency: Residency, error: RoostError) -> RefuseLeases:
         refused = tuple(residency.leases)
@@ -362,7 +365,7 @@ class ModelCache:
     def _next_stay(self, lost: Residency) -> Residency:
         """Where holders of a lost model wait; accepted requests are never refused for the length of the line."""
         fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
-        self._changed.add(lost.name)
+        self._changed[lost.name] = None
         return self._waiting.setdefault(lost.name, fresh)
 
     def _move(self, leases: list[Lease], source: Residency, target: Residency) -> None:

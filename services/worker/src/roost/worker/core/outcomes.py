@@ -19,13 +19,16 @@ class Outcomes:
 
     def __init__(self) -> None:
         self.lookups: dict[CacheResult, int] = {}
+        self.all_lookups = 0
         self.dropped = 0
+        self._forgets_at = 0.0
         self._unsent: deque[DecisionOutcome] = deque()
         self._unsure: deque[tuple[float, DecisionOutcome]] = deque(maxlen=MAX_OUTCOMES)
 
     def looked_up(self, result: CacheResult) -> None:
         """A request was accepted, with or without a decision behind it."""
         self.lookups[result] = self.lookups.get(result, 0) + 1
+        self.all_lookups += 1
 
     def arrived(self, outcome: DecisionOutcome) -> None:
         """The request of a decision has arrived. With 4,096 unsent, the oldest is dropped and counted: its reservation ends by itself."""
@@ -35,14 +38,15 @@ class Outcomes:
         self._unsent.append(outcome)
 
     def unsent(self) -> tuple[DecisionOutcome, ...]:
-        return tuple(self._unsent)
+        return tuple(self._unsent) if self._unsent else ()
 
     def sent(self, count: int, now: float) -> None:
         """The first `count` unsent ones were written to a stream."""
         if count:
             for _ in range(min(count, len(self._unsent))):
                 self._unsure.append((now, self._unsent.popleft()))
-            self._forget(now)
+            if now >= self._forgets_at:
+                self._forget(now)
 
     def stream_lost(self, now: float) -> None:
         """What may not have arrived is unsent again, before the rest."""
@@ -55,5 +59,6 @@ class Outcomes:
             self.dropped += 1
 
     def _forget(self, now: float) -> None:
+        self._forgets_at = now + UNSURE_S / 4  # many at once cost less
         while self._unsure and self._unsure[0][0] < now - UNSURE_S:
             self._unsure.popleft()

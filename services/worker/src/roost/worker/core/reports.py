@@ -18,16 +18,17 @@ from roost.cluster.worker_state import (
 from roost.worker.core.life import Life
 from roost.worker.core.worker_core import WorkerCore
 
-MAX_FOLLOWED = 64  # reports that a later one may follow; peers are sent a few in turn, so that each one's last is among them
+MAX_READERS = 64  # whose last reports are remembered; of those that have gone, nobody says so
+_NOTHING = -1  # as a version
 # Members of enums that every report names: to look them up by their class is slow.
 _HIT, _COLD_START, _JOIN = CacheResult.HIT, CacheResult.COLD_START, CacheResult.JOIN
 _BUSY_SLOTS, _NVML = GpuSource.BUSY_SLOTS, GpuSource.NVML
 
 
 class Reports:
-    """State: which life this is, the address by which clients reach this worker, the number of the last report, and for each of the last
-    ones what was known by then. `http_address` is that of a server beside this worker, `peer_address` that for other workers, empty if it
-    is the same.
+    """State: which life this is, the address by which clients reach this worker, the number of the last report, and for each reader's
+    last one what was known by then. `http_address` is that of a server beside this worker, `peer_address` that for other workers, empty if
+    it is the same.
 
     What has not changed is said by the same values again, and a report tells what differs from the one that its reader had before. Of the
     times, `now` is the core's clock and `wall_s` seconds since the Unix epoch; `gpu` is the measured utilisation of the devices, 0.0-1.0,
@@ -41,7 +42,8 @@ class Reports:
         self._core = core
         self.life = Life(epoch)
         self._sequence = 0
-        self._versions: dict[int, tuple[int, int]] = {}  # of the statuses and the times, by report
+        self._statuses_told = self._times_told = _NOTHING  # their versions in the last report
+        self._others: dict[int, tuple[int, int]] = {}  # the same, by the last report of each other reader
         self._counted = 0  # the sum of the counts, each of which only grows
         self._counts = CacheCounters()
 
@@ -61,24 +63,30 @@ class Reports:
         follows: int = 0,
     ) -> WorkerState:
         """The state now, as the next report of this epoch, for a reader who had the report `follows` before (0: none)."""
+        if follows != self._sequence:
+            self._turn_to(follows)
         self._sequence += 1
-        state = self.state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
-        versions = self._versions
-        versions[self._sequence] = (self._core.statuses.log.version, self._core.times.log.version)
-        versions.pop(self._sequence - MAX_FOLLOWED, None)
+        state = self._state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
+        self._statuses_told, self._times_told = self._core.statuses.log.version, self._core.times.log.version
         return state
 
-    def state(
-        self,
-        now: float,
-        wall_s: float,
-        gpu: float | None = None,
-        *,
-        has_catalogue: bool = False,
-        outcomes: tuple[DecisionOutcome, ...] = (),
-        follows: int = 0,
-    ) -> WorkerState:
+    def state(self, now: float, wall_s: float, gpu: float | None = None, *, has_catalogue: bool = False) -> WorkerState:
         """The state now, under the number of the last report."""
+        return self._state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=(), follows=0)
+
+    def _turn_to(self, follows: int) -> None:
+        """To another reader than the last one."""
+        others = self._others
+        told = others.pop(follows, (_NOTHING, _NOTHING))
+        if self._sequence:
+            others[self._sequence] = self._statuses_told, self._times_told
+        if len(others) > MAX_READERS:
+            del others[next(iter(others))]
+        self._statuses_told, self._times_told = told
+
+    def _state(
+        self, now: float, wall_s: float, gpu: float | None, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int
+    ) -> WorkerState:
         core = self._core
         slots, cache = core.slots, core.cache
         models, timings = core.statuses.refresh(now), core.times.timings
@@ -109,20 +117,19 @@ class Reports:
         )
 
     def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> Changes | None:
-        versions = self._versions.get(follows)
-        if versions is None:
+        if not follows or self._statuses_told == _NOTHING:
             return None
         statuses = self._core.statuses
-        changed, measured = statuses.log.since(versions[0]), self._core.times.log.since(versions[1])
+        changed, measured = statuses.log.since(self._statuses_told), self._core.times.log.since(self._times_told)
         if changed is None or measured is None:
             return None
         return Changes(follows, changed, measured, models, timings, statuses.pinned_bytes)
 
     def _counters(self) -> CacheCounters:
         core = self._core
-        lookups = core.outcomes.lookups
-        hits, cold_starts, joins = lookups.get(_HIT, 0), lookups.get(_COLD_START, 0), lookups.get(_JOIN, 0)
-        counted = hits + cold_starts + joins + core.loads + core.evictions
+        counted = core.outcomes.all_lookups + core.loads + core.evictions
         if counted != self._counted:
+            lookups = core.outcomes.lookups
+            hits, cold_starts, joins = lookups.get(_HIT, 0), lookups.get(_COLD_START, 0), lookups.get(_JOIN, 0)
             self._counted, self._counts = counted, CacheCounters(hits, cold_starts, joins, core.loads, core.evictions)
         return self._counts

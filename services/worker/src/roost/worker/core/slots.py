@@ -24,7 +24,7 @@ class Slots:
         self._queue: PriorityQueue[Job] = PriorityQueue(capacity=queue_capacity, aging_s=aging_s)
         self._queued: dict[str, int] = {}
         self._running: dict[str, int] = {}
-        self._changed: set[str] = set()
+        self._changed: dict[str, None] = {}
 
     @property
     def queue_depth(self) -> int:
@@ -35,9 +35,12 @@ class Slots:
         """Jobs that run or wait."""
         return self.busy + len(self._queue)
 
-    def take_changed(self) -> set[str]:
+    def take_changed(self) -> list[str]:
         """The models of whose jobs others run or wait than when this was asked last."""
-        changed, self._changed = self._changed, set()
+        if not self._changed:
+            return []
+        changed = list(self._changed.keys())
+        self._changed.clear()
         return changed
 
     def depth_by_priority(self) -> tuple[int, ...]:
@@ -76,7 +79,7 @@ class Slots:
         """The job waits, and has waited so long elsewhere. Raises NoCapacity when the queue is full: ask `is_full` first."""
         job.ticket = self._queue.push(job, job.priority, now, waited_s)
         self._queued[job.model] = self._queued.get(job.model, 0) + 1
-        self._changed.add(job.model)
+        self._changed[job.model] = None
 
     def start_at_once(self, job: Job, now: float) -> bool:
         """The job runs without waiting, if nothing waits and it can: what `admit` and `next` would do. The caller starts its lease."""
@@ -101,11 +104,11 @@ class Slots:
         job.granted_at = now
         self.busy += 1
         self._running[job.model] = self._running.get(job.model, 0) + 1
-        self._changed.add(job.model)
+        self._changed[job.model] = None
 
     def leave(self, job: Job) -> None:
         """The job has ended, or was given up wherever it was. Once a job."""
-        self._changed.add(job.model)
+        self._changed[job.model] = None
         if job.granted_at is not None:
             self.busy -= 1
             _less(self._running, job.model)

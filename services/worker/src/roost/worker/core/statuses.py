@@ -38,8 +38,9 @@ class Statuses:
 
     def refresh(self, now: float) -> Mapping[str, ModelStatus]:
         """Every model that is ready or coming, as a value that does not change; the same one while nothing does."""
-        touched = self._cache.take_changed()
-        touched |= self._slots.take_changed()
+        touched = self._slots.take_changed()
+        if stays := self._cache.take_changed():
+            touched = list(dict.fromkeys(stays + touched))
         absent: list[str] = []
         for name in touched:
             if not self._settle(name):
@@ -92,7 +93,7 @@ class Statuses:
 
     def _set(self, status: ModelStatus) -> None:
         before = self._shown.get(status.name)
-        if before != status:
+        if before is None or before.in_flight != status.in_flight or before != status:
             self._new[status.name] = status
             self._count_pinned(before, status)
             self.log.changed(status.name)

@@ -13,7 +13,7 @@ MAX_TIMED_MODELS = 256  # what one report carries; the least recently measured o
 NEWEST_SHARE = 0.2  # weight of a new load or prompt: about the last ten count
 # A mean of twenty answers misses by a sixth, and deciders take that for slow workers and busy models. Of short ones more count: as many as
 # take that long together, so that a real change shows as soon as one of the demand does.
-SMOOTHED_S, MOST_SAMPLES = 10.0, 200
+SMOOTHED_S, MOST_SAMPLES = 10.0, 200.0
 UNMEASURED = ModelTiming()
 UNMEASURED_SERVICE_S = 1.0  # a short answer of a small model on one core
 
@@ -40,7 +40,7 @@ class LearnedTimes:
         known = self._timings.get(name, UNMEASURED)
         counted = self._recent.get(name, 0) + 1
         if counted > ENOUGH_SAMPLES:
-            counted = max(ENOUGH_SAMPLES, min(counted, MOST_SAMPLES, int(SMOOTHED_S / known.service_time_s)))
+            counted = max(ENOUGH_SAMPLES, min(counted, int(min(MOST_SAMPLES, SMOOTHED_S / known.service_time_s))))
         mean_s = known.service_time_s + (max(service_time_s, SHORTEST_S) - known.service_time_s) / counted
         self._recent[name] = counted
         # `replace` takes three times as long.

@@ -26,7 +26,7 @@ class VictimOrder(Protocol):
         """Among models that are equally free to go, the smallest rank goes first."""
 
 
-class LeastRecentlyUsed:
+class LeastRecentlyUsed(VictimOrder):
     """Needs no measurement. Behaves badly where models differ in size and load time, and where more are in turn used than fit."""
 
     def used(self, name: str, size_bytes: int, now: float) -> None:

@@ -12,7 +12,7 @@ import enum
 import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -275,7 +275,7 @@ class WorkerCore:
 
     # --- what is asked of it ------------------------------------------------------------------------
 
-    def effects(self) -> Sequence[Effect]:
+    def effects(self) -> list[Effect]:
         """What is to be done, each effect once. A `Say` comes last."""
         taken = self._effects
         if self._has_news or self.failures.is_news:
@@ -283,7 +283,7 @@ class WorkerCore:
         elif self._has_load_news:
             taken.append(SAY_LOAD)
         elif not taken:
-            return ()
+            return []
         self._has_news = self._has_load_news = self.failures.is_news = False
         self._effects = []
         return taken
@@ -328,7 +328,7 @@ class WorkerCore:
         ]
         return min(loads, default=self.times.mean_service_s())
 
-    def _take(self, effects: Iterable[CacheEffect]) -> None:
+    def _take(self, effects: tuple[CacheEffect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, RefuseLeases):
                 for holder in sorted((self._holders.pop(lease) for lease in effect.leases), key=_number):
