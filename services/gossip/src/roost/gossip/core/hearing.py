@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
 from typing import Final, cast
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
+from roost.cluster.values import value
 from roost.cluster.worker_state import (
     MAX_FAILING,
     NOTHING_FAILS,
@@ -51,7 +52,7 @@ _KINDS: Final[dict[str, type]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Told:
     """What a sidecar tells of its worker. `state` has no load; `liveness` is its own judgement, `asked` what clients ask it for."""
 

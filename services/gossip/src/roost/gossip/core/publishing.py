@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import replace
 
-from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, WorkerState
 from roost.gossip.core.in_use import ModelsInUse
 from roost.gossip.core.records import (
     ASKED,
@@ -49,6 +48,7 @@ class Publishing:
         self._epoch = 0
         self._last: Said | None = None
         self._counted_at = -math.inf
+        self._counts: CacheCounters | None = None  # as they were told then
         self.sidecar = SidecarRecord()  # where this one serves, once it does
         self._asked_at = -math.inf
         self._models_in_use = ModelsInUse()
@@ -64,16 +64,15 @@ class Publishing:
         if state.catalogue is not None or state.epoch != self._epoch:
             self._catalogue, self._epoch, self._last = state.catalogue, state.epoch, None
         before, self._in_use = self._in_use, self._models_in_use.of(state, now)
-        is_recount_due = now - self._counted_at >= COUNTERS_EVERY_S and (self._last is None or self._last[0].cache != state.cache)
+        is_recount_due = now - self._counted_at >= COUNTERS_EVERY_S and (self._last is None or self._counts != state.cache)
         if self._last is not None and not is_recount_due and self._in_use == before and _is_alike(self._last, (state, liveness)):
             return
         wanted = records_of(state, liveness, self._catalogue, self._in_use)
         if is_recount_due or COUNTERS not in self._told:
-            self._counted_at = now
-            self._last = state, liveness
+            self._counted_at, self._counts = now, state.cache
         else:
             wanted[COUNTERS] = self._told[COUNTERS]
-            self._last = replace(state, cache=self._last[0].cache if self._last else None), liveness
+        self._last = state, liveness
         for left_out in ((), (TIMING,), (TIMING, CATALOGUE), (TIMING, CATALOGUE, MODEL)):
             kept = {key: value for key, value in wanted.items() if not key.startswith(left_out)} if left_out else wanted
             try:

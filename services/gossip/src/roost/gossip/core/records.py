@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.values import value
 from roost.cluster.worker_state import (
     ENOUGH_SAMPLES,
     CacheCounters,
@@ -58,7 +59,7 @@ class SidecarRecord:
         return self.grpc_peer_address or self.grpc_address
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class WorkerRecord:
     """One life of a worker. `catalogue_models` of its catalogue are told under keys of their own, None if it is not told."""
 
@@ -73,14 +74,14 @@ class WorkerRecord:
     peer_address: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class CountersRecord:
     """What its cache has counted."""
 
     counters: CacheCounters
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AskedRecord:
     """Requests a second for one model that clients bring to this sidecar. Raises InvalidField."""
 
@@ -152,10 +153,10 @@ def residency(status: ModelStatus, in_use: AbstractSet[str]) -> ModelStatus:
 
 def is_worth_telling(before: Record, after: Record) -> bool:
     """False for a change that the others can do without: a load that goes on, a measurement that hardly moved."""
-    if before == after:
+    if before is after or before == after:
         return False
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
-        return replace(before, ready_in_s=0.0) != replace(after, ready_in_s=0.0)
+        return before.ready_in_s == after.ready_in_s or replace(before, ready_in_s=after.ready_in_s) != after
     if isinstance(before, ModelTiming) and isinstance(after, ModelTiming):
         return (
             _has_moved(before.service_time_s, after.service_time_s)

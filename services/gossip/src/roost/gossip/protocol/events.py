@@ -12,7 +12,7 @@ from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.wire import D
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Peer:
     """What is known of one member at one moment."""
 
@@ -79,7 +79,7 @@ class HotChanged:
     names: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ColdChanged:
     """Cold keys of this member changed."""
 
@@ -102,7 +102,7 @@ class Datagram(Generic[D]):
     data: D
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class StreamRequest(Generic[D]):
     """To be sent over a new stream; its answer goes to `receive_stream_reply`, its failure to `stream_failed`.
 

@@ -7,9 +7,9 @@ idempotent. A version is the moment of writing in ticks of the owner's own clock
 from __future__ import annotations
 
 import heapq
-from dataclasses import dataclass
 from operator import attrgetter
 
+from roost.cluster.values import value
 from roost.gossip.protocol.messages import HotRecord
 from roost.gossip.protocol.versions import LOW_BITS, successor
 
@@ -20,7 +20,7 @@ _DRAINING = 0x80
 _PERCENT = 0x7F
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Load:
     """A worker's load in the worker's own terms. `gpu_utilization` is 0.0-1.0."""
 

@@ -25,7 +25,7 @@ class Status(enum.IntEnum):
 # --- membership -----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Ping:
     """Are you there? Only the node of that name answers."""
 
@@ -42,7 +42,7 @@ class IndirectPing:
     address: Address
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Ack:
     """I am here (or: the one you asked me about is)."""
 
