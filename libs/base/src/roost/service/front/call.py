@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, cast
@@ -60,7 +60,7 @@ class NativeCall:
 
     # --- what its connection tells it -------------------------------------------------------------
 
-    def begin(self, fields: Mapping[bytes, bytes]) -> None:
+    def begin(self, fields: dict[bytes, bytes]) -> None:
         """`fields`: its headers by name."""
         self.fields = fields
         timeout = fields.get(b"grpc-timeout")
@@ -235,13 +235,12 @@ class NativeCall:
             return
         variables = copy_context()  # what is set there is found again when it goes on
         try:
-            awaited = variables.run(serving.send, None)
-        except StopIteration:
-            return  # nearly always
+            awaited = variables.run(next, serving.__await__(), self)  # to catch StopIteration takes a thirtieth of a call
         except Exception as error:  # noqa: BLE001 - told as that of a task would be, and nobody else's calls end with it
             asyncio.get_running_loop().call_exception_handler({"message": "a handler has failed", "exception": error})
             return
-        self._begin(rest_of(serving, awaited), variables)
+        if awaited is not self:  # it has not ended, as nearly all do
+            self._begin(rest_of(serving, awaited), variables)
 
     def _begin(self, serving: Coroutine[object, object, None], variables: Variables | None = None) -> None:
         self.task = asyncio.get_running_loop().create_task(serving, context=variables)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import grpc
 import ngh2
+from ngh2 import DataReceived, RequestReceived, StreamClosed
 
 from roost.service.channels import MAX_HEADERS_BYTES
 from roost.service.front.call import NativeCall
@@ -98,11 +99,11 @@ class NativeConnection(asyncio.Protocol):
 
     def _take_in(self, events: Sequence[ngh2.Event]) -> None:
         for event in events:
-            if type(event) is ngh2.DataReceived:
+            if type(event) is DataReceived:
                 self._data(event)
-            elif type(event) is ngh2.RequestReceived:
+            elif type(event) is RequestReceived:
                 self._request(event)
-            elif type(event) is ngh2.StreamClosed or type(event) is ngh2.StreamReset:
+            elif type(event) is StreamClosed or type(event) is ngh2.StreamReset:
                 self._closed(event.stream_id)
             elif type(event) is ngh2.TrailersReceived:
                 if (call := self._calls.get(event.stream_id)) is not None:
@@ -135,7 +136,7 @@ class NativeConnection(asyncio.Protocol):
 
     # --- what comes -------------------------------------------------------------------------------
 
-    def _request(self, event: ngh2.RequestReceived) -> None:
+    def _request(self, event: RequestReceived) -> None:
         stream_id, headers = event.stream_id, event.headers
         fields = dict(headers[::-1])  # of several with one name the first one counts
         method = self._door.methods.find(fields.get(b":path", b""))
@@ -154,7 +155,7 @@ class NativeConnection(asyncio.Protocol):
         if not is_whole:
             self._unheard.add(stream_id)
 
-    def _data(self, event: ngh2.DataReceived) -> None:
+    def _data(self, event: DataReceived) -> None:
         call = self._calls.get(event.stream_id)
         if call is None:  # its answer has crossed with this
             self.give_room(event.stream_id, len(event.data))

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 
 PREFIX: Final = struct.Struct(">BI")
+_SHORT: Final = [PREFIX.pack(0, size) for size in range(512)]  # the prefixes of most messages
+_PREFIX_BYTES: Final = 5
 ACCEPTED: Final = "identity,deflate,gzip"
 _WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}  # zlib's word for the format
 
@@ -52,7 +54,11 @@ class Packed:
 
 def framed(message: bytes) -> bytes:
     """As it travels."""
-    return PREFIX.pack(0, len(message)) + message
+    return _prefix(len(message)) + message
+
+
+def _prefix(size: int) -> bytes:
+    return _SHORT[size] if size < len(_SHORT) else PREFIX.pack(0, size)
 
 
 class MessageReader:
@@ -85,15 +91,15 @@ class MessageReader:
         held, found, start = self._held, list[bytes | Packed](), 0
         self.awaited = 0
         with memoryview(held) as view:
-            while len(held) - start >= PREFIX.size:
+            while len(held) - start >= _PREFIX_BYTES:
                 flag, size = PREFIX.unpack_from(held, start)
                 if size > self._longest:
                     raise TooLarge(size, self._longest)
-                end = start + PREFIX.size + size
+                end = start + _PREFIX_BYTES + size
                 if end > len(held):
                     self.awaited = size
                     break
-                found.append(self._as_it_came(flag, bytes(view[start + PREFIX.size : end])))
+                found.append(self._as_it_came(flag, bytes(view[start + _PREFIX_BYTES : end])))
                 start = end
         del held[:start]
         return found
@@ -109,7 +115,5 @@ class MessageReader:
 
 def only_message(data: bytes, longest: int) -> bytes | None:
     """The one that `data` is, as nearly every request comes; None if it is anything else."""
-    if len(data) < PREFIX.size:
-        return None
-    flag, size = PREFIX.unpack_from(data)
-    return data[PREFIX.size :] if not flag and size == len(data) - PREFIX.size <= longest else None
+    size = len(data) - _PREFIX_BYTES
+    return data[_PREFIX_BYTES:] if 0 <= size <= longest and data.startswith(_prefix(size)) else None
