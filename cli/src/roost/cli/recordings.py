@@ -20,7 +20,7 @@ from roost.placement.recording.comparing import Both, compare
 from roost.placement.recording.events import Beginning, Event, Origin
 from roost.placement.recording.reading import BadRecording, Reader
 from roost.placement.recording.replay import Verified, verify
-from roost.placement.records import DecisionRecords, Seen
+from roost.placement.records import Considered, DecisionRecords
 from roost.placement.registry import policy_factory
 from roost.placement.request import PlacementRequest
 from roost.placement.terms import Terms
@@ -111,7 +111,7 @@ class _RecordsOf(DecisionRecords):
         self._decision_ids: set[str] = set()
 
     def decided(
-        self, request: PlacementRequest, decision: Decision, seen: Seen, now: float, passed_over: tuple[PassedOver, ...] = ()
+        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
     ) -> None:
         if request.request_id == self._request_id:
             self._decision_ids.add(decision.decision_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -146,7 +147,7 @@ def test_a_copy_is_asked_for_once_until_its_worker_could_have_told() -> None:
     told = [copies.waits(request, patience, now) for now in (0.0, 0.5 * TOLD_FOR_S, TOLD_FOR_S, 1.5 * TOLD_FOR_S)]
     assert [wish and wish[:2] for wish in told] == [("w", "a"), None, ("w", "a"), None]
     assert copies.waits(PlacementRequest("r", "b"), patience, 0.5) == Wish("w", "b", "waiting costs its requests more than a load")
-    assert copies.waits(request, patience._replace(copy_to=""), 9.0) is None
+    assert copies.waits(request, replace(patience, copy_to=""), 9.0) is None
 
 
 def test_the_next_copy_is_asked_for_once_the_last_one_is_ready_and_others_had_its_slots() -> None:
@@ -154,7 +155,7 @@ def test_the_next_copy_is_asked_for_once_the_last_one_is_ready_and_others_had_it
     copies, patience, request = Copies(case.placer.ground), Patience(0.1, Cost(1.0), "w"), PlacementRequest("r", "llama-7b")
     assert copies.waits(request, patience, 0.0)
     case.view.apply(worker("w", "llama-7b", sequence=2), 0.1, is_streamed=True)
-    assert copies.waits(request, patience._replace(copy_to="v"), 0.1) == Wish(
+    assert copies.waits(request, replace(patience, copy_to="v"), 0.1) == Wish(
         "v", "llama-7b", "waiting costs its requests more than a load"
     )
 

@@ -198,5 +198,5 @@ def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
 
 def _considered_json(worker: ConsideredWorker) -> dict[str, Json]:
     plain: dict[str, Json] = {**asdict(worker), "phase": "absent" if worker.phase is None else worker.phase.value}
-    plain["cost"] = None if worker.cost is None else {**worker.cost._asdict(), "total_s": worker.cost.total_s}
+    plain["cost"] = None if worker.cost is None else {**asdict(worker.cost), "total_s": worker.cost.total_s}
     return plain

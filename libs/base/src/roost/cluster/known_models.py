@@ -124,7 +124,7 @@ class KnownModels:
             self._recount()
 
     def residents_changed(
-        self, before: Mapping[str, ModelStatus], after: Mapping[str, ModelStatus], among: Iterable[str] | None = None
+        self, before: Mapping[str, ModelStatus], after: Mapping[str, ModelStatus], among: tuple[str, ...] | None = None
     ) -> None:
         """One worker's resident models changed from `before` to `after`, none but those `among` them; None: any may have."""
         if among is None:

@@ -30,7 +30,6 @@ def printable(text: str) -> str:
     return _COMMANDS.sub("\ufffd", text)
 
 
-@lru_cache(MAX_SEEN)
 def check_model_name(name: str, field: str = "model") -> str:
     """Return `name` if a model may be called so. Raises InvalidField."""
     if not name:

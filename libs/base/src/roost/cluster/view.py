@@ -108,7 +108,7 @@ class ClusterView:
         elif not is_newer(state, before, stream) or (before.is_streamed and not is_streamed and before.liveness is _LIVE):
             if is_streamed and before.liveness is _LIVE and is_later_life(state, before.state):
                 self.namesakes.refused(state, now)
-            return Applied(is_accepted=False, is_new_epoch=False, became_live=False, entry=before)
+            return Applied(is_accepted=False, is_new_epoch=False, became_live=False, entry=before, before=before)
         said = None if before is None else state.changes_from(before.state)
         is_new_epoch = before is None or (said is None and is_later_life(before.state, state))
         if before is None or is_new_epoch or state.catalogue is not None:
@@ -127,7 +127,7 @@ class ClusterView:
         elif said.changed_models:
             self._models.residents_changed(before.state.models if before else {}, state.models, said.changed_models)
         self._replace(before, entry, said)
-        return Applied(True, is_new_epoch, became_live, entry)
+        return Applied(True, is_new_epoch, became_live, entry, before)
 
     def stream_lost(self, node_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:
         """A worker's stream broke: suspect it at once. False if it is not live, or has reported since in a newer epoch or stream."""

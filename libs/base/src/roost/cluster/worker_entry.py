@@ -51,12 +51,13 @@ class WorkerEntry:
 
 @value
 class Applied:
-    """What a report did. `is_new_epoch` also marks the first report of a worker that was not known."""
+    """What a report did. `is_new_epoch` also marks the first report of a worker that was not known; `before` is None then."""
 
     is_accepted: bool
     is_new_epoch: bool
     became_live: bool
     entry: WorkerEntry
+    before: WorkerEntry | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -238,7 +238,7 @@ class WorkerState:
         check_worker_name(self.node_id)
         if not 0.0 <= self.gpu_utilization <= 1.0:  # also refuses NaN
             raise InvalidField("gpu_utilization", f"must be 0.0-1.0 (got {self.gpu_utilization})")
-        if not math.isfinite(self.timestamp) or self.timestamp < 0:
+        if not 0 <= self.timestamp < math.inf:
             raise InvalidField("timestamp", "must be seconds since the Unix epoch, or 0")
         if self.queue_depth < 0 or self.busy_slots < 0:
             raise InvalidField("queue_depth" if self.queue_depth < 0 else "busy_slots", "must be 0 or more")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 from roost.cluster.errors import RoostError
+from roost.cluster.values import value
 from roost.flow.heard import DecisionT
 from roost.flow.steps import Accepted, Completed, Progress, Resumed, Token
 from roost.flow.told import Told
@@ -12,7 +13,8 @@ from roost.flow.told import Told
 TargetT = TypeVar("TargetT")
 
 
-class Ask(NamedTuple, Generic[TargetT]):
+@value
+class Ask(Generic[TargetT]):
     """Ask this decider for a worker that is none of `excluded`. How long it has to answer is the flow's own timer.
 
     `deadline_s`: seconds in which the generation must have begun, 0.0 for no bound. `may_wait`: it may wait there for a worker.
@@ -24,7 +26,8 @@ class Ask(NamedTuple, Generic[TargetT]):
     deadline_s: float
 
 
-class Call(NamedTuple, Generic[DecisionT]):
+@value
+class Call(Generic[DecisionT]):
     """Send the request to the worker that was chosen, which has `answer_s` to say that it has it. `attempt` counts from 1.
 
     `previous` says what went wrong before, "" on the first; `waited_s` is since the generation was asked for. `told`: what it goes on from,
@@ -41,24 +44,28 @@ class Call(NamedTuple, Generic[DecisionT]):
     told: Told | None = None
 
 
-class Emit(NamedTuple):
+@value
+class Emit:
     """Hand it on to the caller."""
 
     step: Accepted | Progress | Resumed | Token | Completed
 
 
-class GoOn(NamedTuple):
+@value
+class GoOn:
     """Nothing new: what is being done goes on."""
 
 
-class Pause(NamedTuple):
+@value
+class Pause:
     """Nothing is to be done for `wait_s`. `cause`: what the deciders said or that none answered; None: a worker did not do it."""
 
     wait_s: float
     cause: RoostError | None
 
 
-class Fail(NamedTuple):
+@value
+class Fail:
     """The generation is over: the caller gets `error`."""
 
     error: RoostError

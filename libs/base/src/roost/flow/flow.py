@@ -207,7 +207,7 @@ class Flow(Generic[TargetT, DecisionT]):
         if type(heard) is Token:
             self._tale.tokens.append(heard)
             return Emit(heard)
-        assert isinstance(heard, Accepted | Progress | Completed)  # noqa: S101  # as the table says
+        assert isinstance(heard, (Accepted, Progress, Completed))  # noqa: S101  # as the table says
         if type(heard) is Accepted:
             self._tale.accepted(heard)
             self._is_watched = bool(heard.fingerprint) or heard.seed is not None  # older workers, which say neither, may be silent

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from roost.cluster.errors import RoostError
+from roost.cluster.values import value
 from roost.flow.errors import Failure
 from roost.flow.setbacks import Setback
 from roost.flow.steps import Accepted, Completed, Progress, Started, Token
@@ -20,25 +21,29 @@ class Choice(Protocol):
 DecisionT = TypeVar("DecisionT", bound=Choice)
 
 
-class Decided(NamedTuple, Generic[DecisionT]):
+@value
+class Decided(Generic[DecisionT]):
     """The decider that was asked has chosen a worker."""
 
     decision: DecisionT
 
 
-class Refused(NamedTuple):
+@value
+class Refused:
     """It refused."""
 
     error: RoostError
 
 
-class Unreachable(NamedTuple):
+@value
+class Unreachable:
     """It was not reached, did not answer in time, or is stopping."""
 
     failure: Failure
 
 
-class Declined(NamedTuple):
+@value
+class Declined:
     """The worker that was called refused, or gave up. `setback` None: every other worker would too."""
 
     error: RoostError
@@ -46,7 +51,8 @@ class Declined(NamedTuple):
     wish_s: float = 0.0
 
 
-class Lost(NamedTuple):
+@value
+class Lost:
     """The worker was not reached, fell silent, the connection to it broke, or what it sent makes no sense."""
 
     why: str

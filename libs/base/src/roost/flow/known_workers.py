@@ -43,9 +43,10 @@ class KnownWorkers(Generic[DecisionT]):
             workers.clear()
         self._by_model.move_to_end(model)
         served.requests += 1
-        if decision.worker_id not in workers and len(workers) >= MAX_WORKERS:
+        worker_id = decision.worker_id
+        if worker_id not in workers and len(workers) >= MAX_WORKERS:
             del workers[next(iter(workers))]
-        workers[decision.worker_id] = decision, served.requests
+        workers[worker_id] = decision, served.requests
         if len(self._by_model) > MAX_MODELS:
             self._by_model.popitem(last=False)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
@@ -103,7 +103,7 @@ class Candidate:
         # Of indexes by model: the `base_s` by which each was last asked for its key (it is filed there or below), and the largest of them.
         self.filed_at: dict[str, float] = {}
         self.filed_below = 0.0
-        self.remeasured: Iterable[str] | None = None  # by the last report; None: whatever is ready
+        self.remeasured: tuple[str, ...] | None = None  # by the last report; None: whatever is ready
         self.has_limits = False  # whether a model there runs fewer requests at once than there are slots
         self.has_unsized = False  # whether a model there has no size yet, because it waits for memory
         self._take(entry, room_bytes(entry.state), None)
@@ -117,9 +117,9 @@ class Candidate:
     def _take(self, entry: WorkerEntry, room: int, said: Changes | None) -> None:
         state, models = entry.state, entry.state.models
         slots = state.slots
-        looked_at: Iterable[str] = models if said is None or self.has_limits or self.has_unsized else said.changed_models
-        if slots != self.state.slots:
-            looked_at = models
+        looked_at = (
+            tuple(models) if said is None or self.has_limits or self.has_unsized or slots != self.state.slots else said.changed_models
+        )
         self.has_limits = self.has_unsized = False
         for name in looked_at:
             status = models.get(name)

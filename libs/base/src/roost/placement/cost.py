@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from roost.cluster.values import value
 
 
-class Cost(NamedTuple):
+@value
+class Cost:
     """Seconds. The request's own wait, but for `eviction_s` and `crowding_s`: those are what others are expected to wait because of it.
 
     `queue_s` for a slot, beyond the load; `load_s` for the model, whole or what is left of it; `memory_s` for memory to load it into;

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
+from roost.cluster.values import value
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.demand import cost_of_absence_s
@@ -33,7 +33,8 @@ BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`
 SPARE_SHARE = 0.8
 
 
-class Use(NamedTuple):
+@value
+class Use:
     """How a model is asked for: requests a second, seconds that each would hold a slot of one worker, and copies that are ready."""
 
     rate: float
@@ -64,7 +65,7 @@ class Costs:
         estimate = estimates.of(candidate, request, self.now)
         first_token_s = FIRST_TOKEN_SHARE * estimates.own_service_s(candidate, model)
         if estimate.load_s is None:
-            cost = _new_tuple(Cost, (estimate.wait_s, 0.0, 0.0, 0.0, first_token_s, 0.0))
+            cost = Cost(estimate.wait_s, 0.0, 0.0, 0.0, first_token_s, 0.0)
         else:
             cost = self._with_load(candidate, model, estimate, estimate.load_s, first_token_s, at_most)
         return cost, estimate
@@ -72,17 +73,17 @@ class Costs:
     def _with_load(self, candidate: Candidate, model: str, estimate: Estimate, load_s: float, first_token_s: float, at_most: float) -> Cost:
         queue_s = estimate.wait_s - load_s if estimate.wait_s > load_s else 0.0
         if estimate.is_loading or candidate.reserved.by_model.get(model):
-            return _new_tuple(Cost, (queue_s, load_s, 0.0, 0.0, first_token_s, 0.0))
+            return Cost(queue_s, load_s, 0.0, 0.0, first_token_s, 0.0)
         load_s, memory_s = load_s - estimate.memory_s, estimate.memory_s
         own_s = queue_s + load_s + memory_s + first_token_s
         if own_s >= at_most:
-            return _new_tuple(Cost, (queue_s, load_s, memory_s, 0.0, first_token_s, 0.0))
+            return Cost(queue_s, load_s, memory_s, 0.0, first_token_s, 0.0)
         room = self.room(candidate, model)
         if room.memory_s > memory_s:
             memory_s = room.memory_s
             own_s = queue_s + load_s + memory_s + first_token_s
         crowding_s = self.crowding_s(candidate, model, load_s) if own_s + room.eviction_s < at_most else 0.0
-        return _new_tuple(Cost, (queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s))
+        return Cost(queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s)
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
         """What reading a token of a prompt takes there; 0.0 where what was read before is not kept, or nobody has measured yet."""
@@ -195,7 +196,7 @@ class Costs:
         return cost_of_absence_s(use.rate, away_s, waiting) / max(1, use.copies)
 
     def _absence_s(self, candidate: Candidate, model: str, use: Use) -> float:
-        rate, service_s, copies = use
+        rate, service_s, copies = use.rate, use.service_s, use.copies
         if copies > 1:
             if copies - 1 >= rate * service_s / candidate.state.slots / SPARE_SHARE:
                 return 0.0
@@ -204,7 +205,7 @@ class Costs:
 
     def _use(self, candidate: Candidate, model: str) -> Use:
         rate = self.demand.rate(model, self.now)
-        return _new_tuple(Use, (rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model))))
+        return Use(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float) -> float:
         """Seconds that those who ask within one load are expected to wait for others' slots if the model comes to live there.
@@ -287,7 +288,7 @@ class Costs:
             if not is_held and not cost_s and use.copies > 1:
                 spare.append((use.rate / use.copies**2, model))
         names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])
-        return _new_tuple(Residents, (self.now, tuple(sorted(victims)), math.fsum(busy), names))
+        return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
 
     def stays_until(self, candidate: Candidate, model: str) -> float:
         """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""

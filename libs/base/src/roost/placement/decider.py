@@ -90,7 +90,6 @@ class Decider:
             "Mapping[type[facts.Fact], Callable[[facts.Fact, float], bool]]",
             MappingProxyType(
                 {
-                    facts.Reported: self._reported,
                     facts.Told: self._told,
                     facts.StreamLost: self._stream_lost,
                     facts.StreamEnded: self._stream_ended,
@@ -219,7 +218,7 @@ class Decider:
 
         Raises NoCapacity if a report is of one worker too many.
         """
-        return self._hears[type(fact)](fact, now)
+        return self._reported(fact, now) if isinstance(fact, facts.Reported) else self._hears[type(fact)](fact, now)
 
     def later_epoch(self, state: WorkerState) -> int:
         """The epoch of a known life that makes the report's life a past one, 0 if none does."""
@@ -228,25 +227,24 @@ class Decider:
 
     def _reported(self, fact: facts.Reported, now: float) -> bool:
         state = fact.state
-        before = self.view.entries.get(state.node_id)
         applied = self.view.apply(state, now, is_streamed=fact.is_streamed, stream=fact.stream)
         if not applied.is_accepted:
             return False
         self.placer.settle(state.node_id, state.outcomes, now)
         if self.terms.is_view_shared:
             self.placer.statistics.told(applied.entry.counters)
-        self._took_in(before, applied.entry, now)
+        self._took_in(applied.before, applied.entry, now)
         return True
 
     def _told(self, fact: facts.Told, now: float) -> bool:
-        state, liveness, written_at, arrived_before = fact
+        state, liveness, written_at = fact.state, fact.liveness, fact.written_at
         name, view = state.node_id, self.view
         before = view.entries.get(name)
         if before is not None and state.epoch < before.state.epoch:  # who tells is its own sidecar: the machine's clock was set back
             view.judge(name, Liveness.DEAD, written_at)
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
-            self.placer.seen(name, arrived_before)
+            self.placer.seen(name, fact.arrived_before)
         view.judge(name, liveness, now)
         self._took_in(before, view.entries[name], now)
         return applied.is_accepted

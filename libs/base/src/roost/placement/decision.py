@@ -13,6 +13,8 @@ class Action(enum.Enum):
     COLD_START = "cold_start"  # it is not, and will be loaded or is being loaded
     MIGRATE = "migrate"  # something is moved out of the way first
 
+    __hash__ = object.__hash__  # Enum's own hashes the name in Python, and each decision is looked up by this
+
 
 class Move(NamedTuple):
     """The requests of a model that run on the chosen worker, and the one where they go on; then the model leaves."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from roost.cluster.values import value
 
 
-class Estimate(NamedTuple):
+@value
+class Estimate:
     """`wait_s` until the request starts, with `ahead` others waiting for a slot before it. `load_s` is None if the model is ready.
 
     `memory_s` is the part of `load_s` that the load waits for memory.

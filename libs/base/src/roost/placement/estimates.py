@@ -36,7 +36,6 @@ LLAMACPP_START_S = 1.0
 LLAMACPP_LOAD_BANDWIDTH = 1.0e9
 # A model whose size nobody stated: what 13.5 GB, a 7B model in 16 bits, takes at that bandwidth.
 DEFAULT_LOAD_TIME_S = 5.0
-_new_tuple = tuple.__new__  # half the time of the class that wraps it
 NEVER_MEASURED = ModelTiming()
 NO_TIMINGS: Mapping[str, ModelTiming] = {}
 
@@ -118,7 +117,7 @@ class Estimates:
         if waiting < 0:
             return A_SLOT_IS_LEFT
         service_s = candidate.service_time_s or self._service_s(candidate, model)
-        return _new_tuple(Estimate, ((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0))
+        return Estimate((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0)
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
         """`of(...).wait_s` at priority 0 where the model is ready: what an index of holders asks for each of them with each report."""
@@ -128,7 +127,7 @@ class Estimates:
     def plain_wait_s(self, candidate: Candidate) -> float | None:
         """`ready_wait_s` where it is the same for all models that are ready there, else None."""
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        return None if plain is DEPENDS_ON_MODEL else plain[0]
+        return None if plain is DEPENDS_ON_MODEL else plain.wait_s
 
     def _plain(self, candidate: Candidate) -> Estimate:
         """What a request at priority 0 waits for a slot where its model is ready, whichever it is: candidates keep it."""
@@ -146,7 +145,7 @@ class Estimates:
             service_s = candidate.keep_service_time(self._mean_service_s(candidate))
         if not service_s:
             return DEPENDS_ON_MODEL
-        return _new_tuple(Estimate, ((waiting + 1) * service_s / slots, waiting, None, False, 0.0))
+        return Estimate((waiting + 1) * service_s / slots, waiting, None, False, 0.0)
 
     def _among_its_own(self, candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int, waiting: int) -> Estimate:
         """The estimate where the ready model runs fewer requests at once than there are slots; `waiting` is for a slot alone.
@@ -177,7 +176,7 @@ class Estimates:
         if (turns := ahead - same_load + 1 - free) > 0:
             wait_s = _later_s(wait_s, self._turns_s(candidate, model, 1), turns)
         wait_s = max(wait_s, self._turns_s(candidate, model, ahead + 1 - free))
-        return _new_tuple(Estimate, (wait_s, max(0, ahead - free), load_s, status is not None, memory_s))
+        return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s)
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """The estimate where the request would be the first to wait for the model."""
@@ -186,10 +185,10 @@ class Estimates:
         load_s = self.whole_load_s(candidate, model) + memory_s
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
         if plain is A_SLOT_IS_LEFT:
-            return _new_tuple(Estimate, (load_s, 0, load_s, False, memory_s))
+            return Estimate(load_s, 0, load_s, False, memory_s)
         if not (request.priority or plain is DEPENDS_ON_MODEL):
             turns = plain.ahead + 1
-            return _new_tuple(Estimate, (_later_s(load_s, plain.wait_s / turns, turns), turns - 1, load_s, False, memory_s))
+            return Estimate(_later_s(load_s, plain.wait_s / turns, turns), turns - 1, load_s, False, memory_s)
         ahead, free = ahead_and_free(candidate, request.priority)
         turns = ahead + 1 - free
         wait_s = _later_s(load_s, self._turns_s(candidate, model, 1), turns) if turns > 0 else load_s

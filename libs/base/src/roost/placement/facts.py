@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from roost.cluster.values import value
 from roost.cluster.worker_state import CatalogueModel, Liveness, WorkerState
 from roost.placement.demand import Rates
 
 
-class Reported(NamedTuple):
+@value
+class Reported:
     """A worker told its state, on the stream of that number, or by a call of its own."""
 
     state: WorkerState
@@ -16,7 +18,8 @@ class Reported(NamedTuple):
     stream: int = 0
 
 
-class Told(NamedTuple):
+@value
+class Told:
     """Somebody else told what a worker's state was at `written_at`, the decider's time, and what is believed of its life now.
 
     The state counts every request that was decided before `arrived_before`.

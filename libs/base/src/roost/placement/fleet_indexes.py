@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from roost.placement.candidate import Candidate, Group
-from roost.placement.fleet import Fleet
+from roost.placement.fleet import Fleet, FleetFollower
 from roost.placement.load_index import LoadIndex
 
 
-class IndexByGroup:
+class IndexByGroup(FleetFollower):
     """Every candidate, filed in its group's index. Invariant: a group with members has an index that holds exactly them."""
 
     def __init__(self, fleet: Fleet, key_of: Callable[[Candidate], float]) -> None:
@@ -44,7 +44,7 @@ class IndexByGroup:
         pass
 
 
-class IndexByModel:
+class IndexByModel(FleetFollower):
     """The candidates that have a model ready, filed in the model's index. Invariant: exactly `Fleet.ready_on`.
 
     `key_for` a model gives the function that its index files by. `lowered` names the models whose keys may be below where a candidate that
@@ -55,7 +55,7 @@ class IndexByModel:
         self,
         fleet: Fleet,
         key_for: Callable[[str], Callable[[Candidate], float]],
-        lowered: Callable[[Candidate], Iterable[str]] = lambda candidate: candidate.ready,
+        lowered: Callable[[Candidate], list[str]] = lambda candidate: list(candidate.ready),
     ) -> None:
         self._key_for = key_for
         self._lowered = lowered

@@ -20,7 +20,8 @@ class Victim(NamedTuple):
     leaves_in_s: float
 
 
-class Residents(NamedTuple):
+@value
+class Residents:
     """What the models on a worker come to, `as_of` then: what it could put out, first to go first; the slots they keep busy; and
     idle copies of which others have enough, the least used first.
     """

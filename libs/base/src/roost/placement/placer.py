@@ -7,7 +7,7 @@ to the view and passes their outcomes to `settle`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from roost.placement.foresight.forecast import Foresight
 from roost.placement.plans.plan import Ground
 from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
 from roost.placement.reasons import reason
-from roost.placement.records import DecisionRecords, Seen, seen_by
+from roost.placement.records import Considered, DecisionRecords, seen_by
 from roost.placement.refusals import check_may_be_loaded, refusal
 from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.request import PlacementRequest
@@ -218,7 +218,7 @@ class Placer:
         passed_over = self.failures.passed_over(request, self._fleet, now) if request.model in self._failing else ()
         asked = without(request, passed_over) if passed_over else request
         if self.is_view_shared:
-            waiting = waiting._replace(is_for_load=True)
+            waiting = waiting.for_load()
         choice = self.choose(asked, waiting if self._lets_wait else None)
         choice = self._planned(asked, choice, waiting, now)
         if isinstance(choice, Patience):
@@ -297,7 +297,7 @@ class Placer:
         if moves:
             action = _MIGRATE
         records = self.records if is_taken else None
-        seen: Seen = [] if records is None else self._seen(choice, request.model)  # before there is a reservation
+        seen = [] if records is None else self._seen(choice, request.model)  # before there is a reservation
         decision_id = ""
         if is_taken:
             if self._taken is not None:
@@ -307,7 +307,7 @@ class Placer:
                 self.shares.charge(request.tenant, self._costs.taken_s(chosen, request.model, loads=loads), now)
             self._decisions += 1
             decision_id = f"{self.decider}-{self._decisions}"
-            reservation = _new_tuple(Reservation, (chosen.node_id, request.model, request.priority, now))
+            reservation = Reservation(chosen.node_id, request.model, request.priority, now)
             self._reservations.make(decision_id, reservation, chosen.reserved)
             chosen.reserve()
             if not self.is_view_shared:
@@ -333,14 +333,15 @@ class Placer:
             records.decided(request, decision, seen, now, passed_over)
         return decision
 
-    def _seen(self, choice: Choice, model: str) -> Seen:
+    def _seen(self, choice: Choice, model: str) -> list[Considered]:
         considered = choice.considered
         return seen_by(considered, choice.candidate, () if considered else self._fleet.ready_on(model).values(), model)
 
-    def settle(self, node_id: str, outcomes: Iterable[DecisionOutcome], now: float) -> None:
+    def settle(self, node_id: str, outcomes: Sequence[DecisionOutcome], now: float) -> None:
         """A worker reported which decisions have reached it: they are in its report now, and what they found is known."""
         self._pass(now)
-        outcomes = tuple(outcomes)
+        if not outcomes:
+            return
         if self.records is not None:
             self.records.settled(outcomes, now)
         for outcome in outcomes:

@@ -21,6 +21,8 @@ from roost.placement.ordered import Ordered, ordered
 TOP_PRIORITY = PRIORITIES - 1
 RETRY_AFTER_S = 1.0  # a full queue moves on within about one service time
 
+_NOBODY_WAITS = (0,) * PRIORITIES
+
 T = TypeVar("T")
 
 
@@ -117,7 +119,7 @@ class PriorityQueue(Generic[T]):
 
     def depth_by_priority(self) -> tuple[int, ...]:
         """Waiting items by the priority they came with, index 0-9."""
-        return tuple(self._depths)
+        return tuple(self._depths) if self._waiting else _NOBODY_WAITS
 
     def __len__(self) -> int:
         return len(self._waiting)

@@ -8,12 +8,12 @@ so that every decision can be recorded, and a question costs one look at each re
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice, repeat
-from typing import NamedTuple, cast
 
 from roost.cluster.errors import RoostError
+from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.placement.candidate import Candidate
@@ -27,13 +27,9 @@ DEFAULT_CAPACITY = 1_000  # each may be the last to hold on to the states of eig
 MOST_CONSIDERED = 8
 LAST = 20  # told of where no request is named
 
-Seen = list[WorkerEntry | float | None]
-"""The fields of each `Considered`, its cost taken apart: one list a decision, because the garbage collector looks at each object that
-stays, and what stays for a while is cold when it goes.
-"""
 
-
-class Considered(NamedTuple):
+@value
+class Considered:
     """A worker as it was when the decision was made.
 
     `reserved` counts the decider's earlier decisions that no report had shown yet, `reserved_here` those for the same model. `cost` is None
@@ -64,7 +60,7 @@ class DecisionRecord:
     waited_s: float = 0.0
 
 
-Kept = tuple[float, PlacementRequest, Decision | RoostError, Seen, tuple[PassedOver, ...]]
+Kept = tuple[float, PlacementRequest, Decision | RoostError, list[Considered], tuple[PassedOver, ...]]
 """A record as it stands in the ring, for `told`."""
 
 
@@ -81,7 +77,7 @@ class DecisionRecords:
         self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # request, when it was answered, how long it had waited
 
     def decided(
-        self, request: PlacementRequest, decision: Decision, seen: Seen, now: float, passed_over: tuple[PassedOver, ...] = ()
+        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
     ) -> None:
         self._ring.append((now, request, decision, seen, passed_over[:MAX_TOLD]))
 
@@ -125,7 +121,7 @@ def told(kept: Kept, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> 
     now, request, result, seen, passed_over = kept
     if isinstance(result, RoostError):
         return DecisionRecord(now, request, result, passed_over=passed_over)
-    considered = sorted(_considered(seen), key=lambda each: _rank(each, result.worker_id))
+    considered = sorted(seen, key=lambda each: _rank(each, result.worker_id))
     for outcome, settled_at in outcomes:
         if outcome.decision_id == result.decision_id:
             return DecisionRecord(now, request, result, tuple(considered), outcome.cache_result, settled_at, passed_over)
@@ -137,40 +133,21 @@ def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
     return (considered.entry.node_id != chosen, 0.0 if considered.cost is None else considered.cost.total_s)
 
 
-def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> Seen:
+def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
     """The chosen worker, those that the policy priced, and if it priced none some `others` that have the model: at most eight."""
     if len(priced) > MOST_CONSIDERED or chosen not in priced:
         return _some_seen(priced, chosen, others, model)
-    seen: Seen = []
-    for each, (cost, _) in priced.items():
-        seen += (each.entry, each.reserved.count, each.reserved.by_model.get(model, 0))
-        seen += cost
+    seen = []
+    for each in priced:
+        seen.append(Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0]))  # noqa: PERF401  # a call less
     return seen
 
 
-def _some_seen(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> Seen:
-    seen: Seen = []
+def _some_seen(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
     costs = {each: cost for each, (cost, _) in priced.items()}
     found: dict[Candidate, Cost | None] = {chosen: costs.get(chosen)}
     for each in sorted(costs, key=lambda each: costs[each].total_s) or others:
         if len(found) >= MOST_CONSIDERED:
             break
         found[each] = costs.get(each)
-    for each, cost_or_none in found.items():
-        seen += (each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), *(cost_or_none or _NO_COST))
-    return seen
-
-
-_NO_COST = (None,) * len(Cost._fields)
-_FIELDS = 3 + len(Cost._fields)
-
-
-def _considered(seen: Seen) -> Iterator[Considered]:
-    for at in range(0, len(seen), _FIELDS):
-        entry, reserved, reserved_here, *cost = seen[at : at + _FIELDS]
-        yield Considered(
-            cast("WorkerEntry", entry),
-            cast("int", reserved),
-            cast("int", reserved_here),
-            None if cost[0] is None else Cost._make(cast("list[float]", cost)),
-        )
+    return [Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), cost) for each, cost in found.items()]

@@ -15,9 +15,9 @@ import math
 from collections.abc import Collection, Container, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from roost.cluster.names import PRIORITIES
+from roost.cluster.values import value
 from roost.cluster.worker_entry import WorkerEntry, is_later_life
 from roost.cluster.worker_state import DecisionOutcome
 
@@ -43,7 +43,8 @@ class Tally:
         return self.count if priority == 0 else sum(self.by_priority[priority:])
 
 
-class Reservation(NamedTuple):
+@value
+class Reservation:
     """One decision on its way. `made_at` is the decider's time in seconds."""
 
     node_id: str
@@ -79,12 +80,12 @@ class Reservations:
 
     def make(self, decision_id: str, reservation: Reservation, tally: Tally | None = None) -> None:
         """Keep one, in the worker's `tally` where the caller has it at hand."""
-        node_id, model, priority, made_at = reservation
+        model, priority = reservation.model, reservation.priority
         if not self._open:
-            self.next_expiry = made_at + self._bound_s
+            self.next_expiry = reservation.made_at + self._bound_s
         self._open[decision_id] = reservation
         if tally is None:
-            tally = self.tally(node_id)
+            tally = self.tally(reservation.node_id)
         tally.open[decision_id] = reservation
         tally.count += 1
         if priority:
@@ -117,7 +118,7 @@ class Reservations:
         reservation = self._open.pop(decision_id, None)
         if reservation is None:
             return None
-        node_id, model, priority, _ = reservation
+        node_id, model, priority = reservation.node_id, reservation.model, reservation.priority
         tally = self._tallies[node_id]
         del tally.open[decision_id]
         tally.count -= 1
@@ -141,7 +142,8 @@ class Reservations:
         `is_whole`: it tells all that there is, not only what has changed.
         """
         state = after.state
-        self.drop_loads(state.node_id, state.models, after.received_at)
+        if self._about_to_load:
+            self.drop_loads(state.node_id, state.models, after.received_at)
         if is_whole and before is not None and is_later_life(before.state, state):
             self.drop_made_before(state.node_id, math.inf)
         elif state.outcomes:  # the placer settles them; without their reservations its followers hear of this worker once, not twice
@@ -149,7 +151,7 @@ class Reservations:
         elif state.epoch == 0:
             self.drop_made_before(state.node_id, after.received_at - SIMPLE_REPORTER_BOUND_S)
 
-    def drop_reached(self, node_id: str, outcomes: Iterable[DecisionOutcome]) -> None:
+    def drop_reached(self, node_id: str, outcomes: tuple[DecisionOutcome, ...]) -> None:
         """Drop those for this worker that its report names."""
         tally = self._tallies.get(node_id)
         if tally is None:

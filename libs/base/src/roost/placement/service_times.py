@@ -15,7 +15,7 @@ from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 FAR = 1.5  # times as long, or as short: three standard deviations of such a mean where the times are exponential
 NANOSECONDS = 1_000_000_000
 NONE = 0, 0
-NOTHING: Mapping[str, float] = {}
+NOTHING: dict[str, float] = {}
 
 
 class ServiceTimes:

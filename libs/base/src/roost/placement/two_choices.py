@@ -57,7 +57,7 @@ class TwoChoices(Policy):
         if request.prefix and first.cost and second.cost and first.cost.first_token_s < second.cost.first_token_s:
             return first  # it has read more of the prompt
         chosen = first if self._rng.random() < 0.5 else second
-        return chosen._replace(considered={**first.considered, **second.considered})
+        return Choice(chosen.candidate, chosen.cost, {**first.considered, **second.considered}, chosen.moves)
 
     def _certain(self, first: Choice, request: PlacementRequest) -> Choice | None:
         """The worker beside this decider, if it would begin at once, is as good as the favourite, and not far busier."""
@@ -87,7 +87,7 @@ class TwoChoices(Policy):
                 return first
             priced = self._costs.of(candidate, request)
             if not candidate.has_or_loads(model) and priced[0].total_s <= NEARLY * first.cost.total_s:
-                return first._replace(candidate=candidate, cost=priced[0], considered={**first.considered, candidate: priced})
+                return Choice(candidate, priced[0], {**first.considered, candidate: priced}, first.moves)
         return first
 
     def taken(self, request: PlacementRequest, choice: Choice) -> None:

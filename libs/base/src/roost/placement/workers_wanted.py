@@ -42,7 +42,7 @@ def _wanted(ground: Ground, now: float) -> int:
         return min(1, len(rates))
     one = workers[0]  # what others measured, it is told too
     busy_slots = math.fsum(rate * estimates.own_service_s(one, model) for model, rate in rates.items())
-    by_slots = busy_slots / SPARE_SHARE / fmean(each.state.slots for each in workers) if estimates.is_service_known else 0.0
-    memory_bytes = fmean(each.state.memory_capacity_bytes for each in workers)
+    by_slots = busy_slots / SPARE_SHARE / fmean([each.state.slots for each in workers]) if estimates.is_service_known else 0.0
+    memory_bytes = fmean([each.state.memory_capacity_bytes for each in workers])
     by_memory = sum(estimates.size_bytes(one, model) for model in rates) / memory_bytes if memory_bytes else 0.0
     return max(1, math.ceil(max(by_slots, by_memory)))

@@ -21,8 +21,6 @@ ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {
     Action.COLD_START: scheduler_pb2.ACTION_COLD_START,
     Action.MIGRATE: scheduler_pb2.ACTION_MIGRATE,
 }
-_SERVE: Final = Action.SERVE  # the most frequent; an enum's hash is written in Python
-_SERVE_NUMBER: Final = scheduler_pb2.ACTION_SERVE
 _ACTION_OF: Final = {number: action for action, number in ACTIONS.items()}
 
 
@@ -75,7 +73,7 @@ def decision_to_wire(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -
 def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> None:
     """Fills an empty response, one field after the other: quicker than by keywords, and a response inside a message is not copied."""
     wire.worker_id = decision.worker_id
-    wire.action = _SERVE_NUMBER if decision.action is _SERVE else ACTIONS[decision.action]
+    wire.action = ACTIONS[decision.action]
     wire.estimated_wait_time = decision.estimated_wait_s
     wire.reason = decision.reason
     wire.worker_address = decision.worker_address

@@ -16,6 +16,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from roost.placement.candidate import Candidate
@@ -90,7 +91,7 @@ class Migration(Plan):
         saved_s = min(cost.memory_s, estimate.memory_s)
         cost = Cost(cost.queue_s, cost.load_s, PAUSE_S, way.others_s, cost.first_token_s, cost.crowding_s)
         load_s = cost.load_s + PAUSE_S
-        estimate = estimate._replace(wait_s=estimate.wait_s - saved_s + PAUSE_S, load_s=load_s, memory_s=PAUSE_S)
+        estimate = replace(estimate, wait_s=estimate.wait_s - saved_s + PAUSE_S, load_s=load_s, memory_s=PAUSE_S)
         return Choice(candidate, cost, {candidate: (cost, estimate)}, way.moves)
 
     def _way(self, candidate: Candidate, model: str, now: float) -> _Way | None:

@@ -18,7 +18,8 @@ cluster of up to ALL_LOOKED_AT workers all are compared.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import ClassVar
 
 from roost.placement.candidate import Candidate
@@ -58,7 +59,6 @@ MAX_VICTIMS = 32  # of the order by cost that are worth keeping
 
 Best = tuple[Candidate, Cost]
 Considered = dict[Candidate, Priced]  # what has been priced for one question
-_new_tuple = tuple.__new__  # a third of the time of the class that wraps it
 
 
 class ExpectedWait(Policy):
@@ -92,11 +92,11 @@ class ExpectedWait(Policy):
         if request.prefix and (waiting is None or not waiting.backlog):
             reader = self._readers.best(request, considered, best[1])
             if reader is not None:
-                return _new_tuple(Choice, (*reader, considered, ()))
+                return Choice(reader[0], reader[1], considered)
         candidate, cost = best
         if waiting is not None and (patience := self._patience(request, waiting, candidate, cost)) is not None:
             return patience
-        return _new_tuple(Choice, (candidate, cost, considered, ()))
+        return Choice(candidate, cost, considered)
 
     def taken(self, request: PlacementRequest, choice: Choice) -> None:
         if request.model not in choice.candidate.state.models:
@@ -121,7 +121,7 @@ class ExpectedWait(Policy):
         if waiting.backlog:
             waits_s += self._backlog_s(holder[0], request, waiting.backlog)
         if not queue_s and not load_s and holder[0].loading and (others_wait_s := self._costs.overtaken_s(holder[0], request.model)):
-            holder = (holder[0], cost._replace(crowding_s=others_wait_s))
+            holder = (holder[0], replace(cost, crowding_s=others_wait_s))
             waits_s += others_wait_s
         if not waits_s:
             return holder
@@ -308,7 +308,10 @@ class ExpectedWait(Policy):
                     filed_at = ANYWHERE
                 else:
                     candidate.keep_base(base_s)
-            candidate.filed_at[model] = filed_at
+            if filed_at:
+                candidate.filed_at[model] = filed_at
+            elif model in candidate.filed_at:  # no report can lower it: of many models most are so
+                del candidate.filed_at[model]
             if filed_at > candidate.filed_below:
                 candidate.keep_filed_below(filed_at)
             if candidate.node_id in services.longer_by_worker:
@@ -317,15 +320,17 @@ class ExpectedWait(Policy):
 
         return key
 
-    def _lowered(self, candidate: Candidate) -> Iterable[str]:
+    def _lowered(self, candidate: Candidate) -> list[str]:
         """The models by whose index the candidate may be filed above its key of now. Most reports lower none, however many are ready."""
         wait_s, remeasured, ready = self._costs.estimates.plain_wait_s(candidate), candidate.remeasured, candidate.ready
         if wait_s is None or remeasured is None:
-            return ready
+            return list(ready)
         base_s = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
-        lowered = {model for model in remeasured if model in ready} if remeasured else set()
+        lowered = [model for model in remeasured if model in ready] if remeasured else []
         if candidate.filed_below > base_s:
-            lowered.update([model for model, filed_at in candidate.filed_at.items() if filed_at > base_s and model in ready])
+            lowered += [
+                model for model, filed_at in candidate.filed_at.items() if filed_at > base_s and model in ready and model not in remeasured
+            ]
             candidate.keep_filed_below(base_s)  # until a key says otherwise
         candidate.keep_base(base_s)
         return lowered

@@ -2,65 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import MappingProxyType
-from typing import ClassVar, NamedTuple, Protocol
+from typing import ClassVar, Protocol
 
 from roost.placement.candidate import Candidate
-from roost.placement.cost import Cost
-from roost.placement.costs import Priced
-from roost.placement.decision import Move
+from roost.placement.policies.choice import Choice, Patience, Waiting, the
 from roost.placement.request import PlacementRequest
 
-NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
-
-
-class Waiting(NamedTuple):
-    """Who waits in the decider for the same model as a request, and so what it costs to let them wait.
-
-    `backlog` of them are served before it. Together they, and it, have waited `waited_s`, and `weight` more each second; a request counts
-    once and once more for each priority. `is_due`: its model's turn to be loaded has come, whatever that costs others. `can_tell`: workers
-    can be told to load a model without a request that goes there. `is_new`: the request has not waited yet. `is_for_load`: it may wait
-    for what a load costs others, and not for a slot: news of slots come too late for that.
-    """
-
-    backlog: int = 0
-    waited_s: float = 0.0
-    weight: float = 1.0
-    is_due: bool = False
-    can_tell: bool = False
-    is_new: bool = False
-    is_for_load: bool = False
-
-
-class Choice(NamedTuple):
-    """Where a request should go. `cost` is what that costs, None where the policy does not weigh costs; `considered` are all that it
-    priced, the chosen one among them, in the order in which it did. `moves`: what has to make way there first.
-    """
-
-    candidate: Candidate
-    cost: Cost | None = None
-    considered: Mapping[Candidate, Priced] = NOTHING_PRICED
-    moves: tuple[Move, ...] = ()
-
-
-_new_tuple = tuple.__new__  # a third of the time of the class that wraps it
-
-
-def the(candidate: Candidate) -> Choice:
-    """The choice of a policy that does not weigh costs."""
-    return _new_tuple(Choice, (candidate, None, NOTHING_PRICED, ()))
-
-
-class Patience(NamedTuple):
-    """It is better to wait: `retry_in_s` is when that may have changed if no report comes before; `cost` is what binding now would cost.
-
-    `copy_to` names a worker that should load the model meanwhile, "" for none.
-    """
-
-    retry_in_s: float
-    cost: Cost
-    copy_to: str = ""
+__all__ = ["Choice", "Patience", "Policy", "Waiting", "the"]
 
 
 class Policy(Protocol):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from roost.cluster.prefix import BLOCK_TOKENS
 from roost.placement.candidate import Candidate
@@ -40,7 +41,7 @@ class Readers:
             cost, estimate = considered.get(candidate) or self._costs.of(candidate, request)
             if cost.queue_s <= saved_s and cost.own_s - saved_s < least_s:
                 least_s = cost.own_s - saved_s
-                cost = cost._replace(first_token_s=max(0.0, cost.first_token_s - saved_s))
+                cost = replace(cost, first_token_s=max(0.0, cost.first_token_s - saved_s))
                 considered[candidate] = cost, estimate
                 found = (candidate, cost)
         return found

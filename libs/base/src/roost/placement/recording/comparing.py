@@ -94,7 +94,7 @@ class Comparison:
 
     def _heard(self, fact: facts.Fact, now: float) -> None:
         if isinstance(fact, facts.Reported) and fact.state.outcomes:
-            fact = fact._replace(state=replace(fact.state, outcomes=self._as_other(fact.state.outcomes)))
+            fact = replace(fact, state=replace(fact.state, outcomes=self._as_other(fact.state.outcomes)))
         try:
             self._decider.hear(fact, now)
         except RoostError:  # a full table refuses

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 from roost.cluster.errors import RoostError, UnknownRequest
 from roost.cluster.names import check_request_id
 from roost.placement.cost import Cost
@@ -67,4 +69,4 @@ def _considered(each: Considered, record: DecisionRecord) -> scheduler_pb2.Consi
 
 
 def _cost(cost: Cost) -> scheduler_pb2.DecisionCost:
-    return scheduler_pb2.DecisionCost(**cost._asdict())
+    return scheduler_pb2.DecisionCost(**asdict(cost))
