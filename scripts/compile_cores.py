@@ -19,6 +19,8 @@ from mypyc.build import mypycify
 from setuptools import setup
 
 GROUP = "roost"  # all modules are one library, within which calls are direct; it is named after this
+# Nobody reads warnings of generated code, and to look for them takes two thirds of the time. Calls go straight to what they call.
+FLAGS = ("-w", "-Wno-all", "-fvisibility=hidden", "-fno-plt")
 SKIPPED = shutil.ignore_patterns("__pycache__", "v1")  # no core knows the wire, and its types need packages that are not here
 
 
@@ -57,8 +59,8 @@ def compile_here(modules: list[str]) -> None:
     os.environ["MYPYPATH"] = "."
     options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
     extensions = mypycify([*options, *modules], group_name=GROUP, opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"), debug_level="0")
-    for each in extensions:  # nobody reads warnings of generated code, and to look for them takes a quarter of the time
-        each.extra_compile_args = [*each.extra_compile_args, "-w"]
+    for each in extensions:
+        each.extra_compile_args = [*each.extra_compile_args, *FLAGS]
     setup(name="roost-cores", packages=[], ext_modules=extensions, script_args=["build_ext", "--inplace"])
 
 

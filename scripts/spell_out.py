@@ -2,17 +2,25 @@
 
 mypyc looks a constant up by its name each time unless it is `Final`, and leaves the methods that `dataclass` generates to the interpreter.
 So constants become `Final`, and dataclasses that are not frozen, as those of `roost.cluster.values`, get their methods in writing.
-That adds up to four lines behind each: by so many a traceback is off from the source that lies beside the library.
+That adds a few lines behind each: by so many a traceback is off from the source that lies beside the library.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
 _FUTURE = "from __future__ import annotations"
-_NEEDED = "; from dataclasses import dataclass; from typing import Final"
+_NEEDED = """; from dataclasses import dataclass; from typing import TYPE_CHECKING, ClassVar, Final
+if TYPE_CHECKING: from mypy_extensions import mypyc_attr"""
+# What refers to nothing that could refer back. The garbage collector need not know of a value that has nothing else.
+_DATA = {
+    *("bool", "bytes", "float", "int", "str", "None", "tuple", "frozenset", "Mapping"),
+    *("CacheCounters", "CacheResult", "CatalogueModel", "Changes", "Cost", "DecisionOutcome", "Failing", "GpuSource", "Liveness"),
+    *("ModelStatus", "ModelTiming", "Phase", "SharedCatalogue", "WorkerEntry", "WorkerState"),
+}
 
 
 class _Field(NamedTuple):
@@ -69,11 +77,18 @@ def _write_methods(cls: ast.ClassDef, lines: list[str]) -> None:
         return
     if decorator not in ("value", "dataclass(slots=True)", "dataclass(eq=False, slots=True)"):
         raise ValueError(f"{cls.name}: @{decorator} cannot be spelled out; leave its module out of those that are compiled")
-    lines[cls.decorator_list[0].lineno - 1] = "" if cls.bases else "@dataclass(init=False, eq=False)"
+    lines[cls.decorator_list[0].lineno - 1] = f"@mypyc_attr(free_list_len=1, acyclic={_is_data(cls)})" + (
+        "" if cls.bases else "\n@dataclass(init=False, eq=False)"
+    )
     for each in cls.body if cls.bases else ():  # a generic dataclass fails at import: it becomes a plain class
         if isinstance(each, ast.AnnAssign):
             lines[each.lineno - 1] = lines[each.lineno - 1].partition(" = ")[0]
     lines[(cls.end_lineno or 0) - 1] += "".join(f"\n    {method}" for method in _methods(cls, decorator))
+
+
+def _is_data(cls: ast.ClassDef) -> bool:
+    annotations = " ".join(ast.unparse(each.annotation) for each in cls.body if isinstance(each, ast.AnnAssign))
+    return not cls.bases and _DATA.issuperset(re.findall(r"\w+", annotations))
 
 
 def _methods(cls: ast.ClassDef, decorator: str) -> Iterator[str]:
@@ -81,11 +96,13 @@ def _methods(cls: ast.ClassDef, decorator: str) -> Iterator[str]:
     steps = [each.assignment for each in fields]
     if any(isinstance(each, ast.FunctionDef) and each.name == "__post_init__" for each in cls.body):
         steps.append("self.__post_init__()")
-    yield f"def __init__(self, {', '.join(each.parameter for each in fields)}) -> None: {'; '.join(steps)}"
+    yield f"def __init__(self, {', '.join(each.parameter for each in fields)}) -> None: {'; '.join(steps) or 'pass'}"
+    if cls.bases:
+        yield f"__match_args__: ClassVar = {tuple(each.name for each in fields)}"
     if "eq=False" in decorator:
         return
     compared = [each.name for each in fields if each.is_compared]
-    alike = " and ".join(f"self.{name} == other.{name}" for name in compared)
+    alike = " and ".join(f"self.{name} == other.{name}" for name in compared) or "True"
     yield f"def __eq__(self, other: object) -> bool: return self is other or (isinstance(other, {cls.name}) and {alike})"
     yield f"def __reduce__(self) -> tuple[object, ...]: return {cls.name}, ({''.join(f'self.{each.name}, ' for each in fields)})"
     if decorator == "value":

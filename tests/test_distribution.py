@@ -28,6 +28,7 @@ UP_S = 300.0
 # Compiled code holds values to their annotations and lets no Python class inherit from it: that shows only where it runs.
 SERVED_COMPILED = (
     "libs/base/tests/service/test_fronts.py",
+    "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",
     "services/gossip/tests/service/test_sidecars.py",
     "services/worker/tests/test_servicer.py",
