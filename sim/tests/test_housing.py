@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from roost.sim import Reports, Run, Simulation, closed_loop, zipf
+from roost.sim.tournament.playing import Game, play
+from roost.sim.tournament.regimes import DRIFTING, UNEQUAL, Regime
 
 
 def played(seed: int, duration_s: float) -> Run:
@@ -32,3 +34,10 @@ def test_the_busiest_model_comes_to_live_with_a_quiet_one_and_then_nothing_is_lo
     early, late = played(seed, 20.0), played(seed, 50.0)
     assert (len(late.ttfts) - len(early.ttfts)) / 30.0 >= 235  # with the quietest it would be 252 a second, with the second busiest 190
     assert late.totals["loads"] == early.totals["loads"]
+
+
+def test_workers_follow_a_popularity_that_changes_every_ten_seconds() -> None:
+    regime = Regime(3, 4, 1, models=2, skew=1.2, service_s=0.05, load_s=1.0, busy=0.7, sizes=UNEQUAL, popularity=DRIFTING)
+    outcome = play(Game(regime, "expected-wait", seed=2))
+    assert outcome.p95 < 1.5  # by rates that only fade 5 s, beside two idle workers
+    assert outcome.loads <= 8

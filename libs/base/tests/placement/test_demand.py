@@ -73,3 +73,33 @@ def test_a_demand_goes_on_from_its_snapshot_with_what_others_told() -> None:
     again.restore(demand.snapshot())
     assert (again.rate("m", 5.0), again.rate("n", 5.0)) == (demand.rate("m", 5.0), demand.rate("n", 5.0))
     assert again.snapshot() == demand.snapshot()
+
+
+def asked(*spans: tuple[float, dict[str, float]], follows_shifts: bool = True) -> Demand:
+    """Until each time at those rates."""
+    demand, rng, now = Demand(follows_shifts=follows_shifts), random.Random(3), 0.0
+    for until_s, rates in spans:
+        while (now := now + rng.expovariate(sum(rates.values()))) < until_s:
+            demand.arrived(rng.choices(list(rates), list(rates.values()))[0], now)
+        now = until_s
+    return demand
+
+
+def test_models_that_change_places_in_popularity_have_their_new_rates_within_seconds() -> None:
+    spans = (60.0, {"a": 120.0, "b": 30.0}), (63.0, {"a": 30.0, "b": 120.0})
+    demand, fading = asked(*spans), asked(*spans, follows_shifts=False)
+    assert (demand.rate("a", 63.0), demand.rate("b", 63.0)) == pytest.approx((30.0, 120.0), rel=0.5)
+    assert fading.rate("a", 63.0) > 2 * fading.rate("b", 63.0)
+
+
+@pytest.mark.parametrize(
+    ("a", "b"), [(120.0, 30.0), (600.0, 150.0), (120.0, 600.0)], ids=["nothing", "a burst of all", "a crowd for another"]
+)
+def test_what_is_no_change_of_a_models_popularity_leaves_its_rate_to_fade(a: float, b: float) -> None:
+    spans = (60.0, {"a": 120.0, "b": 30.0}), (63.0, {"a": a, "b": b})
+    assert asked(*spans).rate("a", 63.0) == asked(*spans, follows_shifts=False).rate("a", 63.0)
+
+
+def test_a_model_that_comes_after_days_without_any_request_has_its_rate() -> None:
+    demand = asked((10.0, {"a": 100.0}), (1e6, {"a": 1e-12}), (1e6 + 100.0, {"b": 100.0}))
+    assert (demand.rate("a", 1e6 + 100.0), demand.rate("b", 1e6 + 100.0)) == pytest.approx((0.0, 100.0), abs=10.0)

@@ -3,7 +3,7 @@
 State: for each model a rate that fades, and when it was last brought up to date; what other deciders last told that they are asked; and how
 many requests wait in this decider for each.
 Time is the caller's. A rate is the number of recent arrivals, each weighted by `exp(-age / window)`, divided by the window as far as this
-decider has lived through it, and what the others have told.
+decider has lived through it, and what the others have told. Where popularity has shifted, the past is scaled to the present at once.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from math import exp
 from typing import NamedTuple
 
 from roost.cluster.catalogue import MAX_MODELS
+from roost.placement.shifts import shifted_by
 
 WINDOW_S = 30.0  # long enough to tell a model that is asked for every ten seconds from one that is not, short enough to follow a crowd
+# Between two looks whether popularity has shifted: so many requests, and one more for each model, in so many seconds at least.
+LOOK_AFTER, LOOK_AFTER_S = 100, 1.0
 _FADED = 1e-3  # arrivals: what one is worth after seven windows
 
 
@@ -32,9 +35,12 @@ class DemandSnapshot(NamedTuple):
 
 
 class Demand:
-    """Arrival rates of models, in requests a second."""
+    """Arrival rates of models, in requests a second. `follows_shifts` False: the past counts for its whole window, whatever comes."""
 
-    def __init__(self, window_s: float = WINDOW_S) -> None:
+    def __init__(self, window_s: float = WINDOW_S, *, follows_shifts: bool = True) -> None:
+        self._until_look = LOOK_AFTER if follows_shifts else -1  # requests
+        self._looked_at = -math.inf
+        self._seen: dict[str, float] = {}  # the faded arrivals of then
         self._window_s = window_s
         self._recent: dict[str, tuple[float, float]] = {}  # model -> (faded arrivals, as of)
         self._told: dict[str, Mapping[str, float]] = {}  # by other deciders
@@ -47,6 +53,9 @@ class Demand:
         """One more request asks for the model."""
         if self._since is None:
             self._since = now
+        self._until_look -= 1
+        if not self._until_look:
+            self._look(now, self._since)
         known = self._recent.get(model)
         if known is not None:
             faded, as_of = known
@@ -56,6 +65,28 @@ class Demand:
             self._drop_faded(now)
         if len(self._recent) < MAX_MODELS:
             self._recent[model] = (1.0, now)
+
+    def _look(self, now: float, since: float) -> None:
+        """What has come since the last look is what the counts have gained, beside fading."""
+        if now < self._looked_at + LOOK_AFTER_S:
+            self._until_look = LOOK_AFTER // 10
+            return
+        window_s, seen = self._window_s, self._seen
+        counts = {model: faded * exp((as_of - now) / window_s) for model, (faded, as_of) in self._recent.items()}
+        # Of what took longer than a third of the window, fading has shown enough.
+        if (all_seen := math.fsum(seen.values())) >= 1.0 and self._looked_at >= max(since + LOOK_AFTER_S, now - window_s / 3):
+            kept = exp((self._looked_at - now) / window_s)
+            # What each that was counted then lets expect.
+            by_share = max(1.0, math.fsum(counts.values()) - kept * all_seen) / all_seen
+            by_rate = (1.0 - kept) / (1.0 - exp((since - self._looked_at) / window_s))
+            for model, count in counts.items():
+                before = max(_FADED, seen.get(model, 0.0))
+                came = max(0.0, count - before * kept)
+                factor = shifted_by(came, before, by_share, by_rate)
+                if factor != 1.0:
+                    counts[model] = came + factor * before * kept
+                    self._recent[model] = counts[model], now
+        self._looked_at, self._seen, self._until_look = now, counts, LOOK_AFTER + len(counts)
 
     def rate(self, model: str, now: float, *, is_own: bool = False) -> float:
         """Requests a second, 0.0 for a model that was never asked for. What came before this decider lived is not held against it.

@@ -47,7 +47,7 @@ class CostAware:
 
     def __init__(self, load_s: Callable[[str], float], window_s: float = WINDOW_S) -> None:
         self._load_s = load_s
-        self._demand = Demand(window_s)
+        self._demand = Demand(window_s, follows_shifts=False)
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
         del size_bytes
