@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from roost.sim import Reports, Run, Simulation, exponential, flash_crowd, poisson, zipf
 from roost.sim.records import RequestRecord
+from roost.sim.tournament.playing import Game, play
+from roost.sim.tournament.regimes import BURST, UNEQUAL, Regime
 from roost.sim.workload import Ask
 
 SERVICE_S = 0.1
@@ -134,3 +136,10 @@ def test_after_a_burst_of_twice_the_rate_a_cluster_with_too_many_models_is_back(
     before = [wait_s for arrival_s, wait_s in told if 30 <= arrival_s < 60]
     after = [wait_s for arrival_s, wait_s in told if 90 <= arrival_s < 120]
     assert sum(after) / len(after) <= 1.25 * sum(before) / len(before)
+
+
+@pytest.mark.slow
+def test_in_a_burst_that_the_workers_queues_would_hold_nobody_loses_a_place_in_the_line() -> None:
+    regime = Regime(3, 4, 4, models=12, skew=0.6, service_s=0.05, load_s=0.3, busy=0.85, arrivals=BURST, sizes=UNEQUAL)
+    outcome = play(Game(regime, "expected-wait", seed=2))
+    assert outcome.p99 < 1.2 * outcome.p95  # half as much again where only a thousand may wait

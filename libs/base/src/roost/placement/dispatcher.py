@@ -23,7 +23,7 @@ from roost.placement.tenants import NOBODY, Tenant
 from roost.placement.waiting_line import Line, LineSnapshot, Ticket
 
 MAX_WAITING = 1_000  # each holds a call open; beyond it callers are better off with a refusal and its retry hint
-WAITING_PER_SLOT = 64  # where there are many slots, more find their turn in time; a quarter of what one worker's queue takes
+WAITING_PER_SLOT = 256  # no fewer than the workers' own queues would take: who is refused loses its place in the line
 MOST_WAITING = 100_000
 SOONEST_ROOM_S, LATEST_ROOM_S = 0.1, 10.0  # what a full room advises, whatever is under way
 RETRY_S = 0.1  # what no report tells of changes by then: demand that fades, residencies that come of age
