@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from random import Random
 from statistics import fmean, pstdev
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from roost.sim.ageing import HEARS_AFTER_S, NOTICES_AFTER_S, Ageing
 from roost.sim.agenda import Agenda
@@ -173,3 +175,16 @@ def test_drawn_delays_differ_by_seed_over_the_same_trace() -> None:
     assert waits(1, 0.5) != waits(2, 0.5)
     with pytest.raises(ValueError, match="spread must be 0-1"):
         Delays(spread=1.5)
+
+
+@given(st.lists(st.tuples(*[st.sampled_from([0.0, 2**-8, 2**-7, 2**-6, 1.0])] * 2)))
+def test_what_is_due_soon_and_what_is_due_later_happen_in_one_order(delays_s: list[tuple[float, float]]) -> None:
+    agenda, seen, numbers = Agenda(), list[tuple[float, int]](), count()
+
+    def put_down(after_s: float) -> None:
+        agenda.at(agenda.now + after_s, seen.append, (agenda.now + after_s, next(numbers)))
+
+    for at_s, after_s in delays_s:
+        agenda.at(at_s, put_down, after_s)
+    agenda.run_until(3.0)
+    assert (seen, len(seen)) == (sorted(seen), len(delays_s))

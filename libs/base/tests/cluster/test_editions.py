@@ -25,6 +25,7 @@ def test_every_edition_goes_on_saying_what_it_said(edits: list[tuple[dict[str, i
         told.append((edition, expected))
     for each, said in told:
         assert each == said
+        assert {name for name in map(str, range(SMALL + 4)) if name in each} == said.keys() - {"another"}
         assert list(each.items()) == list(said.items())  # in the same order
         assert {name: each[name] for name in each} == {name: each.get(name) for name in each} == said
         assert (len(each), "nobody" in each, each.get("nobody", -1)) == (len(said), False, -1)

@@ -15,41 +15,58 @@ SMALL = 128  # entries: to copy so many costs less than to keep what changed, an
 
 
 class Edition(Mapping[str, T], Generic[T]):
-    """A shared table, and those of its entries that are others here. Neither is ever written to, so any thread may read."""
+    """A shared table, and the entries that are others here, None for those that are gone. Neither is written to: any thread may read."""
 
-    __slots__ = ("_others", "_table")
+    __slots__ = ("_others", "_size", "_table")
 
-    def __init__(self, table: dict[str, T], others: dict[str, T]) -> None:
+    def __init__(self, table: dict[str, T], others: dict[str, T | None], size: int) -> None:
         self._table = table
         self._others = others
+        self._size = size
 
-    def next(self, named: Mapping[str, T]) -> Edition[T] | None:
-        """The edition in which these entries are others, too; None where a name is new, or a new table has become the cheaper way."""
-        table, others = self._table, self._others.copy()
+    def next(self, named: Mapping[str, T], removed: Collection[str]) -> Edition[T] | None:
+        """As `edited`; None where a new table has become the cheaper way, or is needed to keep the order."""
+        table, others, size = self._table, self._others.copy(), self._size
+        for name in removed:
+            if others.get(name, table.get(name)) is not None:
+                others[name] = None
+                size -= 1
         for name in named:
-            if name not in table:
+            if name not in others:
+                size += name not in table
+            elif others[name] is None:
                 return None
             others[name] = named[name]
-        return Edition(table, others) if len(others) * len(others) <= len(table) else None
+        return Edition(table, others, size) if len(others) * len(others) <= size else None
 
     def copy(self) -> dict[str, T]:
         """All of it, as a table of the caller's own."""
-        return self._table | self._others
+        table = self._table.copy()
+        for name, entry in self._others.items():
+            if entry is None:
+                table.pop(name, None)
+            else:
+                table[name] = entry
+        return table
 
     def get(self, name: str, default: T | None = None) -> T | None:  # type: ignore[override]  # as `Mapping`'s, without an exception
-        return self._others[name] if name in self._others else self._table.get(name, default)
+        entry = self._others[name] if name in self._others else self._table.get(name)
+        return default if entry is None else entry
 
     def __getitem__(self, name: str) -> T:
-        return self._others[name] if name in self._others else self._table[name]
+        entry = self._others[name] if name in self._others else self._table[name]
+        if entry is None:
+            raise KeyError(name)
+        return entry
 
     def __contains__(self, name: object) -> bool:
-        return name in self._table
+        return self._others[name] is not None if name in self._others else name in self._table
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._table)
+        return iter(self.copy() if self._others else self._table)
 
     def __len__(self) -> int:
-        return len(self._table)
+        return self._size
 
     def items(self) -> ItemsView[str, T]:
         return self.copy().items()
@@ -62,11 +79,11 @@ class Edition(Mapping[str, T], Generic[T]):
 
 
 def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
-    """What `before` says, with these entries instead of its own or beside them, and without those `removed`. `before` stays as it is."""
+    """What `before` says, without those `removed`, and with these entries, of which none is None. `before` stays as it is."""
     if isinstance(before, dict):
         table = before.copy()
     elif isinstance(before, Edition):
-        newer = None if removed else before.next(named)
+        newer = before.next(named, removed)
         if newer is not None:
             return newer
         table = before.copy()
@@ -76,4 +93,4 @@ def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[
         for name in removed:
             table.pop(name, None)
     table.update(named)
-    return Edition(table, {}) if len(table) > SMALL else table
+    return Edition(table, {}, len(table)) if len(table) > SMALL else table

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from roost.cluster.change_log import ChangeLog
+from roost.cluster.editions import SMALL, edited
 from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # what one report carries; the least recently measured ones go first
@@ -32,8 +33,16 @@ class LearnedTimes:
     def timings(self) -> Mapping[str, ModelTiming]:
         """What is known now, as a value that does not change; the same one while nothing was measured."""
         if self._shown_version != self.log.version:
-            self._shown, self._shown_version = self._timings.copy(), self.log.version
+            self._shown = self._timings.copy() if len(self._timings) <= SMALL else self._edited()
+            self._shown_version = self.log.version
         return self._shown
+
+    def _edited(self) -> Mapping[str, ModelTiming]:
+        changed, timings = self.log.since(self._shown_version), self._timings
+        if changed is None:
+            return timings.copy()
+        measured = {name: timings[name] for name in changed if name in timings}
+        return edited(self._shown, measured, [name for name in changed if name not in timings])
 
     def served(self, name: str, service_time_s: float) -> None:
         """A completed request of `name` held a slot for so long."""
