@@ -27,6 +27,7 @@ INSTALL_S = 900.0  # some 60 packages from an index or its cache
 UP_S = 300.0
 # Compiled code holds values to their annotations and lets no Python class inherit from it: that shows only where it runs.
 SERVED_COMPILED = (
+    "cli/tests/test_replaying.py",
     "libs/base/tests/service/test_fronts.py",
     "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",

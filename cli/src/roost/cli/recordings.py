@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,18 +11,13 @@ from typing import Final
 
 from roost.client.errors import NotRecorded
 from roost.client.explaining import ExplainedDecision, explained_from_wire
-from roost.cluster.errors import RoostError
-from roost.cluster.worker_state import DecisionOutcome
-from roost.placement.decision import Decision
-from roost.placement.failures import PassedOver
 from roost.placement.recording import earlier
 from roost.placement.recording.comparing import Both, compare
 from roost.placement.recording.events import Beginning, Event, Origin
 from roost.placement.recording.reading import BadRecording, Reader
 from roost.placement.recording.replay import Verified, verify
-from roost.placement.records import Considered, DecisionRecords
+from roost.placement.records import DecisionRecords, RecordsOf
 from roost.placement.registry import policy_factory
-from roost.placement.request import PlacementRequest
 from roost.placement.terms import Terms
 from roost.service.scheduler.explaining import record_to_wire
 from roost.v1 import scheduler_pb2
@@ -92,7 +87,7 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
     explained: list[ExplainedDecision] = []
     replayed: list[ReplayedFile] = []
     for each in files_of(path):
-        records = _RecordsOf(request_id)
+        records = RecordsOf(request_id, MOST_EXPLAINED)
         done = replay_file(each, records=records)
         replayed.append(done)
         plane, offset_s = _PLANES.get(done.origin.plane, scheduler_pb2.PLANE_UNSPECIFIED), done.origin.wall_offset_s
@@ -100,29 +95,6 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
     if not explained:
         raise NotRecorded(request_id, [str(each.path) for each in replayed], sum(each.verified.decisions for each in replayed))
     return explained, replayed
-
-
-class _RecordsOf(DecisionRecords):
-    """Keeps those of one request."""
-
-    def __init__(self, request_id: str) -> None:
-        super().__init__(MOST_EXPLAINED)
-        self._request_id = request_id
-        self._decision_ids: set[str] = set()
-
-    def decided(
-        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
-    ) -> None:
-        if request.request_id == self._request_id:
-            self._decision_ids.add(decision.decision_id)
-            super().decided(request, decision, seen, now, passed_over)
-
-    def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
-        if request.request_id == self._request_id:
-            super().refused(request, refusal, now, passed_over)
-
-    def settled(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
-        super().settled([outcome for outcome in outcomes if outcome.decision_id in self._decision_ids], now)
 
 
 class _Opened:

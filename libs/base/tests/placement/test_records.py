@@ -14,7 +14,7 @@ from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
 from roost.placement.decision import Decision
 from roost.placement.placer import Placer
-from roost.placement.records import MOST_CONSIDERED, DecisionRecords
+from roost.placement.records import MOST_CONSIDERED, DecisionRecords, RecordsOf
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
 
@@ -118,3 +118,11 @@ def test_remembering_changes_no_decision(policy: str) -> None:
         return [ask(placer, f"r{number}", now=number / 10) for number in range(60)]
 
     assert decisions(None) == decisions(DecisionRecords(10))
+
+
+def test_how_long_one_request_waited_is_kept_however_many_others_wait_after_it() -> None:
+    records = RecordsOf("asked for", capacity=2)
+    for name in ("asked for", "a", "b", "c"):
+        records.waited(name, 1.5, 2.0)
+        records.refused(PlacementRequest(name, "m"), NoWorkers("none came"), 2.0)
+    assert [each.waited_s for each in records.of("asked for")] == [1.5]

@@ -116,6 +116,33 @@ class DecisionRecords:
         return f"<DecisionRecords {len(self)}/{self.capacity}>"
 
 
+class RecordsOf(DecisionRecords):
+    """Keeps those of one request."""
+
+    def __init__(self, request_id: str, capacity: int) -> None:
+        super().__init__(capacity)
+        self._request_id = request_id
+        self._decision_ids: set[str] = set()
+
+    def decided(
+        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
+    ) -> None:
+        if request.request_id == self._request_id:
+            self._decision_ids.add(decision.decision_id)
+            super().decided(request, decision, seen, now, passed_over)
+
+    def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
+        if request.request_id == self._request_id:
+            super().refused(request, refusal, now, passed_over)
+
+    def waited(self, request_id: str, waited_s: float, now: float) -> None:
+        if request_id == self._request_id:
+            super().waited(request_id, waited_s, now)
+
+    def settled(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
+        super().settled([outcome for outcome in outcomes if outcome.decision_id in self._decision_ids], now)
+
+
 def told(kept: Kept, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
     """The record, with what became of it if that is among `outcomes`. May be called in any thread."""
     now, request, result, seen, passed_over = kept
