@@ -28,7 +28,7 @@ from roost.sim.plane_of import DeciderFactory, GossipSetting, PlaneParts, knowin
 from roost.sim.popularity import Popularity, uniform
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
-from roost.sim.traffic import ClosedTraffic, OpenTraffic, Traffic
+from roost.sim.traffic import ClosedSource, OpenSource, TrafficSource
 from roost.sim.work import DrawnWork, TokenWork, Work
 from roost.sim.workload import Ask, Drawn, Tokens, drawn_asks, with_service
 
@@ -166,14 +166,14 @@ class Simulation:
         lengths = (tokens or Tokens()) if self.is_served_by_tokens else tokens
         drawn = Drawn(seed, popularity, lengths, drawn_service)
         parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
-        self._traffic: Traffic
+        self._traffic: TrafficSource
         if arrivals is None:
-            self._traffic = OpenTraffic(*parts, with_service(in_order(trace or (), len(specs)), drawn_service, seed))
+            self._traffic = OpenSource(*parts, with_service(in_order(trace or (), len(specs)), drawn_service, seed))
         elif isinstance(arrivals, ClosedLoop):
-            self._traffic = ClosedTraffic(*parts, loop=arrivals, drawn=drawn, rng=rng_for(seed, "think"))
+            self._traffic = ClosedSource(*parts, loop=arrivals, drawn=drawn, rng=rng_for(seed, "think"))
         else:
             stream = Renewal(arrivals) if isinstance(arrivals, Distribution) else arrivals
-            self._traffic = OpenTraffic(*parts, drawn_asks(stream, rng_for(seed, "arrivals"), drawn))
+            self._traffic = OpenSource(*parts, drawn_asks(stream, rng_for(seed, "arrivals"), drawn))
         self._has_run, self._is_of_trace = False, trace is not None
 
     # --- running ----------------------------------------------------------------------------------

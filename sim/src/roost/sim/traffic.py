@@ -17,7 +17,7 @@ from roost.sim.ledger import Ledger
 from roost.sim.workload import Ask, Drawn
 
 
-class Traffic:
+class TrafficSource:
     """`homes`: so many sidecars are asked first, by requests in turn, and by each client of a closed loop its own."""
 
     def __init__(self, agenda: Agenda, ledger: Ledger, clients: Clients, homes: int) -> None:
@@ -47,7 +47,7 @@ class Traffic:
         self._clients.begin(flight)
 
 
-class OpenTraffic(Traffic):
+class OpenSource(TrafficSource):
     """Requests come whatever became of those before."""
 
     def __init__(self, agenda: Agenda, ledger: Ledger, clients: Clients, homes: int, asks: Iterator[Ask]) -> None:
@@ -70,7 +70,7 @@ class OpenTraffic(Traffic):
         self._expect()
 
 
-class ClosedTraffic(Traffic):
+class ClosedSource(TrafficSource):
     """Each client waits for its answer, thinks for a time drawn by `rng`, and asks again."""
 
     def __init__(  # noqa: PLR0913  # as any traffic, and its own three
