@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
@@ -148,9 +149,9 @@ def test_who_has_had_more_does_not_pass_the_others_by_not_waiting() -> None:
     room.case.placer.shares.charge(RESEARCH, 5.0, now=0.0)
     hasty = PlacementRequest("r", "llama-7b")
     with pytest.raises(NoCapacity, match="allow_queueing"):
-        room.dispatcher.place(hasty._replace(tenant=SHOP), 0.0)
-    assert room.dispatcher.place(hasty._replace(tenant=RESEARCH), 0.0) is not None
-    assert room.dispatcher.place(hasty._replace(tenant=SHOP), 60.0) is not None, "nobody else is there any more"
+        room.dispatcher.place(replace(hasty, tenant=SHOP), 0.0)
+    assert room.dispatcher.place(replace(hasty, tenant=RESEARCH), 0.0) is not None
+    assert room.dispatcher.place(replace(hasty, tenant=SHOP), 60.0) is not None, "nobody else is there any more"
 
 
 def test_one_who_fills_the_waiting_room_shuts_nobody_else_out() -> None:

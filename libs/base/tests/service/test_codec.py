@@ -96,7 +96,7 @@ REQUESTS = st.builds(
     asked_priority=st.just(0),
 )
 FOR_A_TENANT = st.builds(
-    lambda request, name, asked: request._replace(tenant=Tenant(name), asked_priority=asked),
+    lambda request, name, asked: replace(request, tenant=Tenant(name), asked_priority=asked),
     REQUESTS,
     st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True),
     st.integers(0, 9),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
@@ -246,7 +247,7 @@ class Dispatcher:
         turn_s = self.turn_s(request.model, now)
         try:
             if request.deadline_s:
-                request = request._replace(deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
+                request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
             if self._has_its_share(request, now):
                 state = Waiting(weight=1.0 + request.priority, can_tell=self._can_tell)
             else:

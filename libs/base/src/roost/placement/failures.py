@@ -161,4 +161,4 @@ def soonest_s(passed_over: Iterable[PassedOver], now: float) -> float:
 
 def without(request: PlacementRequest, passed_over: Iterable[PassedOver]) -> PlacementRequest:
     """The request as policies are asked: none of those may be chosen for it."""
-    return request._replace(excluded=request.excluded.union([each.node_id for each in passed_over]))
+    return request.excluding([each.node_id for each in passed_over])

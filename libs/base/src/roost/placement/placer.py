@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import NamedTuple
 
 from roost.cluster.errors import DeadlineImpossible
@@ -155,7 +156,7 @@ class Placer:
 
     def named(self, request: PlacementRequest) -> PlacementRequest:
         """The same, by its model's own name."""
-        return request._replace(model=self._view.meant(request.model)) if request.model in self._view.aliases else request
+        return replace(request, model=self._view.meant(request.model)) if request.model in self._view.aliases else request
 
     def decide(self, request: PlacementRequest, now: float) -> Decision:
         """Choose a worker and reserve a place there.

@@ -51,7 +51,7 @@ class TwoChoices(Policy):
             return certain
         if self._is_shared(first, request.model):
             return self._agreed(first, request)
-        second = self._policy.choose(request._replace(excluded=request.excluded | {first.candidate.node_id}), waiting)
+        second = self._policy.choose(request.excluding((first.candidate.node_id,)), waiting)
         if not isinstance(second, Choice) or not _is_near(first, second, request.model):
             return first
         if request.prefix and first.cost and second.cost and first.cost.first_token_s < second.cost.first_token_s:

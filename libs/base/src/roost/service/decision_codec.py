@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 from roost.cluster.errors import InvalidField
@@ -45,7 +46,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
     if not wire.tenant:
         return request
     tenant = Tenant(check_worker_name(wire.tenant, "tenant"))
-    return request._replace(tenant=tenant, asked_priority=check_priority(wire.asked_priority, "asked_priority"))
+    return replace(request, tenant=tenant, asked_priority=check_priority(wire.asked_priority, "asked_priority"))
 
 
 def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:

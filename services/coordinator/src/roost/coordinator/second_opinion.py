@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import replace
 from typing import Final
 
 import grpc
@@ -64,7 +65,7 @@ class SecondOpinion:
     async def ask(self, request: PlacementRequest) -> None:
         """Compares what both would do with such a request now. Needs a sidecar that is told of."""
         address = random.choice(self._sidecars.peer_addresses())  # noqa: S311  # each in its turn; and no draw of the decider's own
-        request = request._replace(may_queue=False, deadline_s=0.0, tenant=None, asked_priority=0)
+        request = replace(request, may_queue=False, deadline_s=0.0, tenant=None, asked_priority=0)
         wire = request_to_wire(request)
         wire.dry_run = True
         try:

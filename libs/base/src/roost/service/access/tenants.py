@@ -17,6 +17,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -81,8 +82,8 @@ class Tenants:
         terms, priority = self.terms(name), request.priority
         tenant = Tenant(name, terms.weight, terms.waiting)
         if priority <= terms.priority:
-            return request._replace(tenant=tenant)
-        return request._replace(tenant=tenant, priority=terms.priority, asked_priority=request.asked_priority or priority)
+            return replace(request, tenant=tenant)
+        return replace(request, tenant=tenant, priority=terms.priority, asked_priority=request.asked_priority or priority)
 
     def take(self, name: str) -> None:
         """One more request now. Raises TenantLimit if its tenant asks too often."""
@@ -119,7 +120,7 @@ class Tenants:
 
 def not_told_apart(request: PlacementRequest) -> PlacementRequest:
     """As `Tenants.admitted`, where there is no file of them: nobody is heeded who says for whom a request is."""
-    return request if request.tenant is None else request._replace(tenant=None, asked_priority=0)
+    return request if request.tenant is None else replace(request, tenant=None, asked_priority=0)
 
 
 def tenant_of_caller(claimed: str = "") -> str:
