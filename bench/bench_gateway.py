@@ -1,8 +1,11 @@
 """What the gateway costs: processor time per token and memory, with many streams open, beside a bare Starlette server that sends the same,
 and how much later the first token comes than to Roost's own client, which asks the same cluster without a gateway.
 
-`bench_gateway.py [--streams 1000] [--seconds 60] [--json]`. Processor times are the server processes' own, and both serve at the same time,
-so that whatever else the machine does slows both. First tokens are asked for one at a time, in turns.
+`bench_gateway.py [--streams 1000] [--seconds 60] [--json]`. Processor times are the server processes' own, and all serve at the same time,
+so that whatever else the machine does slows them alike. First tokens are asked for one at a time, in turns.
+
+With `--pause 1` each token wakes its server and is written alone. With `--pause 0.01` more are offered than a core carries, so that several
+of a stream are read and written at once: then the time for a token is what bounds a gateway.
 """
 
 from __future__ import annotations
@@ -37,6 +40,9 @@ import asyncio, sys
 from contextlib import AsyncExitStack
 import uvloop
 from client_peers import StandInCluster, StandInWorker
+from prometheus_client import CollectorRegistry
+from roost.service.metrics import GrpcMetrics
+from roost.service.server import ServiceBinding, rpc_server
 from roost.v1 import worker_pb2, worker_pb2_grpc
 class Endless(StandInWorker):
     async def Generate(self, request, context):
@@ -50,7 +56,9 @@ async def main():
     async with AsyncExitStack() as stack:
         cluster, worker = StandInCluster(stack), Endless("worker")
         add = lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(worker, server)
-        cluster.scheduler.workers["worker"] = await cluster.serve("worker", add)
+        services, metrics = [ServiceBinding("roost.v1.Worker", add)], GrpcMetrics(CollectorRegistry())
+        served = await stack.enter_async_context(rpc_server(host="127.0.0.1", port=0, services=services, metrics=metrics))
+        cluster.scheduler.workers["worker"] = f"127.0.0.1:{served.port}"
         await cluster.add_scheduler(here=f"127.0.0.1:{sys.argv[1]}")
         await asyncio.Event().wait()
 uvloop.run(main())
@@ -203,30 +211,24 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--pause", type=float, default=1.0, help="seconds between two tokens of a stream")
+    parser.add_argument(
+        "--beside", metavar="PYTHON", help="of an environment with another version of Roost, whose gateway is measured, too"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # for the processes that are started, too
     pause = str(options.pause)
     bare_port, cluster_port, http_port = free_port(), free_port(), free_port()
-    flags = [
-        "--http-port",
-        str(http_port),
-        "--port",
-        "0",
-        "--metrics-port",
-        "0",
-        "--cluster",
-        f"127.0.0.1:{cluster_port}",
-        "--log-requests",
-        "0",
-    ]
+    gateway = "-m", "roost.gateway", "--port=0", "--metrics-port=0", f"--cluster=127.0.0.1:{cluster_port}", "--log-requests=0"
     with ExitStack() as running:
         folder = Path(running.enter_context(tempfile.TemporaryDirectory()))
         servers = {"bare Starlette": (bare_port, running.enter_context(started(folder, bare_port, "-c", BARE, str(bare_port), pause)))}
         running.enter_context(started(folder, cluster_port, "-c", CLUSTER, str(cluster_port), pause))
         await_listening(cluster_port)
-        servers["gateway"] = (http_port, running.enter_context(started(folder, http_port, "-m", "roost.gateway", *flags)))
+        for name, port, python in (("gateway", http_port, sys.executable), ("other gateway", free_port(), options.beside)):
+            if python:
+                servers[name] = port, running.enter_context(started(folder, port, *gateway, f"--http-port={port}", program=python))
 
         async def measured() -> list[dict[str, float]]:
             return await asyncio.gather(*(Streams(port, options.streams).measure(pid, options.seconds) for port, pid in servers.values()))
