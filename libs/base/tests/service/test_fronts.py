@@ -15,9 +15,11 @@ import ngh2
 import pytest
 from prometheus_client import CollectorRegistry
 
+from roost.cluster.errors import InvalidField
 from roost.service.access.guard import AccessTerms
 from roost.service.channels import open_channel
 from roost.service.doors import Front
+from roost.service.incoming import Incoming
 from roost.service.metrics import GrpcMetrics
 from roost.service.prompt import prompt
 from roost.service.server import RpcServer, ServiceBinding, rpc_server
@@ -40,6 +42,7 @@ class Subject:
 
     def __init__(self) -> None:
         self.written = 0
+        self.taken: asyncio.Queue[bytes] = asyncio.Queue()
         self.begun = asyncio.Event()
         self.ended = asyncio.Event()
 
@@ -52,6 +55,16 @@ class Subject:
 
     async def count(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
         return str(sum([len(request) async for request in requests])).encode()
+
+    async def take_each(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
+        def take(request: bytes) -> None:
+            if request == b"bad":
+                raise InvalidField("message", "is bad")
+            self.taken.put_nowait(said.get() + request)
+
+        said.set(b"mine:")
+        await Incoming(requests, bytes).each(take)
+        return b"all"
 
     async def pages(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
         for _ in range(PAGES):
@@ -96,6 +109,7 @@ class Subject:
             "ModelReady": grpc.unary_unary_rpc_method_handler(self.echo),  # a bulky one
             "ModelStreamInfer": grpc.stream_stream_rpc_method_handler(self.echo_each),
             "ServerReady": grpc.stream_unary_rpc_method_handler(self.count),
+            "RepositoryModelLoad": grpc.stream_unary_rpc_method_handler(self.take_each),
             "ModelConfig": grpc.unary_stream_rpc_method_handler(self.pages),
             "ServerMetadata": grpc.unary_unary_rpc_method_handler(self.tell),
             "ModelMetadata": grpc.unary_unary_rpc_method_handler(self.refuse),
@@ -144,6 +158,40 @@ async def test_more_large_requests_than_are_received_at_once_all_arrive(run: Run
         message = b"m" * (2 << 20)
         answers = await asyncio.gather(*(count(iter([message, message]), timeout=120) for _ in range(20)))
     assert answers == [str(4 << 20).encode()] * 20
+
+
+@pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
+async def test_a_streams_messages_are_taken_in_order_and_as_their_handlers_whether_it_waits_for_them_or_not(
+    compression: grpc.Compression | None, run: Run, subject: Subject
+) -> None:
+    messages = [b"", b"a", b"b" * 3 * LARGE, b"c", b"d" * 500, b"e"]  # short ones are never packed
+    async with run() as (channel, _):
+        each: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = channel.stream_unary(f"/{NAME}/RepositoryModelLoad")
+        call, taken = each(timeout=60, compression=compression), []
+        for message in messages:
+            await call.write(message)
+            taken.append(await subject.taken.get())
+        for message in messages:
+            await call.write(message)
+        await call.done_writing()
+        assert await call == b"all"
+    taken += [subject.taken.get_nowait() for _ in range(subject.taken.qsize())]
+    assert taken == [b"mine:" + message for message in messages] * 2
+
+
+async def test_a_message_that_is_refused_ends_its_stream_and_no_other_call(run: Run, subject: Subject) -> None:
+    async def sent() -> AsyncIterator[bytes]:
+        yield b"good"
+        await subject.taken.get()
+        yield b"bad"
+        yield b"late"
+
+    async with run() as (channel, _):
+        each: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = channel.stream_unary(f"/{NAME}/RepositoryModelLoad")
+        call = each(sent(), timeout=60)
+        assert await call.code() is not grpc.StatusCode.OK  # gRPC's client has a status of its own where a write crosses with the end
+        assert await unary(channel, "ModelInfer")(b"x", timeout=60) == b"x"
+    assert subject.taken.empty()
 
 
 async def test_a_method_whose_requests_are_bulky_is_called_as_any_other(run: Run) -> None:

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable
 from typing import Protocol, TypeVar
 
-from google.protobuf.message import DecodeError
 from grpc import aio
 
 from roost.cluster.errors import InvalidField, ServerStopping
@@ -29,6 +28,10 @@ class PeerGone(Exception):
     """The other end of the stream is not there any more: nobody's mistake, and nobody to tell."""
 
 
+class CallEnded(PeerGone, aio.InternalError):
+    """The same, as the native front says it: who writes to gRPC's own calls knows it, too."""
+
+
 class Answering(Protocol[T_contra]):
     """The part of a call's context that answers on it."""
 
@@ -42,20 +45,16 @@ async def open_writer(call: Answering[T]) -> Write[T]:
     The metadata goes ahead of the first answer: if a cancelled `write` had taken it along, grpc.aio would send it twice and fail.
     """
     await call.send_initial_metadata(())
-
-    async def write(answer: T) -> None:
-        try:
-            await call.write(answer)
-        except aio.InternalError as error:
-            raise PeerGone from error
-
-    if getattr(call, "is_shared", False):  # several may write to it at once
-        return write
+    if getattr(call, "is_shared", False):  # several may write to it at once, and it raises PeerGone itself
+        return call.write
     turn = asyncio.Lock()
 
     async def write_in_turn(answer: T) -> None:
         async with turn:
-            await write(answer)
+            try:
+                await call.write(answer)
+            except aio.InternalError as error:
+                raise PeerGone from error
 
     return write_in_turn
 
@@ -68,15 +67,6 @@ async def stream_tasks() -> AsyncIterator[asyncio.TaskGroup]:
             yield tasks
     except* PeerGone:
         pass
-
-
-@contextlib.contextmanager
-def refusing_garbage() -> Iterator[None]:
-    """Around the reading of a stream: bytes that are no message are their sender's mistake, not a bug of ours."""
-    try:
-        yield
-    except DecodeError as error:
-        raise garbage() from error
 
 
 def garbage() -> InvalidField:

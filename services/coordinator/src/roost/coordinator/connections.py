@@ -8,13 +8,13 @@ current one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.plane import CentralPlane
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.service.incoming import Incoming
 from roost.service.operating.commands import Command
 from roost.service.operating.serving import Upward, first_report, serve_stream
 from roost.service.streams import StopSignal, Write
@@ -42,7 +42,7 @@ class Connections:
         self._welcome = welcome
         self._stop = stop
 
-    async def serve(self, messages: AsyncIterator[Upward], write: Write[Downward]) -> None:
+    async def serve(self, messages: Incoming[Upward], write: Write[Downward]) -> None:
         """Returns when the worker ends the stream.
 
         Raises, alone or in a group, InvalidField (a bad message), NoCapacity (the view is full), WorkerSuperseded (a newer stream exists),
@@ -53,7 +53,7 @@ class Connections:
             if first is not None:
                 await self._serve(first, messages, write)
 
-    async def _serve(self, first: WorkerState, messages: AsyncIterator[Upward], write: Write[Downward]) -> None:
+    async def _serve(self, first: WorkerState, messages: Incoming[Upward], write: Write[Downward]) -> None:
         number = self._streams.next_number()
         self._plane.report(first, is_streamed=True, stream=number)
         stream = self._streams.open(first.node_id, first.epoch, number)

@@ -22,6 +22,7 @@ from roost.service.front.messages import ACCEPTED, MessageReader, NotGrpc, Packe
 from roost.service.front.methods import Method, Read
 from roost.service.interceptors import Context
 from roost.service.prompt import rest_of
+from roost.service.streams import CallEnded
 
 if TYPE_CHECKING:
     from roost.service.front.connection import NativeConnection
@@ -140,9 +141,9 @@ class NativeCall:
     # --- what its handler does --------------------------------------------------------------------
 
     async def write(self, message: object) -> None:
-        """Sends an answer; returns when there is room for another one. Raises InternalError if the call is over."""
+        """Sends an answer; returns when there is room for another one. Raises CallEnded if the call is over."""
         if self._is_over:
-            raise grpc.aio.InternalError("the call has ended")
+            raise CallEnded("the call has ended")
         connection = self.connection
         if not self.has_answered:
             connection.send_headers(self, ())
@@ -310,6 +311,11 @@ class _Requests:
         if message is None:
             raise StopAsyncIteration
         return self._read(message)
+
+    def take_at_once(self, take: Callable[[object], None]) -> None:
+        """From now on `take` gets those that come while the handler waits for the next; it sees the handler's context variables."""
+        run, read = copy_context().run, self._read
+        self._inbox.taker = lambda message: run(take, read(message))
 
     async def aclose(self) -> None:
         """As of gRPC's own, which is a generator. The inbox is closed with its call."""

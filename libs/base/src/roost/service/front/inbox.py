@@ -19,10 +19,15 @@ UNREAD_BYTES: Final = 64 * 1024
 
 
 class Inbox:
-    """`give_room(n)` lets the peer send n bytes more."""
+    """`give_room(n)` lets the peer send n bytes more.
+
+    `taker`, where there is one, gets in `next`'s place the messages that come while that waits and are not packed. `next` raises what it
+    raises.
+    """
 
     def __init__(self, reader: MessageReader, gate: ReceptionGate, give_room: Callable[[int], None]) -> None:
         self.is_complete = False
+        self.taker: Callable[[bytes], None] | None = None
         self._reader = reader
         self._gate = gate
         self._give_room = give_room
@@ -36,14 +41,16 @@ class Inbox:
         """More of the stream has come. Raises TooLarge, NotGrpc."""
         self._owed += len(data)
         for message in self._reader.feed(data):
-            self._messages.append(message)
-            self._unread += len(message)
             self._end_turn(len(message))
+            if self._messages or not self._is_taken(message):
+                self._messages.append(message)
+                self._unread += len(message)
         if self._reader.awaited > UNREAD_BYTES and self._turn is None:
             self._turn = asyncio.get_running_loop().create_task(self._gate.enter())
             self._turn.add_done_callback(lambda _: self._settle())
         self._settle()
-        self._tell()
+        if self._messages:
+            self._tell()
 
     def complete(self) -> None:
         """No more will come."""
@@ -80,7 +87,19 @@ class Inbox:
 
     def close(self) -> None:
         """Nobody reads any more."""
+        self.taker = None
         self._end_turn()
+
+    def _is_taken(self, message: bytes | Packed) -> bool:
+        taker, news = self.taker, self._news
+        if taker is None or news is None or news.done() or not isinstance(message, bytes):
+            return False
+        try:
+            taker(message)
+        except Exception as error:  # noqa: BLE001 - its handler's affair, not that of the connection and its other calls
+            if not news.done():
+                news.set_exception(error)
+        return True
 
     def _settle(self) -> None:
         may_come = self._turn is None or self._turn.done()

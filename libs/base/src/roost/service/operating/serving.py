@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import WorkerState
 from roost.service.access.callers import check_speaks_for
+from roost.service.incoming import Incoming
 from roost.service.operating.commands import Command, CommandResult
 from roost.service.operating.streams import WorkerStream
 from roost.service.streams import StopSignal, Write, stream_tasks
@@ -19,7 +20,7 @@ Upward = WorkerState | CommandResult
 W = TypeVar("W")
 
 
-async def first_report(messages: AsyncIterator[Upward]) -> WorkerState | None:
+async def first_report(messages: Incoming[Upward]) -> WorkerState | None:
     """The first report, or None if the worker left without one. Raises InvalidField, and NotAllowed if it is another worker's."""
     try:
         async with asyncio.timeout(FIRST_REPORT_S):
@@ -35,7 +36,7 @@ async def first_report(messages: AsyncIterator[Upward]) -> WorkerState | None:
 
 async def serve_stream(
     stream: WorkerStream,
-    messages: AsyncIterator[Upward],
+    messages: Incoming[Upward],
     write: Write[W | Command],
     *,
     welcome: W,
@@ -47,16 +48,19 @@ async def serve_stream(
     Raises, alone or in a group, InvalidField (a bad message, or a report of another life), what `report` raises, what the stream is ended
     with, and ServerStopping.
     """
+
+    def take(message: Upward) -> None:
+        if isinstance(message, CommandResult):
+            stream.resolve(message)
+        else:
+            stream.check(message)
+            report(message)
+
     async with stream_tasks() as tasks:
         await write(welcome)  # also to who ends its stream with its first report
         companions = (_send(stream, write), stream.refuse_when_ended(), stop.refuse_when_set())
         running = [tasks.create_task(companion) for companion in companions]
-        async for message in messages:
-            if isinstance(message, CommandResult):
-                stream.resolve(message)
-            else:
-                stream.check(message)
-                report(message)
+        await messages.each(take)
         for task in running:
             task.cancel()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
@@ -10,6 +11,8 @@ from roost.service.decision_codec import request_from_wire, write_decision
 from roost.service.errors import to_refusal
 from roost.service.scheduler.desk import Answer, Question
 from roost.service.scheduler.shell import QueuePosition
+from roost.service.scheduler.spans import QuestionSpans
+from roost.service.streams import Write
 from roost.v1 import scheduler_pb2
 
 DEFAULT_WATCH_S: Final = 1.0
@@ -17,9 +20,33 @@ SHORTEST_WATCH_S: Final = 0.05
 LONGEST_WATCH_S: Final = 60.0
 
 
-def question_from_wire(message: scheduler_pb2.ScheduleStreamRequest) -> Question:
-    """Raises nothing: what is wrong with the request becomes its answer."""
-    wire, number = message.request, message.number
+class QuestionStream:
+    """One ScheduleStream, both ways. `plane` is what its answers say of who decided."""
+
+    def __init__(
+        self, send: Write[scheduler_pb2.ScheduleStreamResponse], plane: scheduler_pb2.Plane.ValueType, spans: QuestionSpans
+    ) -> None:
+        self._send = send
+        self._plane = plane
+        self._spans = spans
+
+    def read(self, message: scheduler_pb2.ScheduleStreamRequest) -> Question:
+        """Raises nothing: what is wrong with the request becomes its answer."""
+        wire = message.request  # made anew each time that nobody holds it
+        if wire.traceparent:
+            self._spans.asked(message)
+        return _question(message, wire)
+
+    def write(self, answer: Answer) -> Awaitable[None]:
+        """Raises PeerGone."""
+        wire = answer_to_wire(answer, self._plane)
+        if self._spans.is_any_open:
+            self._spans.answered(wire)
+        return self._send(wire)
+
+
+def _question(message: scheduler_pb2.ScheduleStreamRequest, wire: scheduler_pb2.ScheduleRequest) -> Question:
+    number = message.number
     try:
         if message.withdrawn:
             return Question("", _withdrawn(message), number=number, is_withdrawn=number > 0)
@@ -38,7 +65,9 @@ def answer_to_wire(answer: Answer, plane: scheduler_pb2.Plane.ValueType) -> sche
     request_id, result, number = answer.request_id, answer.result, answer.number
     if isinstance(result, Decision):  # first: it is the most frequent
         wire = scheduler_pb2.ScheduleStreamResponse()
-        wire.request_id, wire.number = request_id, number
+        wire.request_id = request_id
+        if number:
+            wire.number = number
         write_decision(wire.response, result, plane)
         return wire
     if isinstance(result, RoostError):

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable
+from collections.abc import AsyncIterable, Awaitable
 
 from grpc import aio
 
 from roost.cluster.errors import RoostError
 from roost.service.decision_codec import decision_to_wire, request_from_wire
+from roost.service.incoming import Incoming
 from roost.service.prompt import prompt
-from roost.service.scheduler.codec import answer_to_wire, question_from_wire, watch_interval
-from roost.service.scheduler.desk import Answer, Desk, Question
+from roost.service.scheduler.codec import QuestionStream, watch_interval
+from roost.service.scheduler.desk import Desk
 from roost.service.scheduler.explaining import explained_from_wire, record_to_wire
 from roost.service.scheduler.knowledge import Knowledge
 from roost.service.scheduler.spans import QuestionSpans, tell
 from roost.service.scheduler.state_codec import cluster_state_to_wire
-from roost.service.streams import open_writer, refusing_garbage
+from roost.service.streams import open_writer
 from roost.service.tracing import Spans
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 
@@ -60,16 +61,8 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     async def ScheduleStream(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request_iterator: AsyncIterable[scheduler_pb2.ScheduleStreamRequest], context: StreamContext
     ) -> None:
-        send = await open_writer(context)
-        spans = QuestionSpans(self._spans)
-
-        def write(answer: Answer) -> Awaitable[None]:
-            wire = answer_to_wire(answer, self._kind)
-            if spans.is_any_open:
-                spans.answered(wire)
-            return send(wire)
-
-        await self._desk.stream(_questions(request_iterator, spans), write)
+        stream = QuestionStream(await open_writer(context), self._kind, QuestionSpans(self._spans))
+        await self._desk.stream(Incoming(request_iterator, stream.read), stream.write)
 
     async def GetClusterState(
         self, request: scheduler_pb2.GetClusterStateRequest, context: StateContext
@@ -99,11 +92,3 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
 
     def _state(self, known: Knowledge) -> scheduler_pb2.GetClusterStateResponse:
         return cluster_state_to_wire(known, self._kind)
-
-
-async def _questions(messages: AsyncIterable[scheduler_pb2.ScheduleStreamRequest], spans: QuestionSpans) -> AsyncIterator[Question]:
-    with refusing_garbage():
-        async for message in messages:
-            if message.request.traceparent:
-                spans.asked(message)
-            yield question_from_wire(message)

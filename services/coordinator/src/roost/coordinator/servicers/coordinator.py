@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable
+from functools import partial
 
 from grpc import aio
 
@@ -12,13 +13,14 @@ from roost.coordinator.connections import Connections, Downward
 from roost.coordinator.plane import CentralPlane
 from roost.service.access.callers import check_speaks_for
 from roost.service.codec import check_address, state_from_wire
+from roost.service.incoming import Incoming
 from roost.service.operating.operations import Operations
 from roost.service.operating.servicer import OperatorServicer
 from roost.service.operating.serving import Upward
 from roost.service.prompt import prompt
 from roost.service.report_changes import ReportReader
 from roost.service.scheduler.sidecars import Sidecars
-from roost.service.streams import open_writer, refusing_garbage
+from roost.service.streams import open_writer
 from roost.v1 import coordinator_pb2
 
 ConnectContext = aio.ServicerContext[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
@@ -44,7 +46,7 @@ class CoordinatorServicer(OperatorServicer):
         async def write(message: Downward) -> None:
             await send(downward_to_wire(message))
 
-        await self._connections.serve(self._upward(request_iterator), write)
+        await self._connections.serve(Incoming(request_iterator, partial(self._upward, ReportReader())), write)
 
     @prompt
     async def ReportLoad(self, request: coordinator_pb2.ReportLoadRequest, context: ReportContext) -> coordinator_pb2.ReportLoadResponse:
@@ -56,17 +58,14 @@ class CoordinatorServicer(OperatorServicer):
         check_speaks_for(state.node_id)
         return coordinator_pb2.ReportLoadResponse(accepted=self._plane.report(state, is_streamed=False))
 
-    async def _upward(self, requests: AsyncIterable[coordinator_pb2.ConnectRequest]) -> AsyncIterator[Upward]:
-        reports = ReportReader()
-        with refusing_garbage():
-            async for request in requests:
-                try:
-                    message = upward_from_wire(request, reports)
-                    if request.sidecar_address:
-                        check_address(request.sidecar_address, "sidecar_address")
-                        check_address(request.sidecar_peer_address, "sidecar_peer_address")
-                        self._sidecars.tell(request.report.node_id, request.sidecar_address, request.sidecar_peer_address)
-                except InvalidField:
-                    self._plane.bad_report()
-                    raise
-                yield message
+    def _upward(self, reports: ReportReader, request: coordinator_pb2.ConnectRequest) -> Upward:
+        try:
+            message = upward_from_wire(request, reports)
+            if request.sidecar_address:
+                check_address(request.sidecar_address, "sidecar_address")
+                check_address(request.sidecar_peer_address, "sidecar_peer_address")
+                self._sidecars.tell(request.report.node_id, request.sidecar_address, request.sidecar_peer_address)
+        except InvalidField:
+            self._plane.bad_report()
+            raise
+        return message

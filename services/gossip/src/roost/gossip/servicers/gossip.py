@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable
 from dataclasses import replace
+from functools import partial
 
 from grpc import aio
 
@@ -13,12 +14,13 @@ from roost.cluster.worker_state import WorkerState
 from roost.gossip.operator import Operator
 from roost.gossip.own_worker import OwnWorker
 from roost.gossip.plane import GossipPlane
+from roost.service.incoming import Incoming
 from roost.service.operating.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
 from roost.service.operating.commands import Command
 from roost.service.operating.serving import Upward, first_report, serve_stream
 from roost.service.report_changes import ReportReader
 from roost.service.scheduler.codec import watch_interval
-from roost.service.streams import StopSignal, Write, open_writer, refusing_garbage, stream_tasks
+from roost.service.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
 PublishContext = aio.ServicerContext[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]
@@ -43,7 +45,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
     async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.streams`
         self, request_iterator: AsyncIterable[gossip_pb2.PublishRequest], context: PublishContext
     ) -> None:
-        messages = _upward(request_iterator)
+        messages = Incoming(request_iterator, partial(_upward, ReportReader()))
         first = await first_report(messages)
         if first is None:
             return
@@ -122,8 +124,5 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         return gossip_pb2.RemoveKeyResponse(saved=self._operator.keys.remove(request.key_id))
 
 
-async def _upward(requests: AsyncIterable[gossip_pb2.PublishRequest]) -> AsyncIterator[Upward]:
-    reports = ReportReader()
-    with refusing_garbage():
-        async for request in requests:
-            yield result_from_wire(request.result) if request.HasField("result") else reports.read(request.report)
+def _upward(reports: ReportReader, request: gossip_pb2.PublishRequest) -> Upward:
+    return result_from_wire(request.result) if request.HasField("result") else reports.read(request.report)
