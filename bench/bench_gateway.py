@@ -4,8 +4,8 @@ and how much later the first token comes than to Roost's own client, which asks 
 `bench_gateway.py [--streams 1000] [--seconds 60] [--json]`. Processor times are the server processes' own, and all serve at the same time,
 so that whatever else the machine does slows them alike. First tokens are asked for one at a time, in turns.
 
-With `--pause 1` each token wakes its server and is written alone. With `--pause 0.01` more are offered than a core carries, so that several
-of a stream are read and written at once: then the time for a token is what bounds a gateway.
+With `--pause 1` each token wakes its server. With `--streams 100 --pause 0.001` the servers are never idle: that is what a core carries.
+With `--burst 8` several tokens of a stream are at hand at once, as where a gateway has fallen behind.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class Endless(StandInWorker):
         while True:
             yield worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=1, text=" token"))
             index += 1
-            await asyncio.sleep(float(sys.argv[2]))
+            if index % int(sys.argv[3]) == 0:
+                await asyncio.sleep(float(sys.argv[2]))
 async def main():
     async with AsyncExitStack() as stack:
         cluster, worker = StandInCluster(stack), Endless("worker")
@@ -64,18 +65,19 @@ async def main():
 uvloop.run(main())
 """
 BARE = """
-import asyncio, json, sys, uvicorn
+import asyncio, itertools, json, sys, uvicorn
 from starlette.applications import Starlette
 from starlette.responses import StreamingResponse
 from starlette.routing import Route
 async def stream(request):
     asked = await request.json()
     async def events():
-        while True:
+        for index in itertools.count(1):
             chunk = {"id": "cmpl-0", "object": "text_completion", "created": 0, "model": asked["model"]}
             choice = {"index": 0, "text": " token", "logprobs": None, "finish_reason": None}
             yield b"data: " + json.dumps({**chunk, "choices": [choice]}).encode() + b"\\n\\n"
-            await asyncio.sleep(float(sys.argv[2]))
+            if index % int(sys.argv[3]) == 0:
+                await asyncio.sleep(float(sys.argv[2]))
     return StreamingResponse(events(), media_type="text/event-stream")
 app = Starlette(routes=[Route("/v1/completions", stream, methods=["POST"])])
 uvicorn.run(app, host="127.0.0.1", port=int(sys.argv[1]), log_level="error", http="httptools", loop="uvloop", backlog=4096)
@@ -210,7 +212,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--streams", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=60)
-    parser.add_argument("--pause", type=float, default=1.0, help="seconds between two tokens of a stream")
+    parser.add_argument("--pause", type=float, default=1.0, help="seconds between two bursts of a stream")
+    parser.add_argument("--burst", type=int, default=1, help="tokens that come at once")
     parser.add_argument(
         "--beside", metavar="PYTHON", help="of an environment with another version of Roost, whose gateway is measured, too"
     )
@@ -218,13 +221,13 @@ def main() -> None:
     options = parser.parse_args()
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # for the processes that are started, too
-    pause = str(options.pause)
+    pace = str(options.pause), str(options.burst)
     bare_port, cluster_port, http_port = free_port(), free_port(), free_port()
     gateway = "-m", "roost.gateway", "--port=0", "--metrics-port=0", f"--cluster=127.0.0.1:{cluster_port}", "--log-requests=0"
     with ExitStack() as running:
         folder = Path(running.enter_context(tempfile.TemporaryDirectory()))
-        servers = {"bare Starlette": (bare_port, running.enter_context(started(folder, bare_port, "-c", BARE, str(bare_port), pause)))}
-        running.enter_context(started(folder, cluster_port, "-c", CLUSTER, str(cluster_port), pause))
+        servers = {"bare Starlette": (bare_port, running.enter_context(started(folder, bare_port, "-c", BARE, str(bare_port), *pace)))}
+        running.enter_context(started(folder, cluster_port, "-c", CLUSTER, str(cluster_port), *pace))
         await_listening(cluster_port)
         for name, port, python in (("gateway", http_port, sys.executable), ("other gateway", free_port(), options.beside)):
             if python:

@@ -7,7 +7,7 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 import httptools
 import uvicorn
@@ -15,6 +15,7 @@ from starlette.types import ASGIApp
 from uvicorn._types import ASGISendEvent
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
+from roost.gateway.corking import CorkedTransport
 from roost.service.addresses import check_free, family_of, join
 from roost.service.listening import stop_listening
 from roost.service.server_tls import server_context
@@ -53,6 +54,10 @@ class _Http11(HttpToolsProtocol):
 
     _head_bytes = 0  # that have come of a head that is not whole
     _is_in_head = False
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn's
+        super().connection_made(transport)
+        self.transport = cast("asyncio.Transport", CorkedTransport(transport))
 
     def on_message_begin(self) -> None:
         self._is_in_head, self._head_bytes = True, 0

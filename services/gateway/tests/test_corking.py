@@ -1,0 +1,50 @@
+"""What a gateway writes in one turn leaves in one piece, and none of it is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+
+import pytest
+
+from roost.gateway.corking import HELD_BYTES, CorkedTransport
+
+Pair = tuple[CorkedTransport, socket.socket]
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    """A transport, and the other end of its socket, which does not block."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.settimeout(0)
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=ours)
+        yield CorkedTransport(transport), theirs
+        transport.abort()
+
+
+async def test_the_writes_of_one_turn_leave_together_in_the_next(pair: Pair) -> None:
+    corked, theirs = pair
+    for turn in (b"ab", b"cd"):
+        corked.write(turn[:1])
+        corked.write(turn[1:])
+        with pytest.raises(BlockingIOError):
+            theirs.recv(1)
+        await asyncio.sleep(0)
+        assert theirs.recv(100) == turn
+
+
+async def test_much_is_not_held_back_and_overtakes_nothing(pair: Pair) -> None:
+    corked, theirs = pair
+    corked.write(b"first")
+    corked.write(b"x" * HELD_BYTES)
+    assert theirs.recv(2 * HELD_BYTES) == b"first" + b"x" * HELD_BYTES
+
+
+async def test_what_is_held_leaves_before_the_connection_is_closed(pair: Pair) -> None:
+    corked, theirs = pair
+    corked.write(b"last words")
+    corked.close()
+    await asyncio.sleep(0)
+    assert (theirs.recv(100), theirs.recv(100)) == (b"last words", b"")
