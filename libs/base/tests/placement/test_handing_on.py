@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 from placement_cases import GB
@@ -30,6 +31,11 @@ class Sidecar:
     def own(self, busy: int = 2, **queued: int) -> list[HandOn]:
         """Its worker reports what waits there, by model."""
         return self._hear(Reported(self._state(OWN, busy, queued), is_streamed=True, stream=1))
+
+    def own_load(self, *, queued: int, ready_in_s: float, has_memory: bool) -> list[HandOn]:
+        """Its worker reports so many that wait for the load of "a"."""
+        models = {"a": ModelStatus("a", Phase.LOADING, GB if has_memory else 0, queued=queued, ready_in_s=ready_in_s)}
+        return self._hear(Reported(replace(self._state(OWN, 0, {"a": queued}), models=models), is_streamed=True, stream=1))
 
     def other(self, busy: int, *models: str) -> list[HandOn]:
         """It hears of another worker, where nobody waits."""
@@ -90,6 +96,20 @@ def test_one_goes_for_a_load_where_a_slot_is_free_and_staying_takes_far_longer(b
     sidecar = Sidecar()
     sidecar.other(busy, "b")
     assert told(sidecar.own(a=waiting)) == going
+
+
+@pytest.mark.parametrize(("waiting", "going"), [(2, []), (12, [(OWN, "a", 1)])])
+def test_of_a_crowd_that_will_wait_for_slots_after_its_load_one_goes_for_another_load(waiting: int, going: list[object]) -> None:
+    sidecar = Sidecar()
+    sidecar.other(0, "b")
+    assert told(sidecar.own_load(queued=waiting, ready_in_s=3.0, has_memory=True)) == going
+
+
+@pytest.mark.parametrize(("ready_in_s", "going"), [(6.0, []), (12.0, [(OWN, "a", 2)])], ids=["behind one", "behind three"])
+def test_a_load_that_is_stuck_in_the_line_for_memory_goes_with_all_who_wait_for_it(ready_in_s: float, going: list[object]) -> None:
+    sidecar = Sidecar()
+    sidecar.other(0, "b")
+    assert told(sidecar.own_load(queued=2, ready_in_s=ready_in_s, has_memory=False)) == going
 
 
 @pytest.mark.parametrize(("busy", "chosen"), [(0, OWN), (1, OWN), (2, OTHER)])

@@ -6,12 +6,16 @@ they were asked for now. If that costs clearly less than to stay, some are hande
 mistake costs one question more and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a slot and
 memory for it at once: each look is one more chance to put out what others use.
 
+Sidecars that hear of the same cheap place in memory all send their loads there before they hear of each other, and these then wait in a
+line for it. So the load that is last in that line goes as a whole, with all who wait for it, where it would be ready clearly sooner.
+
 Prefers answers that take longer than news do. Behaves badly where they are far shorter, for what was free is taken when the request comes.
 """
 
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from roost.cluster.worker_state import ModelStatus, WorkerState
 from roost.placement.candidate import Candidate
@@ -25,11 +29,21 @@ from roost.placement.request import PlacementRequest
 
 PAUSE_S = 0.02  # until a request that is handed on has reached its next worker
 LOAD_MARGIN = 1.5  # times what a load costs, with what others lose by it
+STUCK_LOADS = 2.2  # until a load is ready, of its own: it waits for more than one other. At 1.5 a quarter more loads are made
 LOOKED_AT = 2  # models, those of which most wait: each costs as much as a decision
 # All sidecars hear of a free slot at once. The one with the longest queue takes it; the next one what is free still after a turn: the other
 # worker has told by then what came.
 TURN_S = 0.6
 LOOKS_EVERY_S = 0.05  # as often as a worker reports; of a hundred others there are news all the time
+
+
+class _Gain(NamedTuple):
+    """So many requests for the model can go `to` that worker, of which the last gains `seconds`."""
+
+    seconds: float
+    model: str
+    requests: int
+    to: str
 
 
 class HandingOn:
@@ -57,33 +71,48 @@ class HandingOn:
         self._looks_at = now + LOOKS_EVERY_S
         self._placer.advance(now)
         waiting = sorted((each for each in own.state.models.values() if each.queued), key=lambda each: (-each.queued, each.name))
-        found = [gain for each in waiting[:LOOKED_AT] if (gain := self._gain(own, each, now)) is not None]
-        if not found:
+        found = [self._gain(own, each, now) for each in waiting[:LOOKED_AT]]
+        if without_memory := [each for each in waiting if not (each.is_ready or each.size_bytes)]:
+            found.append(self._gain_of_load(own, max(without_memory, key=lambda each: each.ready_in_s), now))
+        best = max(filter(None, found), default=None)
+        if best is None:
             return None
         self._acted_on = own.state
-        gained_s, model, requests, to = max(found)
-        return HandOn(self._own, model, f"{to} is expected to serve it {gained_s:.2f} s sooner", requests)
+        return HandOn(self._own, best.model, f"{best.to} is expected to serve it {best.seconds:.2f} s sooner", best.requests)
 
-    def _gain(self, own: Candidate, status: ModelStatus, now: float) -> tuple[float, str, int, str] | None:
-        """What the last who waits for it gains, in seconds; the model, how many can go, and where to. None where staying is as good."""
-        placer, model = self._placer, status.name
+    def _gain(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
+        """Of those who wait for a slot, now or when the load has ended. None where staying is as good."""
+        model = status.name
         staying_s = self._staying_s(own, model)
-        if staying_s <= PAUSE_S:
-            return None
-        request = PlacementRequest("", model, excluded=frozenset({self._own}))
-        choice = placer.choose(without(request, placer.failures.passed_over(request, placer.fleet, now)))
-        if not isinstance(choice, Choice):
+        if staying_s <= PAUSE_S or (choice := self._elsewhere(model, now)) is None:
             return None
         other = choice.candidate
         if model not in other.ready:
             gained_s = staying_s - LOAD_MARGIN * _idle_load_s(choice)
-            return (gained_s, model, 1, other.node_id) if gained_s > 0 and status.is_ready else None
+            is_for_slot = status.is_ready or status.queued > own.state.slots
+            return _Gain(gained_s, model, 1, other.node_id) if gained_s > 0 and is_for_slot else None
         free, ahead = free_slots(other, model), self._ahead(own, other, model)
         going_s = choice.cost.total_s if choice.cost is not None else 0.0 if free > 0 else math.inf
         gained_s = staying_s - PAUSE_S - MARGIN * going_s
         if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < TURN_S * ahead):
             return None
-        return gained_s, model, max(1, min(free - ahead, status.queued)), other.node_id
+        return _Gain(gained_s, model, max(1, min(free - ahead, status.queued)), other.node_id)
+
+    def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
+        """Of all who wait for a load that has no memory yet: when they have gone it is not begun."""
+        if status.ready_in_s < STUCK_LOADS * self._placer.ground.costs.estimates.whole_load_s(own, status.name):
+            return None
+        choice = self._elsewhere(status.name, now)
+        if choice is None or choice.cost is None or choice.cost.memory_s:
+            return None
+        gained_s = status.ready_in_s - LOAD_MARGIN * choice.cost.total_s
+        return _Gain(gained_s, status.name, status.queued, choice.candidate.node_id) if gained_s > 0 else None
+
+    def _elsewhere(self, model: str, now: float) -> Choice | None:
+        """Where a request would go now that may not stay."""
+        placer, request = self._placer, PlacementRequest("", model, excluded=frozenset({self._own}))
+        choice = placer.choose(without(request, placer.failures.passed_over(request, placer.fleet, now)))
+        return choice if isinstance(choice, Choice) else None
 
     def _ahead(self, own: Candidate, other: Candidate, model: str) -> int:
         """How many workers with the model have longer queues, from which requests may go there first."""
