@@ -334,3 +334,12 @@ def test_a_load_is_not_put_off_for_others_to_share_it_where_few_are_expected(ask
     for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * asked):
         case.placer.asked(PlacementRequest("r", model), now)
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting()), Patience) == waits
+
+
+@pytest.mark.parametrize(("elsewhere_per_s", "waits"), [(0.0, True), (10.0, False)])
+def test_those_who_have_asked_other_deciders_meanwhile_have_waited_for_the_load_too(elsewhere_per_s: float, *, waits: bool) -> None:
+    case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
+    for now in (0.0, *[100.0] * 150):
+        case.placer.asked(PlacementRequest("r", "phi-2"), now)
+    case.placer.demand.told("another sidecar", (("llama-7b", elsewhere_per_s),))
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting(waited_s=1.0)), Patience) == waits

@@ -123,6 +123,10 @@ class Demand:
         """Models that this decider was asked for then or later."""
         return [model for model, (_, as_of) in self._recent.items() if as_of >= at]
 
+    def told_rate(self, model: str) -> float:
+        """How often other deciders are asked for it, by what they told last."""
+        return self._elsewhere.get(model, 0.0)
+
     def told_rates(self) -> Mapping[str, float]:
         """How often others are asked for each model, by what they told last."""
         return dict(self._elsewhere)

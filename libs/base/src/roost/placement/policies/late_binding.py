@@ -82,12 +82,16 @@ class LateBinding:
             return Patience(LOOKAHEAD_S, cost, candidate.node_id)
         if lacks_memory:
             return Patience(cost.memory_s - LOOKAHEAD_S, cost)
-        loses_s = PATIENCE * cost.eviction_s
+        loses_s = PATIENCE * cost.eviction_s - self._waited_elsewhere_s(request.model, waiting)
         if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
             return None
         if loses_s < CHEAP_LOADS * cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
             return None
         return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
+
+    def _waited_elsewhere_s(self, model: str, waiting: Waiting) -> float:
+        """What those who have asked other deciders meanwhile are expected to have waited together: they wait for the same load."""
+        return self._costs.demand.told_rate(model) * (waiting.waited_s / waiting.weight) ** 2 / 2
 
     def _is_ready_for(self, request: PlacementRequest) -> bool:
         """Whether a worker that the request may go to has its model ready."""
