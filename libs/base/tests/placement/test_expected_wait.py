@@ -343,3 +343,13 @@ def test_those_who_have_asked_other_deciders_meanwhile_have_waited_for_the_load_
         case.placer.asked(PlacementRequest("r", "phi-2"), now)
     case.placer.demand.told("another sidecar", (("llama-7b", elsewhere_per_s),))
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting(waited_s=1.0)), Patience) == waits
+
+
+@pytest.mark.parametrize(("queued", "chosen"), [(6, "holder"), (30, "crowded")])
+def test_a_model_whose_queue_is_many_loads_long_is_copied_even_to_where_it_will_be_crowded(queued: int, chosen: str) -> None:
+    """By the rates, which may be of what was popular, the other worker is busy all the time; yet nothing waits there."""
+    measured = {"timings": timings(llama_7b=(0.1, 0.2), phi_2=(0.1, 0.2))}
+    holder = worker("holder", "llama-7b", busy_slots=1, queue_depth=queued, **measured)
+    case = Case("expected-wait", [holder, worker("crowded", "phi-2", **measured)])
+    case.placer.demand.told("another sidecar", (("llama-7b", 20.0), ("phi-2", 10.0)))
+    assert case.decide().worker_id == chosen

@@ -44,6 +44,9 @@ from roost.placement.spare import Spare
 COPY_HASTE = 1.1
 # What a copy that may not be needed must spare, in loads; more if what it puts out will have to be loaded again some day.
 HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
+# A queue of more than so many loads is no chance: whoever asks next had better be crowded at a copy than wait there. At 0 copies take
+# each other's place in turn, and drawn clusters load a fifth more.
+OVERRUN_LOADS = 4.0
 BY_CHANCE = 2.0  # standard deviations of a count of requests; at 3 the first seconds of 300 workers have a sixth more at p95
 LOAD_WEIGHT_S = 1e-6
 # Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
@@ -129,9 +132,12 @@ class ExpectedWait(Policy):
             return hedge
         # A load costs at least what it takes, as far as this holder knows: nothing is looked for that cannot be cheaper.
         worth_s = COPY_HASTE * waits_s + first_token_s
-        if worth_s <= self._costs.estimates.whole_load_s(holder[0], request.model) or not self._fleet.may_copy(request.model):
+        copy_s = self._costs.estimates.whole_load_s(holder[0], request.model)
+        if worth_s <= copy_s or not self._fleet.may_copy(request.model) or self._is_rash(holder[0], request.model):
             return holder
-        copy = None if self._is_rash(holder[0], request.model) else self._best_without(request, considered, worth_s - load_s)
+        overrun_s = queue_s - OVERRUN_LOADS * copy_s
+        spared_s = self._costs.demand.rate(request.model, self._costs.now) * copy_s * overrun_s if overrun_s > 0 else 0.0
+        copy = self._best_without(request, considered, worth_s - load_s, spared_s=spared_s)
         if copy is None:
             return holder
         if not self._costs.has_room(copy[0], request.model):
@@ -228,12 +234,20 @@ class ExpectedWait(Policy):
         return roomy or self._best_without(request, considered, weight=weight) or self._anyone(request, considered)
 
     def _best_without(
-        self, request: PlacementRequest, considered: Considered, at_most: float = math.inf, *, weight: float = 1.0, has_room: bool = False
+        self,
+        request: PlacementRequest,
+        considered: Considered,
+        at_most: float = math.inf,
+        *,
+        weight: float = 1.0,
+        has_room: bool = False,
+        spared_s: float = 0.0,
     ) -> Best | None:
         """The cheapest of those that neither have the model nor are loading it, as far as they are looked at, if it is below `at_most`.
         `has_room`: of those that need not put anything out for it.
 
-        A whole line of that `weight` waits for the load: what its first would wait itself, each of them does.
+        A whole line of that `weight` waits for the load: what its first would wait itself, each of them does. `spared_s`: what those who
+        would find it crowded there are spared where they would be else.
         """
         model = request.model
         best: Best | None = None
@@ -242,7 +256,10 @@ class ExpectedWait(Policy):
             if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.has_room(candidate, model)):
                 continue
             seen.append(candidate)
-            cost, _ = considered[candidate] = self._costs.of(candidate, request, at_most)
+            cost, estimate = self._costs.of(candidate, request, at_most)
+            if spared_s:
+                cost = replace(cost, crowding_s=max(0.0, cost.crowding_s - spared_s))
+            considered[candidate] = cost, estimate
             total_s = cost.total_s + (weight - 1.0) * cost.own_s if weight > 1.0 else cost.total_s
             if total_s < at_most:
                 best = (candidate, cost)
