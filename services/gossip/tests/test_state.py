@@ -15,6 +15,7 @@ from roost.gossip.protocol.cold_state import (
     ColdLimit,
     ColdState,
 )
+from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.hot_state import TICK_S, ClockOffset, HotPublisher, HotTable, Load, quantise, restore
 from roost.gossip.protocol.messages import ColdDelta, ColdEntry, HotRecord
 from roost.gossip.protocol.versions import LOW_BITS, expand, is_newer, low, successor
@@ -88,7 +89,7 @@ def test_a_smallest_delay_is_forgotten_after_two_windows_so_that_clocks_may_drif
 
 
 def publisher() -> HotPublisher:
-    return HotPublisher(1, 0.0, min_publish_s=0.5, heartbeat_s=5.0)
+    return HotPublisher(1, 0.0, gap_s=0.5, heartbeat_s=5.0)
 
 
 def test_a_change_is_written_at_once_but_at_most_twice_a_second() -> None:
@@ -99,6 +100,11 @@ def test_a_change_is_written_at_once_but_at_most_twice_a_second() -> None:
     assert published.write(0.2) is None
     assert published.due_at() == 0.5
     assert published.write(0.5) is not None
+
+
+@pytest.mark.parametrize(("members", "gap_s"), [(1, 0.1), (20, 0.1), (50, 0.25), (100, 0.5), (1000, 0.5)])
+def test_the_smaller_the_cluster_the_sooner_a_change_is_written(members: int, gap_s: float) -> None:
+    assert StateParameters().publish_gap_s(members) == pytest.approx(gap_s)
 
 
 def test_an_unchanged_load_is_written_every_five_seconds() -> None:

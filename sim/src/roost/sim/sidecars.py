@@ -131,7 +131,7 @@ class Rumours:
 
 
 class RumouredKnown:
-    """By delayed records. `publish` of our own follows the protocol's pace: on change, at most twice a second, at least every 5 s."""
+    """By delayed records. `publish` of our own follows the protocol's pace: on change, and at least every 5 s."""
 
     def __init__(
         self, number: int, names: Sequence[str], deciding: Deciding, rumours: Rumours, agenda: Agenda, *, is_listening: bool
@@ -198,7 +198,7 @@ class RumouredKnown:
 
     def _note(self, state: WorkerState) -> None:
         """Our own worker's record is out of date."""
-        gap_s = PUBLISH.min_publish_s
+        gap_s = PUBLISH.publish_gap_s(len(self._names))
         if self._state is not None and _held(self._state) != _held(state):
             gap_s = 0.0  # who holds what travels in records of its own, which wait for nothing
         elif self._state is not None and _load(self._state) == _load(state):

@@ -65,6 +65,7 @@ class AntiEntropy:
 
     def write_load(self, now: float) -> None:
         """The hot timer: write our record anew if it is due."""
+        self._publisher.gap_s = self._parameters.publish_gap_s(len(self._members.owners) + 1)
         record = self._publisher.write(now)
         if record is not None:
             self.hot.merge(record, now)
@@ -124,7 +125,7 @@ class AntiEntropy:
 
     def _new_publisher(self, now: float) -> HotPublisher:
         parameters = self._parameters
-        return HotPublisher(self._me.owner, now, min_publish_s=parameters.min_publish_s, heartbeat_s=parameters.heartbeat_s)
+        return HotPublisher(self._me.owner, now, gap_s=parameters.min_publish_s, heartbeat_s=parameters.heartbeat_s)
 
     # --- what membership asks (swim.StateSide) ---
 

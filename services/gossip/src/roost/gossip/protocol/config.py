@@ -69,11 +69,17 @@ class StateParameters:
     first_told: int = 6  # members who get a new record of ours at once, 80 bytes each
     push_records: int = 90  # when a digest of all owners does not fit a packet
     sampled_owners: int = 150
-    min_publish_s: float = 0.5  # "at most twice a second"
+    min_publish_s: float = 0.1  # between two records of our load: two of a worker's reports
+    publish_s_per_member: float = 0.005  # so that each hears of 200 a second at most, up to a hundred members
+    max_publish_s: float = 0.5  # beyond them rounds carry the freshest
     heartbeat_s: float = 5.0  # "at least every 5 s"
     tombstone_s: float = 120.0  # four push/pull rounds: whoever was away that long takes the whole state anew
     membership_room_bytes: int = 140  # of every state packet: four rumours
     clock_window_s: float = 300.0  # a smallest delay older than this is forgotten, so that clocks may drift
+
+    def publish_gap_s(self, members: int) -> float:
+        """How soon a load that has changed is written anew. What a small cluster has to spare of bytes buys it fresher news."""
+        return max(self.min_publish_s, min(self.max_publish_s, self.publish_s_per_member * members))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

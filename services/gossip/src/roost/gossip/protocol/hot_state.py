@@ -13,7 +13,7 @@ from roost.cluster.values import value
 from roost.gossip.protocol.messages import HotRecord
 from roost.gossip.protocol.versions import LOW_BITS, successor
 
-TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes at most twice a second
+TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes at most ten times a second
 _MAX_QUEUE = 0xFFFF
 _MAX_SLOTS = 0xFFFF
 _DRAINING = 0x80
@@ -132,12 +132,12 @@ _GENERATED_AT = attrgetter("generated_at")
 
 
 class HotPublisher:
-    """Decides when this node's own load is written anew: on change, at most every `min_publish_s`, at least every `heartbeat_s`."""
+    """Decides when this node's own load is written anew: on change, at most every `gap_s`, at least every `heartbeat_s`."""
 
-    def __init__(self, owner: int, began_at: float, *, min_publish_s: float, heartbeat_s: float) -> None:
+    def __init__(self, owner: int, began_at: float, *, gap_s: float, heartbeat_s: float) -> None:
         self.owner = owner
         self._began_at = began_at
-        self._min_publish_s = min_publish_s
+        self.gap_s = gap_s  # its owner sets it as the cluster grows
         self._heartbeat_s = heartbeat_s
         self._load: Load | None = None
         self._written: HotRecord | None = None
@@ -157,7 +157,7 @@ class HotPublisher:
         if self._written is None:
             return self._began_at
         is_changed = quantise(self._load, self.owner, self._written.version) != self._written
-        return self._written_at + (self._min_publish_s if is_changed else self._heartbeat_s)
+        return self._written_at + (self.gap_s if is_changed else self._heartbeat_s)
 
     def write(self, now: float) -> HotRecord | None:
         """The new record if it is due, else None."""

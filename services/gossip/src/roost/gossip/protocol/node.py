@@ -98,7 +98,7 @@ class Node(Generic[D]):
             self.swim.leave(now)
 
     def publish_load(self, load: Load, now: float) -> None:
-        """Our worker's load (hot): sent on change, at most twice a second, at least every 5 s."""
+        """Our worker's load (hot): sent on change, as often as `StateParameters.publish_gap_s` allows, at least every 5 s."""
         if not self.identity.has_left:
             self.state.publish_load(load, now)
 
