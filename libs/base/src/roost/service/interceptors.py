@@ -28,7 +28,7 @@ from roost.service.streams import garbage
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-Context = grpc.aio.ServicerContext[object, object]
+Context: TypeAlias = grpc.aio.ServicerContext[object, object]
 Behaviour = Callable[[object, Context], Awaitable[object]]
 Generating = Callable[[object, Context], AsyncGenerator[object, None]]
 Deserialize = Callable[[bytes], object]
