@@ -678,6 +678,17 @@ def test_an_ack_carries_our_own_load() -> None:
     assert stamp.records[0].queue_depth == 9
 
 
+@pytest.mark.parametrize(("others", "spent_bytes", "told"), [(19, 0, 19), (39, 0, 10), (99, 0, 6), (19, 10_000, 6)])
+def test_a_small_cluster_tells_everybody_of_a_load_at_once_while_bytes_are_to_spare(others: int, spent_bytes: int, told: int) -> None:
+    node = make_node("me", state=STATE)
+    claims, _ = records_of(others)
+    hear(node, claims[0].name, *claims)
+    node.outbox.flush(0)
+    node.pace.spend(spent_bytes)
+    node.publish_load(Load(queue_depth=9), 0.0)
+    assert sum(isinstance(frame, HotRecords) for _, frame in sent(node)) == told
+
+
 @pytest.mark.parametrize(("count", "is_pushing"), [(100, False), (140, False), (160, True), (400, True)])
 def test_digests_of_all_while_they_fit_and_pushes_of_the_freshest_above(count: int, is_pushing: bool) -> None:  # noqa: FBT001 - a case of the table
     node = make_node("me", state=STATE)

@@ -102,7 +102,16 @@ def test_a_change_is_written_at_once_but_at_most_twice_a_second() -> None:
     assert published.write(0.5) is not None
 
 
-@pytest.mark.parametrize(("members", "gap_s"), [(1, 0.1), (20, 0.1), (50, 0.25), (100, 0.5), (1000, 0.5)])
+def test_a_few_changes_after_a_pause_are_written_at_once_and_many_at_the_pace() -> None:
+    published, written = HotPublisher(1, 0.0, gap_s=0.1, heartbeat_s=5.0, ahead_s=0.3), []
+    for step in range(400):
+        published.set(Load(queue_depth=step))
+        written.append(published.write(step / 40) is not None)
+    assert all(written[:4])
+    assert 100 <= sum(written) <= 104
+
+
+@pytest.mark.parametrize(("members", "gap_s"), [(1, 0.05), (20, 0.1), (50, 0.25), (100, 0.5), (1000, 0.5)])
 def test_the_smaller_the_cluster_the_sooner_a_change_is_written(members: int, gap_s: float) -> None:
     assert StateParameters().publish_gap_s(members) == pytest.approx(gap_s)
 

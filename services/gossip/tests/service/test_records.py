@@ -162,9 +162,21 @@ def test_only_what_changed_is_told_and_what_is_gone_is_deleted() -> None:
 def test_a_measurement_is_told_anew_when_it_has_moved_by_a_tenth() -> None:
     replica = Replica()
     publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
-    for service_time_s in (1.0, 1.05, 1.09, 1.2):
-        publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s)}), Liveness.LIVE, 0.0)
+    for number, service_time_s in enumerate((1.0, 1.05, 1.09, 1.2)):
+        publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s)}), Liveness.LIVE, 10.0 * number)
     assert ["t/sim-a" in write for write in replica.writes] == [True, True]
+
+
+def test_a_first_measurement_is_told_at_once_and_later_ones_every_two_seconds_also_where_nothing_changes_then() -> None:
+    replica = Replica()
+    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    heard: list[float] = []
+    for now, service_time_s in ((0.0, 0.0), (0.1, 1.0), (0.5, 2.0), (1.0, 4.0), (2.0, 4.0)):
+        publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s, 3.0)}), Liveness.LIVE, now)
+        told = told_by(replica.cold.items())
+        assert told is not None
+        heard.append(told.state.timings["sim-a"].service_time_s)
+    assert heard == [0.0, 1.0, 1.0, 1.0, 4.0]
 
 
 def test_what_fails_is_told_when_it_is_enough_to_ask_elsewhere_and_with_each_strike_more() -> None:

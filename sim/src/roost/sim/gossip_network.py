@@ -6,6 +6,7 @@ that. What a node says goes on the agenda; what the agenda brings is said to a n
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
@@ -42,6 +43,7 @@ def _rarer(interval_s: float) -> StateParameters:
         interval_s=interval_s,
         max_interval_s=max(interval_s, usual.max_interval_s),
         min_publish_s=max(interval_s, usual.min_publish_s),
+        publish_ahead_s=0.0,
         heartbeat_s=max(interval_s, usual.heartbeat_s),
     )
 
@@ -62,7 +64,7 @@ class GossipNetwork:
         self._heard = heard
         self._rng = rng_for(seed, "gossip network")
         self._lives = [0] * len(names)
-        self._wakes = [0] * len(names)
+        self._wakes_at = [math.inf] * len(names)  # of each node's wakes on the agenda the one that counts
         self._numbers = {address_of(number): number for number in range(len(names))}
 
     # --- life -------------------------------------------------------------------------------------
@@ -95,7 +97,7 @@ class GossipNetwork:
 
     def crash(self, number: int) -> None:
         self.nodes[number] = None
-        self._wakes[number] += 1
+        self._wakes_at[number] = math.inf
 
     def reaches(self, one: int, other: int) -> bool:
         """Whether anything gets through between the two."""
@@ -116,16 +118,18 @@ class GossipNetwork:
         while (event := node.next_event()) is not None:
             self._heard(number, event)
         due = node.next_timer()
-        self._wakes[number] += 1
-        if due is not None:
-            self._agenda.at(due, self._wake, (number, self._wakes[number]))
+        if due is not None and due < self._wakes_at[number]:
+            self._wakes_at[number] = due
+            self._agenda.at(due, self._wake, (number, due))
 
-    def _wake(self, told: tuple[int, int]) -> None:
-        number, wake = told
+    def _wake(self, told: tuple[int, float]) -> None:
+        """Its timer may have been put off since: then nothing is due, and it is woken again."""
+        number, due = told
         node = self.nodes[number]
-        if node is None or self._wakes[number] != wake:
+        if node is None or self._wakes_at[number] != due:
             return
-        node.handle_timer(max(self._agenda.now, node.next_timer() or 0.0))
+        self._wakes_at[number] = math.inf
+        node.handle_timer(self._agenda.now)
         self.settle(number)
 
     def _send(self, source: int, datagram: Datagram[Said]) -> None:

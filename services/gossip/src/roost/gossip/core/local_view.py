@@ -27,7 +27,9 @@ from roost.placement.facts import Told as ToldOf
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.terms import Terms
 
-ARRIVAL_S = 0.5  # a request has reached its worker this long after its decision; a load written later counts it
+# A request has reached its worker this long after its decision; a load written later counts it. Who is wrong by being too early knows no
+# less than the other sidecars; who is too late counts it twice, and still when it has been answered.
+ARRIVAL_S = 0.1
 RESERVATION_BOUND_S = 3.0  # a load record that counts the request has come by then, or its request never arrived
 
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, WorkerState
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
 from roost.gossip.core.in_use import ModelsInUse
 from roost.gossip.core.records import (
     ASKED,
@@ -32,6 +32,7 @@ from roost.placement.demand import Demand
 Changes = Mapping[str, bytes | None]
 Said = tuple[WorkerState, Liveness]
 COUNTERS_EVERY_S = 5.0  # people read them; nothing is decided by them
+TIMINGS_EVERY_S = 2.0  # once a model was measured: chance moves a mean of a few requests by a tenth several times a second
 ASKED_EVERY_S = 2.0  # what is in demand shows over half a minute
 LEAST_ASKED_PER_S = 0.01  # what was asked for once, two half minutes ago
 
@@ -49,6 +50,8 @@ class Publishing:
         self._last: Said | None = None
         self._counted_at = -math.inf
         self._counts: CacheCounters | None = None  # as they were told then
+        self._timed_at = -math.inf
+        self._timings: Mapping[str, ModelTiming] | None = None  # as they were told then
         self.sidecar = SidecarRecord()  # where this one serves, once it does
         self._asked_at = -math.inf
         self._models_in_use = ModelsInUse()
@@ -65,13 +68,19 @@ class Publishing:
             self._catalogue, self._epoch, self._last = state.catalogue, state.epoch, None
         before, self._in_use = self._in_use, self._models_in_use.of(state, now)
         is_recount_due = now - self._counted_at >= COUNTERS_EVERY_S and (self._last is None or self._counts != state.cache)
-        if self._last is not None and not is_recount_due and self._in_use == before and _is_alike(self._last, (state, liveness)):
+        is_retiming_due = now - self._timed_at >= TIMINGS_EVERY_S and self._timings != state.timings
+        is_due = is_recount_due or is_retiming_due or self._in_use != before
+        if self._last is not None and not is_due and _is_alike(self._last, (state, liveness)):
             return
         wanted = records_of(state, liveness, self._catalogue, self._in_use)
         if is_recount_due or COUNTERS not in self._told:
             self._counted_at, self._counts = now, state.cache
         else:
             wanted[COUNTERS] = self._told[COUNTERS]
+        if is_retiming_due or self._last is None:
+            self._timed_at, self._timings = now, state.timings
+        else:
+            wanted.update({key: told for key, told in self._told.items() if key in wanted and _is_measured(told)})
         self._last = state, liveness
         for left_out in ((), (TIMING,), (TIMING, CATALOGUE), (TIMING, CATALOGUE, MODEL)):
             kept = {key: value for key, value in wanted.items() if not key.startswith(left_out)} if left_out else wanted
@@ -114,6 +123,11 @@ class Publishing:
 
     def __repr__(self) -> str:
         return f"<Publishing {len(self._told)} records of epoch {self._epoch}>"
+
+
+def _is_measured(record: Record) -> bool:
+    """Whether it tells how long a model's requests take: the first word of that waits for nothing."""
+    return isinstance(record, ModelTiming) and record.service_time_s > 0
 
 
 def _is_alike(one: Said, other: Said) -> bool:

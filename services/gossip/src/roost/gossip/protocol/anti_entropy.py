@@ -69,15 +69,17 @@ class AntiEntropy:
         record = self._publisher.write(now)
         if record is not None:
             self.hot.merge(record, now)
-            self._tell_at_once(*self.stamp())
+            self._tell_at_once(now, *self.stamp())
         due_at = self._publisher.due_at()
         if due_at is not None:
             self._timers.set(HOT, due_at)
 
-    def _tell_at_once(self, *news: Frame) -> None:
+    def _tell_at_once(self, now: float, *news: Frame) -> None:
         """What is new starts its way from several members, not only from us at our next round: small packets that save half a round."""
-        if self._parameters.is_enabled:
-            for member in self._members.pick(self._parameters.first_told, self._context.rng):
+        parameters = self._parameters
+        if parameters.is_enabled:
+            count = parameters.first_told(len(self._members.owners) + 1) if self.pace.has_spare(now) else parameters.fewest_told
+            for member in self._members.pick(count, self._context.rng):
                 self._outbox.put(member.address, *news)
 
     def publish_keys(self, changes: Mapping[str, bytes | None], now: float) -> None:
@@ -93,7 +95,7 @@ class AntiEntropy:
         self._cold_low[self._me.owner] = low(self.own_cold.version)
         delta = self.own_cold.delta_after(held, self._room, self._outbox.frame_size)
         if delta is not None and self.pace.has_room(now):
-            self._tell_at_once(delta)
+            self._tell_at_once(now, delta)
 
     def collect_tombstones(self, now: float) -> None:
         """The collect timer: forget our old tombstones."""
@@ -125,7 +127,9 @@ class AntiEntropy:
 
     def _new_publisher(self, now: float) -> HotPublisher:
         parameters = self._parameters
-        return HotPublisher(self._me.owner, now, gap_s=parameters.min_publish_s, heartbeat_s=parameters.heartbeat_s)
+        return HotPublisher(
+            self._me.owner, now, gap_s=parameters.min_publish_s, heartbeat_s=parameters.heartbeat_s, ahead_s=parameters.publish_ahead_s
+        )
 
     # --- what membership asks (swim.StateSide) ---
 

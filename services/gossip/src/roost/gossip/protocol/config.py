@@ -66,12 +66,14 @@ class StateParameters:
     fanout: int = 2
     bytes_per_s: float = 24_000.0  # of everything this node sends in datagrams
     answer_s: float = 0.1  # an exchange unanswered for so long makes us probe: a wrong guess costs one ping
-    first_told: int = 6  # members who get a new record of ours at once, 80 bytes each
+    fewest_told: int = 6  # members who get a new record of ours at once, 80 bytes each
+    all_told: int = 20  # members up to which everybody does, while bytes are to spare
     push_records: int = 90  # when a digest of all owners does not fit a packet
     sampled_owners: int = 150
-    min_publish_s: float = 0.1  # between two records of our load: two of a worker's reports
+    min_publish_s: float = 0.05  # between two records of our load, on average: as between a worker's reports
     publish_s_per_member: float = 0.005  # so that each hears of 200 a second at most, up to a hundred members
     max_publish_s: float = 0.5  # beyond them rounds carry the freshest
+    publish_ahead_s: float = 0.3  # of that pace: changes come in pairs, a request that ends and one that begins
     heartbeat_s: float = 5.0  # "at least every 5 s"
     tombstone_s: float = 120.0  # four push/pull rounds: whoever was away that long takes the whole state anew
     membership_room_bytes: int = 140  # of every state packet: four rumours
@@ -80,6 +82,10 @@ class StateParameters:
     def publish_gap_s(self, members: int) -> float:
         """How soon a load that has changed is written anew. What a small cluster has to spare of bytes buys it fresher news."""
         return max(self.min_publish_s, min(self.max_publish_s, self.publish_s_per_member * members))
+
+    def first_told(self, members: int) -> int:
+        """How many get a new record at once, while bytes are to spare. Beyond `all_told` members, the more the fewer."""
+        return max(self.fewest_told, self.all_told**2 // max(1, members))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

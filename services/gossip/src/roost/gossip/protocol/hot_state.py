@@ -13,7 +13,7 @@ from roost.cluster.values import value
 from roost.gossip.protocol.messages import HotRecord
 from roost.gossip.protocol.versions import LOW_BITS, successor
 
-TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes at most ten times a second
+TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes once in a tick at most
 _MAX_QUEUE = 0xFFFF
 _MAX_SLOTS = 0xFFFF
 _DRAINING = 0x80
@@ -132,9 +132,12 @@ _GENERATED_AT = attrgetter("generated_at")
 
 
 class HotPublisher:
-    """Decides when this node's own load is written anew: on change, at most every `gap_s`, at least every `heartbeat_s`."""
+    """Decides when this node's own load is written anew: on change, every `gap_s` at most on average, at least every `heartbeat_s`.
 
-    def __init__(self, owner: int, began_at: float, *, gap_s: float, heartbeat_s: float) -> None:
+    It may be `ahead_s` ahead of that pace (a leaky bucket), so that a load which changes seldom is never told late.
+    """
+
+    def __init__(self, owner: int, began_at: float, *, gap_s: float, heartbeat_s: float, ahead_s: float = 0.0) -> None:
         self.owner = owner
         self._began_at = began_at
         self.gap_s = gap_s  # its owner sets it as the cluster grows
@@ -142,6 +145,8 @@ class HotPublisher:
         self._load: Load | None = None
         self._written: HotRecord | None = None
         self._written_at = began_at
+        self._ahead_s = ahead_s
+        self._paced_at = began_at  # when the last record would have been written at an even pace
 
     def set(self, load: Load) -> None:
         self._load = load
@@ -156,8 +161,9 @@ class HotPublisher:
             return None
         if self._written is None:
             return self._began_at
-        is_changed = quantise(self._load, self.owner, self._written.version) != self._written
-        return self._written_at + (self.gap_s if is_changed else self._heartbeat_s)
+        if quantise(self._load, self.owner, self._written.version) == self._written:
+            return self._written_at + self._heartbeat_s
+        return max(self._written_at + TICK_S, self._paced_at + self.gap_s - self._ahead_s)
 
     def write(self, now: float) -> HotRecord | None:
         """The new record if it is due, else None."""
@@ -169,6 +175,7 @@ class HotPublisher:
             version = max(version, self._written.version + 1)
         if version & LOW_BITS == 0:
             version = successor(version)
+        self._paced_at = now if self._written is None else max(now, self._paced_at + self.gap_s)
         self._written = quantise(self._load, self.owner, version)
         self._written_at = now
         return self._written

@@ -42,6 +42,11 @@ class Pace:
         self._filled_at = now
         return self._tokens > 0
 
+    def has_spare(self, now: float) -> bool:
+        """Whether more may be sent than must be: the rounds, which mend what was missed, are not slowed or stopped by it."""
+        budget = self._parameters.bytes_per_s
+        return self.rate_bytes_per_s < _LOW * budget and self.has_room(now) and self._tokens > _LOW * budget * _BURST_S
+
     def adjust(self, now: float) -> None:
         """Once a round: follow the measured rate."""
         elapsed = now - self._adjusted_at
