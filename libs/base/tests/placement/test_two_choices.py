@@ -5,9 +5,12 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
+
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
 from roost.placement.placer import Placer
+from roost.placement.policies.policy import Choice, Waiting
 from roost.placement.request import PlacementRequest
 
 
@@ -49,13 +52,13 @@ def test_one_worker_is_chosen_without_a_second() -> None:
     assert chosen(view_of(5), 3) == {"w0": 3}
 
 
-def loaded_on(models: int, *, load_s: float, memory_bytes: int = 20) -> list[set[str]]:
+def loaded_on(models: int, *, load_s: float, memory_bytes: int = 20, is_measured: bool = True) -> list[set[str]]:
     """Where 20 deciders with one view of empty workers have each of these models loaded; a request takes a second."""
     names = [f"m{number}" for number in range(models)]
     catalogue = tuple(CatalogueModel(name, "simulated", 10, load_time_s=load_s) for name in names)
     view = ClusterView(catalogue=catalogue)
     for number in range(4):
-        timings = {name: ModelTiming(1.0, load_s, service_samples=100) for name in names}
+        timings = {name: ModelTiming(1.0, load_s, service_samples=100) for name in names if is_measured}
         state = WorkerState(f"w{number}", epoch=1, memory_capacity_bytes=memory_bytes, timings=timings, catalogue=catalogue)
         view.apply(state, 0.0, is_streamed=True)
     rng = random.Random(5)
@@ -71,6 +74,10 @@ def test_a_load_that_is_over_before_a_request_is_not_worth_a_queue() -> None:
     assert all(len(workers) > 1 for workers in loaded_on(4, load_s=0.5))
 
 
+def test_a_clusters_first_loads_are_shared_however_short_for_nobody_knows_yet_what_a_request_takes() -> None:
+    assert sorted(map(sorted, loaded_on(4, load_s=0.5, is_measured=False))) == [["w0"], ["w1"], ["w2"], ["w3"]]
+
+
 def test_where_memory_is_too_small_for_all_models_they_share_the_free_places_and_not_those_of_others() -> None:
     *free, last = loaded_on(5, load_s=5.0, memory_bytes=10)
     assert sorted(map(sorted, free)) == [["w0"], ["w1"], ["w2"], ["w3"]]
@@ -84,3 +91,24 @@ def test_a_load_under_way_is_joined_and_not_begun_elsewhere_at_the_expense_of_an
         state = WorkerState(name, {status.name: status}, epoch=1, memory_capacity_bytes=10, memory_used_bytes=10, catalogue=catalogue)
         view.apply(state, 0.0, is_streamed=True)
     assert chosen(view, 50) == {"w0": 50}
+
+
+@pytest.mark.parametrize(
+    ("waiting", "beside", "load_s", "fewest", "most"),
+    [
+        pytest.param(Waiting(waited_s=1.0), "", 5.0, 40, 80, id="who has waited"),
+        pytest.param(Waiting(is_new=True), "", 5.0, 200, 200, id="a newcomer"),
+        pytest.param(Waiting(waited_s=1.0, is_due=True), "", 5.0, 200, 200, id="whose turn has come"),
+        pytest.param(Waiting(waited_s=1.0), "w0", 5.0, 200, 200, id="beside the worker"),
+        pytest.param(Waiting(waited_s=1.0), "", 0.1, 200, 200, id="a load as short as a look"),
+    ],
+)
+def test_of_deciders_that_all_hear_of_one_place_in_memory_a_few_take_it_at_once(
+    waiting: Waiting, beside: str, load_s: float, fewest: int, most: int
+) -> None:
+    catalogue = tuple(CatalogueModel(name, "simulated", 10, load_time_s=load_s) for name in "ab")
+    view, models, rng = ClusterView(catalogue=catalogue), {"b": ModelStatus("b", Phase.READY, 10)}, random.Random(5)
+    state = WorkerState("w0", models, epoch=1, memory_capacity_bytes=10, memory_used_bytes=10, catalogue=catalogue)
+    view.apply(state, 0.0, is_streamed=True)
+    placers = [Placer(view, rng=rng, decider=str(number), is_view_shared=True, beside=beside) for number in range(200)]
+    assert fewest <= sum(isinstance(placer.choose(PlacementRequest("r", "a"), waiting), Choice) for placer in placers) <= most

@@ -10,6 +10,10 @@ Of one worker a sidecar has fresh news: a free slot of its own worker is certain
 A load that takes longer than a request is the other way round: all who ask for the model had better share it, and before anybody has heard
 of it. So of workers that are as good for it all deciders take the same one, and for another model another one. Where memory is too small
 for all models that holds for free memory alone: else it matters more who holds what by now than who was meant to.
+
+Deciders in which requests wait for memory all hear at once that a place has become free, and would all send their loads there, each for
+another model. So each takes it by chance only, at each look, and most have heard of the first before their own chance comes (p-persistent
+carrier sense; Kleinrock and Tobagi, 1975). The place beside a decider is its own to take.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ NEAR = 1  # requests waiting, running and reserved by which two workers may diff
 # Costs, where the policy knows them: on a full worker one request more waits for a slot, and of two loads one can put out what others use.
 NEARLY = 1.1
 BUSIER = 0.5  # share of its slots: where clients all ask one sidecar, its worker is not filled while others are idle
+PERSISTENCE = 0.3  # the chance to take a place in memory at one look; more where a load is shorter than the looks that it costs
+NEXT_LOOK_S = 0.1  # by when the others have heard of a load
 LOOKED_AT = 8  # workers for a load: each costs a tenth of a decision
 
 
@@ -49,8 +55,12 @@ class TwoChoices(Policy):
             return first
         if (certain := self._certain(first, request)) is not None:
             return certain
-        if self._is_shared(first, request.model):
-            return self._agreed(first, request)
+        if waiting is not None and first.cost is not None and self._stands_back(first, request.model, waiting):
+            return Patience(NEXT_LOOK_S, first.cost)
+        return self._agreed(first, request) if self._is_shared(first, request.model) else self._by_coin(first, request, waiting)
+
+    def _by_coin(self, first: Choice, request: PlacementRequest, waiting: Waiting | None) -> Choice:
+        """The favourite, or the next best if that is as good."""
         second = self._policy.choose(request.excluding((first.candidate.node_id,)), waiting)
         if not isinstance(second, Choice) or not _is_near(first, second, request.model):
             return first
@@ -69,10 +79,23 @@ class TwoChoices(Policy):
         cost, _ = priced = first.considered.get(own) or self._costs.of(own, request)
         return Choice(own, cost, {**first.considered, own: priced}) if cost.total_s <= NEARLY * first.cost.total_s else None
 
-    def _is_shared(self, choice: Choice, model: str) -> bool:
-        """Whether it is for a load that takes longer than the request itself, and need not compete for memory."""
+    def _stands_back(self, choice: Choice, model: str, waiting: Waiting) -> bool:
+        """Whether a request that has waited for another model's place leaves it to other deciders, for one more look."""
         candidate, cost = choice.candidate, choice.cost
-        if cost is None or model in candidate.ready or cost.load_s <= self._costs.estimates.own_service_s(candidate, model):
+        if cost is None or waiting.is_new or waiting.is_due or not waiting.waited_s or candidate.node_id == self._beside:
+            return False
+        if candidate.has_or_loads(model) or self._costs.has_room(candidate, model):
+            return False
+        chance = self._rng.random()
+        return chance > PERSISTENCE and chance * cost.load_s > NEXT_LOOK_S
+
+    def _is_shared(self, choice: Choice, model: str) -> bool:
+        """Whether it is for a load that need not compete for memory, and takes longer than the request itself or is a cluster's first."""
+        candidate, cost, estimates = choice.candidate, choice.cost, self._costs.estimates
+        if cost is None or model in candidate.ready:
+            return False
+        is_first = not (estimates.is_service_known or self._fleet.has_ready(model))
+        if not is_first and cost.load_s <= estimates.own_service_s(candidate, model):
             return False
         return self._fleet.has_room_for_all() or self._costs.has_room(candidate, model)
 
