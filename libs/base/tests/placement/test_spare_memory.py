@@ -207,3 +207,20 @@ def test_a_sudden_crowd_has_the_place_of_a_spare_copy_before_its_rate_shows_it(w
     for _ in range(waiting):
         ground.case.placer.demand.waits("llama-7b")
     assert (ground.asked(LOAD_S) is not None) == makes_room
+
+
+@pytest.mark.parametrize(
+    ("queue_depth", "busy_slots", "busy_there", "home"),
+    [
+        pytest.param(16, 2, 1, "w2", id="its line is four loads' work"),
+        pytest.param(8, 2, 1, None, id="a short line passes"),
+        pytest.param(16, 1, 1, None, id="who waits beside a free slot waits for something else"),
+        pytest.param(16, 2, 2, None, id="the other has no slot either"),
+    ],
+)
+def test_a_line_at_its_worker_has_the_place_of_a_spare_copy(queue_depth: int, busy_slots: int, busy_there: int, home: str | None) -> None:
+    full = {"memory_used_bytes": 10 * GB}
+    crowded = held("w1", "llama-7b", queue_depth=queue_depth, busy_slots=busy_slots, **full)
+    ground = Ground(crowded, held("w2", "phi-2", busy_slots=busy_there, **full), held("w3", "phi-2", busy_slots=2, **full))
+    wish = ground.asked(LOAD_S)
+    assert (wish and wish.node_id) == home

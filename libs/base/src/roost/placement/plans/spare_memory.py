@@ -40,6 +40,9 @@ HEADROOM = 1.5  # square roots of the busy slots that are kept free: about one r
 # Rates show a sudden crowd ten seconds late, its line at once: so many for each slot of its workers. It may have what is spare on workers
 # that are busy for less than that share; on busier ones copies would take each other's place in turn.
 SURGE, QUIET = 0.5, 0.3
+# On a busy worker, too, if it has a slot free, the model's own workers have none, and what waits for them is so many loads' work. Sidecars
+# learn of a shift in demand half a minute late, and of this at once. At 2 loads, copies of brief models take each other's place in turn.
+BACKED_UP, BACKED_UP_LOADS = 0.2, 4.0
 OFTEN = 5.0  # requests within the window of the demand, before a copy is made for those to come
 
 
@@ -129,7 +132,8 @@ class SpareMemory(Plan):
         """Whether copies that nobody would miss may go for it: only if it needs the slots more than they do, or both would go in turn."""
         costs = self._costs
         size_bytes = costs.estimates.size_bytes(candidate, wanted.model)
-        if wanted.rate * costs.estimates.own_service_s(candidate, wanted.model) > SPARE_SHARE * candidate.state.slots * wanted.copies:
+        busy_slots = wanted.rate * costs.estimates.own_service_s(candidate, wanted.model)
+        if busy_slots > SPARE_SHARE * candidate.state.slots * wanted.copies or self._is_backed_up(wanted.model, candidate):
             return size_bytes <= costs.unmissed_bytes(candidate)
         holders = self._fleet.ready_on(wanted.model).values()
         is_surging = costs.busy_share(candidate) < QUIET and costs.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
@@ -138,6 +142,17 @@ class SpareMemory(Plan):
         unmissed = (each for each in costs.victims(candidate) if not each.is_held and not each.cost_s)
         spared_bytes = sum(each.size_bytes for each in unmissed if self._is_done_elsewhere(each.model, candidate))
         return size_bytes <= costs.free_bytes(candidate) + spared_bytes
+
+    def _is_backed_up(self, model: str, there: Candidate) -> bool:
+        """Whether a long line waits for slots of its workers, here and in their queues, while one is free `there` and nothing loads."""
+        holders, estimates = self._fleet.ready_on(model).values(), self._costs.estimates
+        if there.loading or there.outstanding >= there.state.slots:
+            return False
+        if not holders or any(each.state.busy_slots < each.state.slots for each in holders):
+            return False
+        waiting = self._costs.demand.waiting(model) + sum([each.state.queue_depth for each in holders])
+        work_s = waiting * estimates.own_service_s(there, model)
+        return waiting >= BACKED_UP * _slots(holders) and work_s >= BACKED_UP_LOADS * estimates.whole_load_s(there, model)
 
     def _is_done_elsewhere(self, model: str, there: Candidate) -> bool:
         """Whether one of the others that have it could do what is done `there` of it, and not be too busy."""
