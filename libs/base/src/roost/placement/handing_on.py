@@ -1,10 +1,10 @@
 """Late binding at the worker: who waits in one worker's queue goes to another one that is expected to serve it sooner.
 
-A sidecar binds requests to workers' queues at once, by news up to half a second old, for slots that are free are taken before news of
+A sidecar binds requests to workers' queues at once, by news that may be half a second old, for slots that are free are taken before news of
 them come to whoever waits for one. So it looks again, for its own worker's waiting requests, of which it knows all: where they would go if
-they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. None is handed on twice, so that a
-mistake costs one question more and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a slot and
-memory for it at once: each look is one more chance to put out what others use.
+they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. Each is so MOST_HAND_ONS times at
+most: a mistake costs one question more, and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a
+slot and memory for it at once: each look is one more chance to put out what others use.
 
 Sidecars that hear of the same cheap place in memory all send their loads there before they hear of each other, and these then wait in a
 line for it. So the load that is last in that line goes as a whole, with all who wait for it, where it would be ready clearly sooner.

@@ -14,7 +14,7 @@ class Arriving(Protocol):
     """What the core asks of a request, whoever's it is.
 
     `decision_id` names the decision that sent it here, empty for none; `waited_for_load`: in the decider, until some worker had the model.
-    `may_be_handed_on`: its caller would ask for another worker, and has asked for one only once. `spare_copies`: models that its
+    `may_be_handed_on`: its caller would ask for another worker, and has not done so too often. `spare_copies`: models that its
     decider knows other workers to have enough of.
     """
 
