@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+import resource
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from contextvars import ContextVar
+from pathlib import Path
 from typing import TypeAlias, TypeVar, cast
 
 import grpc
@@ -21,6 +24,7 @@ from roost.service.channels import open_channel
 from roost.service.doors import Front
 from roost.service.incoming import Incoming
 from roost.service.metrics import GrpcMetrics
+from roost.service.open_files import allow_many
 from roost.service.prompt import prompt
 from roost.service.server import RpcServer, ServiceBinding, rpc_server
 
@@ -393,3 +397,16 @@ async def test_calls_that_are_reset_as_soon_as_they_begin_cost_their_sender_the_
 
     cut_after = await rough(talk)
     assert cut_after or front == "grpc"
+
+
+@pytest.mark.theory
+async def test_ten_thousand_connections_are_open_at_once_and_each_is_answered(run: Run) -> None:
+    count = 10_000
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < count + 1_000:
+        pytest.skip("this system allows a process fewer open files (ulimit -Hn)")
+    allow_many()
+    async with run() as (channel, server):
+        told = (Path(__file__).with_name("crowd_of_callers.py"), str(server.port), f"/{NAME}/ModelInfer", str(count))
+        crowd = await asyncio.create_subprocess_exec(sys.executable, *told, stdout=asyncio.subprocess.PIPE)
+        assert int((await crowd.communicate())[0]) == count
+        assert await unary(channel, "ModelInfer")(b"others", timeout=60) == b"others"

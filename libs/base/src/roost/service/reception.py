@@ -111,12 +111,12 @@ class ReceptionInterceptor(WrappingInterceptor):
     def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
         """As before, and the gate hears that a request has arrived."""
         read, gate = super().reading(method, handler), self._gate_of(method)
-        if read is None or gate is None:
+        if gate is None:
             return read
 
         def read_and_leave(data: bytes) -> object:
             gate.leave(len(data))
-            return read(data)
+            return data if read is None else read(data)
 
         return read_and_leave
 

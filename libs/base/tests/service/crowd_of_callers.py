@@ -1,0 +1,62 @@
+"""Opens COUNT connections, then calls an echo on each, and prints how many were answered: `python crowd_of_callers.py PORT METHOD COUNT`.
+
+A program of its own, for a process may not have the files for both ends of so many.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import cast
+
+import ngh2
+
+AT_ONCE = 200  # that are opened, or wait for their answer: fewer than a server's backlog, and nobody waits long enough to be given up
+
+
+class OneOfACrowd(asyncio.Protocol):
+    """Answers pings as any client. `is_answered`: False if the connection ends first."""
+
+    def __init__(self) -> None:
+        self._h2 = ngh2.Connection(ngh2.Role.CLIENT, ngh2.Configuration())
+        self.is_greeted = asyncio.Event()
+        self.is_answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._h2.initiate_connection({})
+        self._transport.write(self._h2.data_to_send())
+
+    def call(self, method: bytes) -> asyncio.Future[bool]:
+        asked = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", method), (b":authority", b"x"), (b"te", b"trailers")]
+        stream = self._h2.send_request([*asked, (b"content-type", b"application/grpc")])
+        self._h2.send_data(stream, b"\0\0\0\0\5hello", end_stream=True)
+        self._transport.write(self._h2.data_to_send())
+        return self.is_answered
+
+    def data_received(self, data: bytes) -> None:
+        self.is_greeted.set()
+        self._h2.receive_data(data)
+        for event in self._h2.events():
+            if isinstance(event, ngh2.ResponseReceived | ngh2.TrailersReceived) and b"grpc-status" in dict(event.headers):
+                self.is_answered.set_result(dict(event.headers)[b"grpc-status"] == b"0")
+        self._transport.write(self._h2.data_to_send())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_greeted.set()
+        if not self.is_answered.done():
+            self.is_answered.set_result(False)
+
+
+async def answered(port: int, method: bytes, count: int) -> int:
+    async def opened() -> OneOfACrowd:
+        _, caller = await asyncio.get_running_loop().create_connection(OneOfACrowd, "127.0.0.1", port)
+        await caller.is_greeted.wait()
+        return caller
+
+    groups = [await asyncio.gather(*(opened() for _ in range(min(AT_ONCE, count - done)))) for done in range(0, count, AT_ONCE)]
+    return sum([sum(await asyncio.gather(*(caller.call(method) for caller in group))) for group in groups])
+
+
+if __name__ == "__main__":
+    print(asyncio.run(answered(int(sys.argv[1]), sys.argv[2].encode(), int(sys.argv[3]))))
