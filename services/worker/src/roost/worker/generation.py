@@ -88,7 +88,7 @@ class GenerationRequest:
     @property
     def may_be_handed_on(self) -> bool:
         """While it waits: a few times, so that it goes round in no circle."""
-        return self.attempt <= MOST_HAND_ONS and self.can_go_on
+        return 1 <= self.attempt <= MOST_HAND_ONS and self.can_go_on
 
     @property
     def may_leave_silence(self) -> bool:
