@@ -12,6 +12,7 @@ from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming,
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice, Waiting
 from roost.placement.request import PlacementRequest
+from roost.placement.two_choices import FEW
 
 
 def chosen(view: ClusterView, count: int) -> Counter[str]:
@@ -52,12 +53,12 @@ def test_one_worker_is_chosen_without_a_second() -> None:
     assert chosen(view_of(5), 3) == {"w0": 3}
 
 
-def loaded_on(models: int, *, load_s: float, memory_bytes: int = 20, is_measured: bool = True) -> list[set[str]]:
+def loaded_on(models: int, *, load_s: float, memory_bytes: int = 20, is_measured: bool = True, workers: int = 4) -> list[set[str]]:
     """Where 20 deciders with one view of empty workers have each of these models loaded; a request takes a second."""
     names = [f"m{number}" for number in range(models)]
     catalogue = tuple(CatalogueModel(name, "simulated", 10, load_time_s=load_s) for name in names)
     view = ClusterView(catalogue=catalogue)
-    for number in range(4):
+    for number in range(workers):
         timings = {name: ModelTiming(1.0, load_s, service_samples=100) for name in names if is_measured}
         state = WorkerState(f"w{number}", epoch=1, memory_capacity_bytes=memory_bytes, timings=timings, catalogue=catalogue)
         view.apply(state, 0.0, is_streamed=True)
@@ -76,6 +77,10 @@ def test_a_load_that_is_over_before_a_request_is_not_worth_a_queue() -> None:
 
 def test_a_clusters_first_loads_are_shared_however_short_for_nobody_knows_yet_what_a_request_takes() -> None:
     assert sorted(map(sorted, loaded_on(4, load_s=0.5, is_measured=False))) == [["w0"], ["w1"], ["w2"], ["w3"]]
+
+
+def test_in_a_large_cluster_short_first_loads_are_not_heaped_on_one_worker() -> None:
+    assert all(len(workers) > 1 for workers in loaded_on(4, load_s=0.5, is_measured=False, workers=FEW + 1))
 
 
 def test_where_memory_is_too_small_for_all_models_they_share_the_free_places_and_not_those_of_others() -> None:

@@ -33,6 +33,9 @@ NEARLY = 1.1
 BUSIER = 0.5  # share of its slots: where clients all ask one sidecar, its worker is not filled while others are idle
 PERSISTENCE = 0.3  # the chance to take a place in memory at one look; more where a load is shorter than the looks that it costs
 NEXT_LOOK_S = 0.1  # by when the others have heard of a load
+# Workers up to which a cluster's first loads are shared however short they are. Among more, a model in demand is asked for so often before
+# anybody has heard of its load that one copy is too few: 300 workers found 4 points fewer hits.
+FEW = 20
 LOOKED_AT = 8  # workers for a load: each costs a tenth of a decision
 
 
@@ -90,11 +93,11 @@ class TwoChoices(Policy):
         return chance > PERSISTENCE and chance * cost.load_s > NEXT_LOOK_S
 
     def _is_shared(self, choice: Choice, model: str) -> bool:
-        """Whether it is for a load that need not compete for memory, and takes longer than the request itself or is a cluster's first."""
+        """Whether it is for a load that need not compete for memory, and outlasts the request or is one of a small cluster's first."""
         candidate, cost, estimates = choice.candidate, choice.cost, self._costs.estimates
         if cost is None or model in candidate.ready:
             return False
-        is_first = not (estimates.is_service_known or self._fleet.has_ready(model))
+        is_first = not (estimates.is_service_known or self._fleet.has_ready(model)) and len(self._fleet) <= FEW
         if not is_first and cost.load_s <= estimates.own_service_s(candidate, model):
             return False
         return self._fleet.has_room_for_all() or self._costs.has_room(candidate, model)
