@@ -10,7 +10,7 @@ from google.rpc import code_pb2
 from worker_world import generate, world
 
 from roost.cluster.errors import HandedOver
-from roost.cluster.limits import MOST_HAND_ONS
+from roost.cluster.limits import HAND_ON_ATTEMPTS
 from roost.cluster.worker_state import CacheResult
 from roost.service.operating.codec import command_to_wire
 from roost.service.operating.commands import Action, Cancel, Command, Drain, HandOnRequests, LoadModel, UnloadModel, UnpinModel
@@ -114,15 +114,16 @@ async def test_who_waits_is_handed_on_if_its_caller_can_ask_again_and_who_runs_s
         running = generate(here.runtime, generation_id=b"r" * 16, attempt=1)
         await here.until(lambda: here.runtime.core.slots.busy == 1)
         waiting = [
-            generate(here.runtime, generation_id=b"a" * 16, attempt=MOST_HAND_ONS),
-            generate(here.runtime, generation_id=b"b" * 16, attempt=MOST_HAND_ONS + 1),
+            generate(here.runtime, generation_id=b"a" * 16, attempt=HAND_ON_ATTEMPTS[-1]),
+            generate(here.runtime, generation_id=b"b" * 16, attempt=HAND_ON_ATTEMPTS.stop),
+            generate(here.runtime, generation_id=b"c" * 16),
             generate(here.runtime),
         ]
-        await here.until(lambda: here.runtime.core.slots.queue_depth == 3)
-        assert (await obedience.carry_out(command(1, HandOnRequests("a", 3)))).code == code_pb2.OK
+        await here.until(lambda: here.runtime.core.slots.queue_depth == 4)
+        assert (await obedience.carry_out(command(1, HandOnRequests("a", 4)))).code == code_pb2.OK
         with pytest.raises(HandedOver):
             await waiting[0].completed()
-        assert here.runtime.core.slots.queue_depth == 2
+        assert here.runtime.core.slots.queue_depth == 3
         assert [here.count("roost_requests_total", model="a", result=result) for result in ("cancelled", "failed")] == [1, 0]
         here.engine.let_tokens()
         for generation in (running, *waiting[1:]):

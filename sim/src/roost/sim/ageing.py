@@ -1,10 +1,11 @@
 """How long news takes in the gossip plane: what the large-cluster model draws from.
 
 The quantiles were measured on the protocol itself in virtual time (`python -m roost.sim.measure_ageing`), from the moment in which a
-worker's record is written to the moment in which another sidecar has it: rounds every 200 ms, fan-out 2, six members told at once. Between
-and beyond the measured sizes they are interpolated in the logarithm of the size. What the model leaves out: delays of different listeners
-are independent here, while in the protocol those who hear from each other hear together; and byte budgets, which stretch rounds in clusters
-of many hundreds. Silence is noticed after a delay of the same kind.
+worker's record is written to the moment in which another sidecar has it: rounds every 200 ms, fan-out 2, six members told at once, as from
+67 members on; smaller clusters tell more, and hear sooner than is drawn here. Between and beyond the measured sizes they are interpolated
+in the logarithm of the size. What the model leaves out: delays of different listeners are independent here, while in the protocol those who
+hear from each other hear together; and byte budgets, which stretch rounds in clusters of many hundreds. Silence is noticed after a delay of
+the same kind.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from roost.cluster.limits import MOST_HAND_ONS
+from roost.cluster.limits import HAND_ON_ATTEMPTS
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.tenants import Tenant
@@ -61,4 +61,4 @@ class Flight:
     @property
     def may_be_handed_on(self) -> bool:
         """As of all clients of the product: a few times, while it waits."""
-        return self.flow is not None and self.flow.attempt <= MOST_HAND_ONS
+        return self.flow is not None and self.flow.attempt in HAND_ON_ATTEMPTS

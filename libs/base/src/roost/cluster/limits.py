@@ -11,4 +11,4 @@ MAX_WAITED_S: Final = 86_400.0  # a day: no caller waits that long, and every re
 MAX_SIDECARS: Final = 64  # that are learned of, to be asked when no coordinator answers; more would not make it more likely that one does
 # Attempts in which a request that waits may be handed on. In a burst several go for the same free slot again: with one, who lost twice
 # waited for a whole answer beside idle workers.
-MOST_HAND_ONS: Final = 4
+HAND_ON_ATTEMPTS: Final = range(1, 5)  # not 0: a caller that does not count them could go round for ever

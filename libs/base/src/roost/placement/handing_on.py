@@ -2,8 +2,8 @@
 
 A sidecar binds requests to workers' queues at once, by news that may be half a second old, for slots that are free are taken before news of
 them come to whoever waits for one. So it looks again, for its own worker's waiting requests, of which it knows all: where they would go if
-they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. Each is so MOST_HAND_ONS times at
-most: a mistake costs one question more, and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a
+they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. Each is so in its HAND_ON_ATTEMPTS
+only: a mistake costs one question more, and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a
 slot and memory for it at once: each look is one more chance to put out what others use.
 
 Sidecars that hear of the same cheap place in memory all send their loads there before they hear of each other, and these then wait in a

@@ -9,7 +9,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, MOST_HAND_ONS
+from roost.cluster.limits import GENERATION_ID_BYTES, HAND_ON_ATTEMPTS, MAX_PROMPT_BYTES, MAX_WAITED_S
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.outcomes import MAX_DECISION_ID
@@ -88,7 +88,7 @@ class GenerationRequest:
     @property
     def may_be_handed_on(self) -> bool:
         """While it waits: a few times, so that it goes round in no circle."""
-        return 1 <= self.attempt <= MOST_HAND_ONS and self.can_go_on
+        return self.attempt in HAND_ON_ATTEMPTS and self.can_go_on
 
     @property
     def may_leave_silence(self) -> bool:
