@@ -8,6 +8,7 @@ from itertools import accumulate
 from hypothesis import strategies as st
 
 from roost.gossip.protocol.config import MAX_EPOCH
+from roost.gossip.protocol.digests import digest_of
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -49,9 +50,7 @@ pairs = st.tuples(u32, u32)
 
 @st.composite
 def digests(draw: st.DrawFn) -> Digest:
-    rows = draw(st.lists(st.tuples(u32, u16, u16), max_size=20))
-    owners, hot, cold = zip(*rows, strict=True) if rows else ((), (), ())
-    return Digest(tuple(owners), tuple(hot), tuple(cold))
+    return digest_of(draw(st.lists(st.tuples(u32, u16, u16), max_size=20)))
 
 
 @st.composite

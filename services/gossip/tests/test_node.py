@@ -6,6 +6,7 @@ import pytest
 
 from roost.gossip.frame_format import frame_size
 from roost.gossip.protocol.config import LAN, Address, Bounds, StateParameters
+from roost.gossip.protocol.digests import digest_of, entries_in
 from roost.gossip.protocol.events import (
     ClusterJoined,
     EpochRaised,
@@ -638,7 +639,7 @@ def test_a_digest_is_answered_with_what_is_newer_and_what_is_wanted() -> None:
     a, b, c = (owner_id(name, 10) for name in "abc")
     hear(node, "c", HotRecords((HotRecord(a, 5, 1, 1, 1), HotRecord(b, 7, 1, 1, 1))))
     node.outbox.flush(0)
-    hear(node, "c", Digest((a, b, c), (4, 9, 3), (0, 2, 0)))
+    hear(node, "c", digest_of([(a, 4, 0), (b, 9, 2), (c, 3, 0)]))
     frames = [frame for _, frame in sent(node)]
     assert frames == [HotRecords((HotRecord(a, 5, 1, 1, 1),)), Want((b, c), ((b, 0),))]
     hear(node, "c", Want((a,), ()))
@@ -647,7 +648,7 @@ def test_a_digest_is_answered_with_what_is_newer_and_what_is_wanted() -> None:
 
 def test_even_a_digest_with_nothing_to_answer_gets_a_sign_of_life() -> None:
     node = node_with("a", state=STATE)
-    hear(node, "a", Digest((), (), ()))
+    hear(node, "a", digest_of(()))
     assert sent(node) == [(address_of("a"), HotRecords(()))]
 
 
@@ -704,9 +705,9 @@ def test_digests_of_all_while_they_fit_and_pushes_of_the_freshest_above(count: i
     pushes = [f.records for packet in packets for f in packet.frames if isinstance(f, HotRecords) and len(f.records) > 1]
     assert bool(pushes) is is_pushing
     assert len(digests) == (1 if is_pushing else 2)
-    assert len(digests[0].owners) == count + 1 or is_pushing
+    assert entries_in(digests[0]) == count + 1 or is_pushing
     if is_pushing:
-        assert len(digests[0].owners) >= 140
+        assert entries_in(digests[0]) >= 140
         assert all(len(records) == min(90, count) for records in pushes)
         assert pushes[0][0].version >= count - 90  # the freshest
 
@@ -718,7 +719,7 @@ def test_every_state_packet_leaves_room_for_membership() -> None:
     for claim in claims:
         node.swim.receive_claim(claim, 0.0)
     node.state.receive_records(records, 0.0)
-    hear(node, "n1", Digest(tuple(r.owner for r in records[:140]), (0,) * 140, (0,) * 140))
+    hear(node, "n1", digest_of((r.owner, 0, 0) for r in records[:140]))
     node.state.round(1.0)
     packets = [d.data for d in node.datagrams_to_send(1.0) if isinstance(d.data, Packet)]
     assert len(packets) >= 3

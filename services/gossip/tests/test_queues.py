@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from roost.gossip.frame_format import frame_size
 from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.messages import Ack, Dead, Digest, Left, Suspect
+from roost.gossip.protocol.digests import digest_of
+from roost.gossip.protocol.messages import Ack, Dead, Left, Suspect
 from roost.gossip.protocol.outbox import Outbox
 from roost.gossip.protocol.pace import Pace
 from roost.gossip.protocol.probe import Ring
@@ -138,7 +139,7 @@ def test_a_packet_of_nothing_is_not_sent_and_a_full_outbox_says_so() -> None:
         outbox.put(("10.0.0.1", 1), Ack(i))
     assert counters["outbox_full"] == 1
     outbox.flush(1)
-    outbox.put(("10.0.0.1", 1), Digest(tuple(range(50)), (0,) * 50, (0,) * 50))
+    outbox.put(("10.0.0.1", 1), digest_of((owner, 0, 0) for owner in range(50)))
     assert outbox.flush(1) == []
     assert counters["frame_too_large"] == 1
 

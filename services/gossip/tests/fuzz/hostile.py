@@ -16,13 +16,13 @@ from pathlib import Path
 from roost.gossip.codec import BytesCodec
 from roost.gossip.frame_format import encode_frame
 from roost.gossip.protocol.config import MAX_EPOCH
+from roost.gossip.protocol.digests import digest_of
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
     ColdDelta,
     ColdEntry,
     Dead,
-    Digest,
     Frame,
     HotRecord,
     HotRecords,
@@ -200,7 +200,7 @@ def _lawful() -> Iterator[Entry]:
     """What any codec must let through: here it is the node that has to stay whole."""
     cases: dict[str, tuple[Frame, ...]] = {
         "every-frame-at-its-extreme": (
-            Ping(U32, "x"), Nack(U32), HotRecords((HotRecord(U32, U32, U16, U16, 255),)), Digest((U32,), (U16,), (U16,)),
+            Ping(U32, "x"), Nack(U32), HotRecords((HotRecord(U32, U32, U16, U16, 255),)), digest_of([(U32, U16, U16)]),
             Want((U32,), ((U32, U32),)), ColdDelta(U32, 0, U32, U32, True, ()),
         ),
         "accuses-the-target-of-its-last-incarnation": (Suspect(TARGET, 1, U32, "a"), Dead(TARGET, 1, U32, "a")),
@@ -208,7 +208,7 @@ def _lawful() -> Iterator[Entry]:
         "claims-the-targets-name-elsewhere": (Alive(TARGET, VICTIM, 2, 0),),
         "asks-for-pings-to-a-victim": tuple(IndirectPing(n, "v", VICTIM) for n in range(60)),
         "invents-members": tuple(Alive(f"m{n}", VICTIM, 1, 0) for n in range(40)),
-        "asks-for-everything": (Digest(tuple(range(150)), (0,) * 150, (0,) * 150),),
+        "asks-for-everything": (digest_of((owner, 0, 0) for owner in range(150)),),
         "one-ping-sixty-times": tuple(Ping(n, TARGET) for n in range(60)),
     }  # fmt: skip
     for name, frames in cases.items():

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from roost.gossip.codec import BytesCodec
 from roost.gossip.protocol.config import Bounds, Config
+from roost.gossip.protocol.digests import digest_of
 from roost.gossip.protocol.hot_state import Load
 from roost.gossip.protocol.messages import (
     Ack,
@@ -27,7 +28,6 @@ from roost.gossip.protocol.messages import (
     ColdEntry,
     ColdPush,
     Dead,
-    Digest,
     HotRecord,
     HotRecords,
     IndirectPing,
@@ -106,7 +106,7 @@ def lawful() -> list[bytes]:
         (Ping(1, TARGET), Suspect(TARGET, 1, 0, "b")),
         (Ack(1), HotRecords((HotRecord(7, 70, 1, 2, 3), HotRecord(8, 70, 1, 2, 3)))),
         (IndirectPing(1, "b", ("fe80::1", 7946)), Alive("b", ("10.0.0.2", 7946), 3, 0), Dead("c", 1, 0, "b")),
-        (Digest((7, 8, 9), (1, 2, 3), (0, 0, 5)), Want((7, 8), ((7, 0), (9, 4))), delta),
+        (digest_of([(7, 1, 0), (8, 2, 0), (9, 3, 5)]), Want((7, 8), ((7, 0), (9, 4))), delta),
     )
     bodies: tuple[StreamBody, ...] = (
         StreamPing(1, TARGET),

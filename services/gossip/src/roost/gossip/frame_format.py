@@ -16,6 +16,7 @@ from functools import lru_cache
 from roost.gossip.protocol.anti_entropy import HOT_RECORD_BYTES
 from roost.gossip.protocol.cold_state import ENTRY_OVERHEAD_BYTES, MAX_COLD_KEY_BYTES, MAX_COLD_VALUE_BYTES, entry_bytes
 from roost.gossip.protocol.config import Address
+from roost.gossip.protocol.digests import DIGEST_ENTRY_BYTES, entries_in
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -71,7 +72,7 @@ _BODY_SIZE: Mapping[type[Frame], Callable[..., int]] = {
     Dead: lambda f: 12 + name_size(f.name) + name_size(f.accuser),
     Left: lambda f: 12 + name_size(f.name),
     HotRecords: lambda f: 2 + HOT_RECORD_BYTES * len(f.records),
-    Digest: lambda f: 2 + 8 * len(f.owners),
+    Digest: lambda f: 2 + DIGEST_ENTRY_BYTES * entries_in(f),
     Want: lambda f: 4 + 4 * len(f.hot) + 8 * len(f.cold),
     ColdDelta: _delta_size,
 }
@@ -109,8 +110,7 @@ def _hot_records(frame: HotRecords) -> bytes:
 
 
 def _digest(frame: Digest) -> bytes:
-    n = len(frame.owners)
-    return struct.pack(">H", n) + columns("IHH", n).pack(*frame.owners, *frame.hot, *frame.cold)
+    return entries_in(frame).to_bytes(2) + frame.owners + frame.hot + frame.cold
 
 
 def pair_bytes(pairs: Iterable[tuple[int, int]]) -> bytes:
@@ -176,9 +176,8 @@ def _read_hot_records(reader: Reader) -> HotRecords:
 
 
 def _read_digest(reader: Reader) -> Digest:
-    n = reader.count(2, 8)
-    flat = reader.packed(columns("IHH", n))
-    return Digest(flat[:n], flat[n : 2 * n], flat[2 * n :])
+    n = reader.count(2, DIGEST_ENTRY_BYTES)
+    return Digest(reader.take(4 * n), reader.take(2 * n), reader.take(2 * n))
 
 
 def read_pairs(reader: Reader, n: int) -> tuple[tuple[int, int], ...]:

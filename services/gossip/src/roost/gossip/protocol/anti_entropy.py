@@ -8,18 +8,17 @@ frames. Invariants: state is held for this node and for alive or suspect members
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import compress, repeat
-from operator import ne
 
 from roost.gossip.protocol.cold_state import Applied, ColdState
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.context import Context
+from roost.gossip.protocol.digests import DIGEST_ENTRY_BYTES, Difference, Row, Versions
 from roost.gossip.protocol.events import ColdChanged, HotChanged
 from roost.gossip.protocol.hot_state import HotPublisher, HotTable, Load
 from roost.gossip.protocol.messages import ColdDelta, Digest, Frame, HotRecord, HotRecords, Want
 from roost.gossip.protocol.pace import Pace
 from roost.gossip.protocol.timers import TimerKey
-from roost.gossip.protocol.versions import expand, is_newer, low
+from roost.gossip.protocol.versions import expand, is_newer
 
 STATE: TimerKey = ("state", 0)
 DOUBT: TimerKey = ("doubt", 0)
@@ -27,7 +26,6 @@ HOT: TimerKey = ("hot", 0)
 COLLECT: TimerKey = ("collect", 0)
 
 HOT_RECORD_BYTES = 13
-DIGEST_ENTRY_BYTES = 8
 _FRAME_BYTES = 8  # an upper bound of a column frame's own head
 _WANT_SHARE = 4  # at most a quarter of a reply asks; the rest tells
 
@@ -46,7 +44,8 @@ class AntiEntropy:
         self.pace = pace
         self.hot = HotTable(self._parameters.clock_window_s)
         self.cold: dict[int, ColdState] = {self._me.owner: ColdState(self._me.owner)}
-        self._cold_low: dict[int, int] = {}  # owner -> low bits of its cold version, as in `HotTable.low`
+        self._versions = Versions(())
+        self._versions_of: int | None = None  # the edition of the members; None: they are out of date whatever that is
         self._publisher = self._new_publisher(now)
         self._deleted: dict[str, tuple[int, float]] = {}  # our own tombstones: key -> (version, written at)
         self._unanswered: dict[str, float] = {}
@@ -69,6 +68,7 @@ class AntiEntropy:
         record = self._publisher.write(now)
         if record is not None:
             self.hot.merge(record, now)
+            self._versions.note_hot(record.owner, record.version)
             self._tell_at_once(now, *self.stamp())
         due_at = self._publisher.due_at()
         if due_at is not None:
@@ -92,7 +92,7 @@ class AntiEntropy:
                 self._deleted.pop(entry.key, None)
         if self._deleted and self._timers.deadline(COLLECT) is None:
             self._timers.set(COLLECT, now + self._parameters.tombstone_s)
-        self._cold_low[self._me.owner] = low(self.own_cold.version)
+        self._versions.note_cold(self._me.owner, self.own_cold.version)
         delta = self.own_cold.delta_after(held, self._room, self._outbox.frame_size)
         if delta is not None and self.pace.has_room(now):
             self._tell_at_once(now, delta)
@@ -101,7 +101,7 @@ class AntiEntropy:
         """The collect timer: forget our old tombstones."""
         due = {key: v for key, (v, written_at) in self._deleted.items() if written_at + self._parameters.tombstone_s <= now}
         self.own_cold.collect(due)
-        self._cold_low[self._me.owner] = low(self.own_cold.version)
+        self._versions.note_cold(self._me.owner, self.own_cold.version)
         for key in due:
             del self._deleted[key]
         if self._deleted:
@@ -114,8 +114,7 @@ class AntiEntropy:
         self._deleted.clear()
         self.cold[self._me.owner] = ColdState(self._me.owner)
         self.own_cold.write(keys)
-        self._cold_low.pop(old_owner, None)
-        self._cold_low[self._me.owner] = low(self.own_cold.version)
+        self._versions_of = None
         load = self._publisher.load
         self._publisher = self._new_publisher(now)
         if load is not None:
@@ -136,7 +135,7 @@ class AntiEntropy:
     def forget(self, owner: int) -> None:
         self.hot.forget(owner)
         self.cold.pop(owner, None)
-        self._cold_low.pop(owner, None)
+        self._versions_of = None
 
     def stamp(self) -> tuple[Frame, ...]:
         record = self.hot.get(self._me.owner)
@@ -155,15 +154,15 @@ class AntiEntropy:
         targets = self._members.pick(self.pace.fanout, self._context.rng)
         if not targets:
             return
-        own = self.stamp()
-        if (len(self._members.owners) + 1) * DIGEST_ENTRY_BYTES + HOT_RECORD_BYTES + 2 * _FRAME_BYTES <= self._room:
-            asked, frames = targets, (*own, self._digest([self._me.owner, *self._members.owners]))
+        own, versions = self.stamp(), self._held_versions()
+        if len(versions) * DIGEST_ENTRY_BYTES + HOT_RECORD_BYTES + 2 * _FRAME_BYTES <= self._room:
+            asked, frames = targets, (*own, versions.digest())
         else:
             count = min(self._parameters.push_records, self._records_in(self._room))
             freshest = HotRecords(tuple([entry.record for entry in self.hot.freshest(count)]))
             for target in targets:
                 self._outbox.put(target.address, freshest)
-            asked, frames = self._members.pick(1, self._context.rng), (*own, self._digest(self._sample()))
+            asked, frames = self._members.pick(1, self._context.rng), (*own, self._sample(versions))
         for target in asked:
             self._outbox.put(target.address, *frames)
             self._unanswered.setdefault(target.name, now)
@@ -181,17 +180,21 @@ class AntiEntropy:
             del self._unanswered[name]
             self._doubt(name, now)
 
-    def _sample(self) -> list[int]:
+    def _sample(self, versions: Versions) -> Digest:
         """The next owners in turn, so that a few rounds cover all of them."""
-        owners = [self._me.owner, *self._members.owners]
         count = min(self._parameters.sampled_owners, (self._room - HOT_RECORD_BYTES - 2 * _FRAME_BYTES) // DIGEST_ENTRY_BYTES)
-        self._cursor %= len(owners)
-        chosen = (owners + owners)[self._cursor : self._cursor + min(count, len(owners))]
         self._cursor += count
-        return chosen
+        return versions.sample(self._cursor - count, count)
 
-    def _digest(self, owners: list[int]) -> Digest:
-        return Digest(tuple(owners), _column(self.hot.low, owners), _column(self._cold_low, owners))
+    def _held_versions(self) -> Versions:
+        if self._versions_of != self._members.edition:
+            self._versions_of = self._members.edition
+            self._versions = Versions(self._row(owner) for owner in {self._me.owner, *self._members.owners})
+        return self._versions
+
+    def _row(self, owner: int) -> Row:
+        record, keys = self.hot.get(owner), self.cold.get(owner)
+        return owner, 0 if record is None else record.version, 0 if keys is None else keys.version
 
     def _records_in(self, room: int) -> int:
         return max(0, (room - _FRAME_BYTES) // HOT_RECORD_BYTES)
@@ -204,8 +207,9 @@ class AntiEntropy:
             self._context.counters.count("replies_over_budget")
             self._outbox.put(address, *(self.stamp() or (HotRecords(()),)))  # a sign of life costs next to nothing
             return False
-        newer, lacking = self._compare_hot(digest)
-        ahead, behind = self._compare_cold(digest)
+        hot, cold = self._held_versions().differences(digest)
+        newer, lacking = self._compare_hot(hot)
+        ahead, behind = self._compare_cold(cold)
         asking = self._room // _WANT_SHARE
         want = Want(tuple(lacking[: asking // 8]), tuple(behind[: asking // 16]))
         room = self._room - 4 * len(want.hot) - 8 * len(want.cold) - 2 * _FRAME_BYTES - HOT_RECORD_BYTES
@@ -233,12 +237,13 @@ class AntiEntropy:
         return is_stream_needed
 
     def receive_records(self, records: Iterable[HotRecord], now: float) -> None:
-        owners, merge = self._members.owners, self.hot.merge
+        owners = self._members.owners
         changed: list[str] = []
         for record in records:
             name = owners.get(record.owner)
             if name is not None:
-                if merge(record, now):
+                if self.hot.merge(record, now):
+                    self._versions.note_hot(record.owner, record.version)
                     changed.append(name)
             elif (own := self.hot.get(record.owner)) is None or record.version > own.version:
                 self._context.counters.count("records_of_strangers")
@@ -255,28 +260,28 @@ class AntiEntropy:
         self._context.counters.count(f"deltas_{applied.value}")
         if applied is Applied.NEWS:
             self.cold[delta.owner] = state
-            self._cold_low[delta.owner] = low(state.version)
+            self._versions.note_cold(delta.owner, state.version)
             self._context.emit(ColdChanged(name))
 
-    def _compare_hot(self, digest: Digest) -> tuple[list[HotRecord], list[int]]:
+    def _compare_hot(self, differences: list[Difference]) -> tuple[list[HotRecord], list[int]]:
         """Records they lack, and owners whose record we lack."""
         entries, owners = self.hot.entries, self._members.owners
         newer: list[HotRecord] = []
         lacking: list[int] = []
-        for owner, mine, theirs in _differences(self.hot.low, digest.owners, digest.hot):
+        for owner, mine, theirs in differences:
             if is_newer(mine, theirs):
                 newer.append(entries[owner].record)
             elif owner in owners:
                 lacking.append(owner)
         return newer, lacking
 
-    def _compare_cold(self, digest: Digest) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+    def _compare_cold(self, differences: list[Difference]) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
         """Where we are ahead (owner, version they hold) and where we are behind (owner, version we hold)."""
         ahead: list[tuple[int, int]] = []
         behind: list[tuple[int, int]] = []
-        for owner, _, theirs in _differences(self._cold_low, digest.owners, digest.cold):
+        for owner, mine, theirs in differences:
             version = self.cold[owner].version if owner in self.cold else 0
-            if is_newer(low(version), theirs):
+            if is_newer(mine, theirs):
                 ahead.append((owner, expand(theirs, version)))
             elif owner in self._members.owners:
                 behind.append((owner, version))
@@ -318,13 +323,3 @@ class AntiEntropy:
     def deltas_wanted(self, wanted: Iterable[tuple[int, int]], room: int) -> tuple[ColdDelta, ...]:
         deltas, _ = self._deltas(wanted, room)
         return tuple(deltas)
-
-
-def _column(low_of: Mapping[int, int], owners: Iterable[int]) -> tuple[int, ...]:
-    return tuple(map(low_of.get, owners, repeat(0)))
-
-
-def _differences(low_of: Mapping[int, int], owners: tuple[int, ...], theirs: tuple[int, ...]) -> Iterable[tuple[int, int, int]]:
-    """Owner, our version and theirs, where these differ. Most agree, and no line of Python is run for those."""
-    mine = _column(low_of, owners)
-    return () if mine == theirs else compress(zip(owners, mine, theirs, strict=True), map(ne, mine, theirs))

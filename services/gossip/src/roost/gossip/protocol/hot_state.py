@@ -89,7 +89,6 @@ class HotTable:
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
         self.entries: dict[int, HotEntry] = {}
-        self.low: dict[int, int] = {}  # owner -> low bits of its record's version: what digests are made of and compared with
 
     def merge(self, record: HotRecord, now: float) -> bool:
         """Take `record` if it is newer than what is held."""
@@ -97,7 +96,6 @@ class HotTable:
         entry = self.entries.get(owner)
         if entry is not None and version <= entry.record.version:
             return False
-        self.low[owner] = version & LOW_BITS
         generated = version * TICK_S
         if entry is None:
             self.entries[owner] = HotEntry(record, ClockOffset(now - generated, now, self._window_s))
@@ -122,7 +120,6 @@ class HotTable:
 
     def forget(self, owner: int) -> None:
         self.entries.pop(owner, None)
-        self.low.pop(owner, None)
 
     def __len__(self) -> int:
         return len(self.entries)

@@ -101,6 +101,7 @@ class Members:
         self._gone: dict[str, None] = {}  # the longest gone first
         self._tombstones: dict[str, tuple[Place, float]] = {}  # name -> (place, forgotten at)
         self._names_by_owner: dict[int, str] = {}
+        self.edition = 0  # grows whenever `owners` may have changed
         self.addressees = Addressees(2 * bounds.members)  # who moves is known at two addresses for a while
 
     # --- reading ---
@@ -219,6 +220,7 @@ class Members:
         return Outcome.RENEWED if was is Status.ALIVE else Outcome.RECOVERED
 
     def _enter(self, member: Member) -> None:
+        self.edition += 1
         if member.is_gone:
             self._gone[member.name] = None
             return

@@ -123,11 +123,14 @@ class HotRecords:
 
 @value
 class Digest:
-    """What the sender holds: for each owner the low 16 bits of its hot and its cold version (serial numbers, RFC 1982)."""
+    """What the sender holds: for each owner the low 16 bits of its hot and its cold version (serial numbers, RFC 1982).
 
-    owners: tuple[int, ...]
-    hot: tuple[int, ...]
-    cold: tuple[int, ...]
+    Columns as they travel: big-endian, 4 bytes for an owner and 2 for a version. `digests` makes and reads them.
+    """
+
+    owners: bytes
+    hot: bytes
+    cold: bytes
 
 
 @value
