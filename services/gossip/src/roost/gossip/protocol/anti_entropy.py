@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from roost.gossip.protocol.cold_exchange import deltas_after
 from roost.gossip.protocol.cold_state import Applied, ColdState
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.context import Context
@@ -220,7 +221,7 @@ class AntiEntropy:
         frames: list[Frame] = [HotRecords(tuple(told))]  # even if empty: the asker waits for a sign of life
         if want.hot or want.cold:
             frames.append(want)
-        deltas, is_stream_needed = self._deltas(ahead, self._room)
+        deltas, is_stream_needed = deltas_after(self.cold, ahead, self._room, self._outbox.frame_size)
         self._outbox.put(address, *frames, *deltas)
         return is_stream_needed
 
@@ -230,7 +231,7 @@ class AntiEntropy:
             self._context.counters.count("replies_over_budget")
             return False
         records = [entry.record for owner in want.hot if (entry := self.hot.entries.get(owner)) is not None]
-        deltas, is_stream_needed = self._deltas(want.cold, self._room)
+        deltas, is_stream_needed = deltas_after(self.cold, want.cold, self._room, self._outbox.frame_size)
         told = (HotRecords(tuple(records[: self._records_in(self._room)])),) if records else ()
         if told or deltas:
             self._outbox.put(address, *told, *deltas)
@@ -287,39 +288,6 @@ class AntiEntropy:
                 behind.append((owner, version))
         return ahead, behind
 
-    def _deltas(self, held: Iterable[tuple[int, int]], room: int) -> tuple[list[ColdDelta], bool]:
-        """Deltas for one who holds those versions, in `room` bytes; and whether a complete state did not fit even an empty packet."""
-        deltas: list[ColdDelta] = []
-        is_stream_needed = False
-        left = room
-        for owner, version in held:
-            state = self.cold.get(owner)
-            delta = None if state is None else state.delta_after(version, left, self._outbox.frame_size)
-            if delta is not None:
-                deltas.append(delta)
-                left -= self._outbox.frame_size(delta)
-            elif state is not None and left == room and version < state.version:
-                is_stream_needed = True
-        return deltas, is_stream_needed
-
-    # --- whole states, for streams ---
-
-    def versions(self) -> tuple[tuple[int, int], ...]:
-        return tuple((owner, state.version) for owner, state in self.cold.items() if state.version)
-
     def records(self) -> tuple[HotRecord, ...]:
+        """All that are held, for a stream."""
         return tuple(entry.record for entry in self.hot.entries.values())
-
-    def lacking(self, theirs: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
-        """The cold states of known owners in which `theirs` is ahead of us, with the versions we hold."""
-        held = {owner: self.cold[owner].version if owner in self.cold else 0 for owner in theirs if owner in self._members.owners}
-        return tuple((owner, version) for owner, version in held.items() if theirs[owner] > version)
-
-    def deltas_for(self, theirs: Mapping[int, int], room: int) -> tuple[ColdDelta, ...]:
-        """What one who holds those versions lacks of everything we hold."""
-        deltas, _ = self._deltas([(owner, theirs.get(owner, 0)) for owner, s in self.cold.items() if s.version], room)
-        return tuple(deltas)
-
-    def deltas_wanted(self, wanted: Iterable[tuple[int, int]], room: int) -> tuple[ColdDelta, ...]:
-        deltas, _ = self._deltas(wanted, room)
-        return tuple(deltas)

@@ -10,6 +10,7 @@ import math
 from collections.abc import Sequence
 
 from roost.gossip.protocol.anti_entropy import AntiEntropy
+from roost.gossip.protocol.cold_exchange import deltas_after, lacking, versions_of
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.context import Context
 from roost.gossip.protocol.events import ClusterJoined, SeedsSilent
@@ -124,7 +125,7 @@ class PushPulls:
     def _ask(self, address: Address, purpose: Purpose, now: float) -> None:
         streams = self._context.streams
         request = streams.next_request()
-        body = PushPull(request, self._rows(), self._state.records(), self._state.versions())
+        body = PushPull(request, self._rows(), self._state.records(), versions_of(self._state.cold))
         streams.ask(Asked(request, purpose, address, body, self._parameters.stream_timeout_s), now)
 
     # --- being asked, being answered ---
@@ -137,7 +138,10 @@ class PushPulls:
         self._state.receive_records(asked.hot, now)
         theirs = dict(asked.cold)
         room = self._context.config.bounds.stream_bytes // 2
-        deltas, wanted = self._state.deltas_for(theirs, room), self._state.lacking(theirs)
+        cold = self._state.cold
+        held = [(owner, theirs.get(owner, 0)) for owner, _ in versions_of(cold)]
+        deltas, _ = deltas_after(cold, held, room, self._context.outbox.frame_size)
+        wanted = lacking(cold, theirs, self._context.members.owners)
         rows = (*self._rows(), *self._grave_of(asked.members, sender))
         return PushPullReply(asked.request, rows, self._state.records(), deltas, wanted)
 
@@ -149,7 +153,8 @@ class PushPulls:
         self._state.receive_records(reply.hot, now)
         for delta in reply.deltas:
             self._state.receive_delta(delta)
-        deltas = self._state.deltas_wanted(reply.wanted, self._context.config.bounds.stream_bytes // 2)
+        room = self._context.config.bounds.stream_bytes // 2
+        deltas, _ = deltas_after(self._state.cold, reply.wanted, room, self._context.outbox.frame_size)
         if deltas:
             streams = self._context.streams
             request = streams.next_request()
