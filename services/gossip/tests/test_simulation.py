@@ -30,7 +30,7 @@ from .simulation.checkers import (
     disagreements,
 )
 from .simulation.cluster import Cluster
-from .simulation.measure import D, crash, formed, heavy_loss, loss, move
+from .simulation.measure import D, busy, crash, formed, heavy_loss, loss, move
 from .simulation.run import Report, simulate
 
 SEEDS = (0, 1, 5, 7)  # of the fast tests: every fault happens, on objects and on sealed bytes
@@ -230,6 +230,12 @@ def test_ten_percent_of_loss_kills_nobody() -> None:
 @pytest.mark.parametrize("clusters", [5, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.theory])])
 def test_a_third_of_loss_kills_nobody_in_a_small_cluster(clusters: int) -> None:
     assert heavy_loss(4, clusters, 0)["declared_dead"] == 0
+
+
+def test_what_is_told_at_once_in_a_busy_cluster_leaves_bytes_for_the_rounds_that_mend_losses() -> None:
+    measured = busy(20, 4.0, 0)
+    assert float(measured["last_max_s"]) <= 2.0
+    assert 15_000 < float(measured["bytes_per_s_a_node"]) <= 30_000
 
 
 def test_a_cluster_split_in_two_becomes_one_again_without_an_operator() -> None:

@@ -52,8 +52,8 @@ def formed(seed: int, nodes: int, *, swim: SwimParameters = LAN, state: StatePar
     return cluster
 
 
-def publish_each_second(cluster: Cluster[D], until: float) -> None:
-    """Every node's load changes at 1 Hz, each at its own moment."""
+def publish_each_second(cluster: Cluster[D], until: float, times: int = 1) -> None:
+    """Every node's load changes so many times a second, each at its own moment."""
 
     def publish(host: Host[D]) -> None:
         if host.node is not None:
@@ -61,7 +61,7 @@ def publish_each_second(cluster: Cluster[D], until: float) -> None:
             host.node.publish_load(load, host.clock(cluster.now))
             cluster.settle(host)
         if cluster.now < until:
-            cluster.at(cluster.now + 1.0, lambda: publish(host))
+            cluster.at(cluster.now + 1.0 / times, lambda: publish(host))
 
     for host in cluster.running():
         cluster.at(cluster.now + cluster.rng.random(), lambda host=host: publish(host))  # type: ignore[misc]
@@ -269,6 +269,40 @@ def staleness(nodes: int, seconds: float, seed: int) -> Row:
     }  # fmt: skip
 
 
+def busy(nodes: int, seconds: float, seed: int) -> Row:
+    """Every load changes 20 times a second, a key of each member 5 times, and a tenth of all packets is lost: when the last has heard
+    of another key. What was told at once and lost is mended by rounds alone, which have to share the byte budget with that.
+    """
+    cluster = formed(seed, nodes, warm_s=0.5)
+    cluster.network.weather = replace(_LAN_WEATHER, loss=0.1)
+    publish_each_second(cluster, cluster.now + 4.0 + seconds + 5.0, times=20)
+
+    def rewrite() -> None:
+        host = cluster.rng.choice(cluster.running())
+        if host.node is not None:
+            host.node.publish_keys({"in use": cluster.rng.randbytes(40)}, host.clock(cluster.now))
+            cluster.settle(host)
+        cluster.at(cluster.now + 0.2 / nodes, rewrite)
+
+    rewrite()
+    cluster.run_until(cluster.now + 4.0)
+    members = [(host, host.node) for host in cluster.running() if host.node is not None]
+    started, sent, last = cluster.now, sum(node.counters["bytes_out"] for _, node in members), list[float]()
+    while cluster.now < started + seconds:
+        (host, writer), begun, key = cluster.rng.choice(members), cluster.now, f"model/{len(last)}"
+        writer.publish_keys({key: b""}, host.clock(begun))
+        cluster.settle(host)
+        while cluster.now < begun + 5.0 and any(key not in node.keys_of(host.name) for _, node in members):
+            cluster.run_until(cluster.now + 0.05)
+        last.append(cluster.now - begun)
+        cluster.run_until(max(cluster.now, begun + 1.0))
+    sent = sum(node.counters["bytes_out"] for _, node in members) - sent
+    return {
+        "nodes": nodes, "trials": len(last), "last_p50_s": quantile(last, 0.5), "last_max_s": round(max(last), 3),
+        "bytes_per_s_a_node": round(sent / nodes / (cluster.now - started)),
+    }  # fmt: skip
+
+
 MEASUREMENTS: dict[str, Callable[[int, float, int], Row]] = {
     "crash": crash,
     "move": move,
@@ -278,6 +312,7 @@ MEASUREMENTS: dict[str, Callable[[int, float, int], Row]] = {
     "slow": slow,
     "change": change,
     "staleness": staleness,
+    "busy": busy,
 }
 
 
