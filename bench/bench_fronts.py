@@ -7,6 +7,9 @@ that cannot be (Debian: libgrpc++-dev, pkg-config and g++), that part is left ou
 
 `schedule` and `stream` are Schedule and ScheduleStream; `report` are whole reports of 1,000 workers by ReportLoad; `tokens` are answers of
 a thousand tokens with no engine behind them, written as fast as they are read, of which each token counts as a call.
+
+Decisions are measured twice: for a cluster that could carry what is asked, and `overloaded`, for one that carries 8,000 requests a second,
+where queues are seconds long and a copy is weighed for most requests.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from roost.v1.worker_pb2 import GenerateResponse, Token
 HERE: Final = Path(__file__).parent
 BUILT: Final = Path(sys.prefix) / "bench"
 CPP: Final = "C++ echo"
+SLOTS_TO_CARRY_IT: Final = 64  # of each of 100 workers, at 50 ms a request: 128,000 a second
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +153,10 @@ async def turn(caller: Path, server: Server, kind: Kind, in_flight: int, seconds
 
 
 async def measure(options: argparse.Namespace, kind: Kind, caller: Path, echo: Path) -> list[Result]:
-    commands = {front: [sys.executable, str(HERE / "scheduler_beside_echo.py"), f"--front={front}"] for front in ("native", "grpc")}
+    ours = [sys.executable, str(HERE / "scheduler_beside_echo.py")]
+    commands = {front: [*ours, f"--front={front}", f"--slots={SLOTS_TO_CARRY_IT}"] for front in ("native", "grpc")}
+    if kind.name in ("schedule", "stream"):
+        commands["native, overloaded"] = [*ours, "--front=native"]
     async with AsyncExitStack() as open_things:
         servers = {
             name: await open_things.enter_async_context(running(command))

@@ -1,5 +1,7 @@
-"""The coordinator's Scheduler, with a view of reporting workers that can carry the load (4 slots each, 50 ms a request, 2 s a load), and
-beside it an echo that reads the same request and answers with a response of the same size, through the same interceptors.
+"""The coordinator's Scheduler, with a view of reporting workers (50 ms a request, 2 s a load), and beside it an echo that reads the same
+request and answers with a response of the same size, through the same interceptors.
+
+A hundred workers of 4 slots carry 8,000 requests a second. Whoever asks faster overloads them: then a copy is weighed for most requests.
 
 A program of its own, so that its processor's time can be told from its callers'; `server` starts it.
 """
@@ -74,6 +76,7 @@ Context = grpc.aio.ServicerContext[object, object]
 
 MODELS: Final = tuple(f"model-{number:02}" for number in range(20))
 READY_EACH: Final = 3
+SLOTS: Final = 4
 TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_time_s=2.0) for name in MODELS})
 TOKENS: Final = 1000  # of an answer, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # as workers do
@@ -97,7 +100,7 @@ def answer(request_id: str) -> Response:
     )
 
 
-def states(workers: int) -> list[WorkerState]:
+def states(workers: int, slots: int = SLOTS) -> list[WorkerState]:
     rng = random.Random(workers)
     return [
         WorkerState(
@@ -105,7 +108,7 @@ def states(workers: int) -> list[WorkerState]:
             models={name: ModelStatus(name, Phase.READY, 10**9) for name in rng.sample(MODELS, READY_EACH)},
             timings=TIMINGS,
             address=f"10.0.0.{number % 250}:8001",
-            slots=4,
+            slots=slots,
             gpu_utilization=rng.random(),
             epoch=1,
             sequence=1,
@@ -159,7 +162,7 @@ def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessTerms]:
     return tls, AccessTerms(has_certificates=asks == "roles", tokens=folder / "tokens" if asks == "tokens" else None)
 
 
-async def serve(workers: int, policy: str, front: Front, terms: tuple[TlsFiles | None, AccessTerms]) -> None:
+async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tuple[TlsFiles | None, AccessTerms]) -> None:
     """Prints its port and that of its console, then its processor's time in nanoseconds for each line of stdin, until that is closed."""
     configure("bench", verbose=False, log_format="console", log_file=None)
     registry = CollectorRegistry()
@@ -172,7 +175,6 @@ async def serve(workers: int, policy: str, front: Front, terms: tuple[TlsFiles |
     connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
-    reports = states(workers)
     servicer = SchedulerServicer(Desk(shell, stop=stop), kind=scheduler_pb2.PLANE_CENTRAL)
     services = [
         ServiceBinding("roost.v1.Scheduler", lambda server: add_SchedulerServicer_to_server(servicer, server)),
@@ -213,7 +215,7 @@ async def keep_reporting(plane: CentralPlane, placer: Placer, states: list[Worke
     for sequence in itertools.count(2):
         for state in states:
             arrived = list(placer._reservations.tally(state.node_id).open)  # noqa: SLF001  # nobody else asks which they are
-            outcomes = tuple(DecisionOutcome(decision_id, CacheResult.HIT) for decision_id in arrived[:MAX_OUTCOMES])
+            outcomes = tuple(map(DecisionOutcome, arrived[:MAX_OUTCOMES], itertools.repeat(CacheResult.HIT)))
             plane.report(replace(state, sequence=sequence, outcomes=outcomes), is_streamed=True)
             await asyncio.sleep(REPORT_S / len(states))
 
@@ -247,9 +249,10 @@ def main() -> None:
     add_options(parser)
     parser.add_argument("--asks", default="plain", choices=get_args(Asks), help="what callers must show (default plain: nothing)")
     parser.add_argument("--certificates", type=Path, default=Path(), metavar="FOLDER", help="made by `roost certs init`")
+    parser.add_argument("--slots", type=int, default=SLOTS, help=f"of each worker (default {SLOTS})")
     options = parser.parse_args()
     give_back_large_blocks()  # as the services do
-    asyncio.run(serve(options.workers, options.policy, options.front, terms_of(options.asks, options.certificates)))
+    asyncio.run(serve(states(options.workers, options.slots), options.policy, options.front, terms_of(options.asks, options.certificates)))
 
 
 if __name__ == "__main__":
