@@ -2,7 +2,7 @@
 
 The build backend loads this file as its hook, and the hook runs it once more as a program, in a folder where all source roots are one. Each
 compiled module lies in the wheel beside its source, before which Python prefers it. MYPYC_OPT_LEVEL is the C compiler's level: 0 takes a
-third of the time, for code that is to be tried and not measured.
+fifth of the time, for code that is to be tried and not measured.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def compile_here(modules: list[str]) -> None:
         path.write_text(spelled_out(path.read_text(encoding="utf-8")), encoding="utf-8")
     os.environ["MYPYPATH"] = "."
     options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
-    extensions = mypycify([*options, *modules], group_name=GROUP, opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"), debug_level="0")
+    extensions = mypycify([*options, *modules], group_name=GROUP, opt_level=os.environ.get("MYPYC_OPT_LEVEL", "2"), debug_level="0")
     for each in extensions:
         each.extra_compile_args = [*each.extra_compile_args, *FLAGS]
     setup(name="roost-cores", packages=[], ext_modules=extensions, script_args=["build_ext", "--inplace"])

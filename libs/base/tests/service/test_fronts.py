@@ -27,6 +27,7 @@ from roost.service.metrics import GrpcMetrics
 from roost.service.open_files import allow_many
 from roost.service.prompt import prompt
 from roost.service.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.streams import Rest, open_poster
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Unary = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
@@ -69,6 +70,14 @@ class Subject:
         said.set(b"mine:")
         await Incoming(requests, bytes).each(take)
         return b"all"
+
+    async def post_pages(self, requests: AsyncIterator[bytes], context: Context) -> None:
+        def take(request: bytes) -> Rest | None:
+            self.written += 1
+            return post(request + b"p" * LARGE)
+
+        post = await open_poster(context)
+        await Incoming(requests, bytes).each(take)
 
     async def pages(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
         for _ in range(PAGES):
@@ -115,6 +124,7 @@ class Subject:
             "ServerReady": grpc.stream_unary_rpc_method_handler(self.count),
             "RepositoryModelLoad": grpc.stream_unary_rpc_method_handler(self.take_each),
             "ModelConfig": grpc.unary_stream_rpc_method_handler(self.pages),
+            "RepositoryModelUnload": grpc.stream_stream_rpc_method_handler(self.post_pages),
             "ServerMetadata": grpc.unary_unary_rpc_method_handler(self.tell),
             "ModelMetadata": grpc.unary_unary_rpc_method_handler(self.refuse),
             "ServerLive": grpc.unary_unary_rpc_method_handler(self.hang),
@@ -262,6 +272,21 @@ async def test_a_reader_that_stops_reading_stops_its_writer_and_nobody_else(run:
         while await call.read() is not grpc.aio.EOF:
             read += 1
     assert read == PAGES
+
+
+async def test_who_asks_and_does_not_read_stops_the_taking_of_questions_and_then_gets_all_answers_in_order(
+    run: Run, subject: Subject
+) -> None:
+    async with run() as (channel, _):
+        each: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(f"/{NAME}/RepositoryModelUnload")
+        call = each(timeout=120)
+        await call.initial_metadata()
+        for number in range(PAGES):
+            await call.write(b"%d" % number)
+        await call.done_writing()
+        assert await unary(channel, "ModelInfer")(b"x", timeout=10) == b"x"
+        assert 0 < subject.written < PAGES / 4
+        assert [page.rstrip(b"p") async for page in call] == [b"%d" % number for number in range(PAGES)]
 
 
 async def test_a_cancelled_call_ends_its_handler_wherever_it_waits(run: Run, subject: Subject) -> None:

@@ -89,7 +89,7 @@ class Fleet:
     def _with_open_groups(self, named: list[Group], model: str) -> Sequence[Group]:
         known = self._view.model(model)
         size_bytes = 0 if known is None else known.size_bytes
-        return [*named, *(group for group in self._open_groups if fits(size_bytes, group.room_bytes) and group not in named)]
+        return named + [group for group in self._open_groups if fits(size_bytes, group.room_bytes) and group not in named]
 
     def in_order_for(self, model: str) -> Sequence[Candidate]:
         """Those that can take a request for the model. All who know the same workers and models have the same order, and each model one

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
-from roost.service.streams import garbage
+from roost.service.streams import Rest, garbage
 
 Wire = TypeVar("Wire")
 T = TypeVar("T")
@@ -19,7 +19,7 @@ class Incoming(Generic[T]):
     def __init__(self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:
         self._next: Callable[[], Awaitable[object]] = aiter(wires).__anext__
         self._read = cast("Callable[[object], T]", read)
-        self._at_once: Callable[[Callable[[object], None]], None] | None = getattr(wires, "take_at_once", None)
+        self._at_once: Callable[[Callable[[object], Rest | None]], None] | None = getattr(wires, "take_at_once", None)
 
     def __aiter__(self) -> Incoming[T]:
         return self
@@ -31,8 +31,8 @@ class Incoming(Generic[T]):
             raise garbage() from error
         return self._read(wire)
 
-    async def each(self, take: Callable[[T], None]) -> None:
-        """Gives `take` all that are left, in order, and returns after the last. Raises what `take` raises, too.
+    async def each(self, take: Callable[[T], Rest | None]) -> None:
+        """Gives `take` all that are left, each when the rest of the one before is done, and returns after the last. Raises what it raises.
 
         Behind the native front a message is taken as its bytes come: to wake a task for it costs a fifth of a report.
         """
@@ -40,4 +40,5 @@ class Incoming(Generic[T]):
             read = self._read
             self._at_once(lambda wire: take(read(wire)))
         async for message in self:
-            take(message)
+            if (rest := take(message)) is not None:
+                await rest()

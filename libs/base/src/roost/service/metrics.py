@@ -17,7 +17,8 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from roost.service import logs
-from roost.service.tallies import CounterSeries, CounterTally, HistogramSeries, HistogramTally
+from roost.service.series import CounterSeries, HistogramSeries
+from roost.service.tallies import CounterTally, HistogramTally
 
 GAUGES_EVERY_S: Final = 1.0  # one pass over all workers or members; scrapes come every few seconds
 LAG_INTERVAL_S: Final = 0.25

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Protocol, TypeVar
 
 from grpc import aio
@@ -16,6 +17,9 @@ from roost.cluster.errors import InvalidField, ServerStopping
 
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
+
+Rest = Callable[[], Awaitable[None]]
+"""What is left of a step that nearly always ends at once, and then returns None: a coroutine for each would cost a tenth of the work."""
 
 
 class Write(Protocol[T_contra]):
@@ -57,6 +61,12 @@ async def open_writer(call: Answering[T]) -> Write[T]:
                 raise PeerGone from error
 
     return write_in_turn
+
+
+async def open_poster(call: Answering[T]) -> Callable[[T], Rest | None]:
+    """As `open_writer`, but that an answer is sent by a plain call where the transport can; whoever posts awaits the rest, if any."""
+    write = await open_writer(call)
+    return getattr(call, "post", lambda answer: partial(write, answer))
 
 
 @contextlib.asynccontextmanager

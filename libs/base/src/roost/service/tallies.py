@@ -6,7 +6,6 @@ event loop writes, and a scrape reads whole lists and integers: at worst it sees
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
@@ -15,17 +14,7 @@ from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, M
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-
-class CounterSeries:
-    """One labelled series of a counter. State: its count."""
-
-    __slots__ = ("value",)
-
-    def __init__(self) -> None:
-        self.value = 0
-
-    def count(self) -> None:
-        self.value += 1
+from roost.service.series import CounterSeries, HistogramSeries
 
 
 class CounterTally(Collector):
@@ -50,21 +39,6 @@ class CounterTally(Collector):
 
     def describe(self) -> Iterable[Metric]:
         return [CounterMetricFamily(self._name, self._documentation, labels=self._labels)]
-
-
-class HistogramSeries:
-    """One labelled series of a histogram. State: how many values fell into each bucket, and their sum."""
-
-    __slots__ = ("bounds", "counts", "total")
-
-    def __init__(self, bounds: tuple[float, ...]) -> None:
-        self.bounds = bounds
-        self.counts = [0] * (len(bounds) + 1)
-        self.total = 0.0
-
-    def observe(self, value: float) -> None:
-        self.counts[bisect_left(self.bounds, value)] += 1
-        self.total += value
 
 
 class HistogramTally(Collector):

@@ -37,6 +37,7 @@ class NativeAnswers(Generic[Response]):
 
     def __init__(self, connection: ClientConnection, stream_id: int, read: Callable[[bytes], Response]) -> None:
         self.stream_id = stream_id
+        self.is_conversation = False
         self.timer: asyncio.TimerHandle | None = None
         self._connection = connection
         self._read = read
@@ -153,6 +154,7 @@ class NativeConversation(Generic[Request, Response]):
         self.read, self.code, self.cancel = answers.read, answers.code, answers.cancel
         self._connection = connection
         self._answers = answers
+        answers.is_conversation = True
         self._write = write
 
     async def write(self, request: Request) -> None:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from roost.service.calling.channel import NativeChannel
 
 Response = TypeVar("Response")
+# A busy server answers once a turn of its event loop, all that was asked meanwhile. Conversations are few, one for each decider.
+CONVERSATION_WINDOW_BYTES: Final = 1024 * 1024
 _SETTINGS: Final = {
     ngh2.Setting.ENABLE_PUSH: 0,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
@@ -117,6 +119,9 @@ class ClientConnection(asyncio.Protocol):
 
     def _response(self, event: ngh2.ResponseReceived) -> None:
         if (call := self._calls.get(event.stream_id)) is not None:
+            if call.is_conversation:  # the library knows a stream only once it has begun
+                with _unless_over:
+                    self._h2.set_local_window_size(CONVERSATION_WINDOW_BYTES, stream_id=event.stream_id)
             call.answered(event.headers, is_last=event.end_stream)
 
     def _trailers(self, event: ngh2.TrailersReceived) -> None:

@@ -22,7 +22,7 @@ from roost.service.front.messages import ACCEPTED, MessageReader, NotGrpc, Packe
 from roost.service.front.methods import Method, Read
 from roost.service.interceptors import Context
 from roost.service.prompt import rest_of
-from roost.service.streams import CallEnded
+from roost.service.streams import CallEnded, Rest
 
 if TYPE_CHECKING:
     from roost.service.front.connection import NativeConnection
@@ -142,19 +142,37 @@ class NativeCall:
 
     async def write(self, message: object) -> None:
         """Sends an answer; returns when there is room for another one. Raises CallEnded if the call is over."""
+        self._send(message)
+        if self._unsent > UNSENT_BYTES:
+            await self._until_room()
+
+    def post(self, message: object) -> Rest | None:
+        """`write` for answers to what its peer sends, which that one's window keeps few in a turn of the event loop.
+
+        They wait for no other call's turn: beside the reports of a thousand workers that would allow a stream 4,500 decisions a second.
+        """
+        self._send(message)
+        if self._unsent > UNSENT_BYTES:
+            self.connection.flush()
+            self._unsent = self.connection.unsent_bytes(self.stream_id)
+        return self._until_room if self._unsent > UNSENT_BYTES else None
+
+    def _send(self, message: object) -> None:
         if self._is_over:
             raise CallEnded("the call has ended")
         connection = self.connection
         if not self.has_answered:
             connection.send_headers(self, ())
+        # As if nothing had left since it was last looked.
         self._unsent += connection.send_message(self.stream_id, self._method.write(message)) + MESSAGE_COSTS_BYTES
-        if self._unsent > UNSENT_BYTES:  # as if nothing had left since it was last looked
-            await asyncio.sleep(0)  # now all that can leave does; and others have their turn, however fast this one writes
-            self._unsent = connection.unsent_bytes(self.stream_id)
-            if self._unsent > UNSENT_BYTES and not self._is_over:
-                self._room = self._room or asyncio.Event()
-                connection.crowded.add(self)
-                await self._room.wait()
+
+    async def _until_room(self) -> None:
+        await asyncio.sleep(0)  # now all that can leave does; and others have their turn, however fast this one writes
+        self._unsent = self.connection.unsent_bytes(self.stream_id)
+        if self._unsent > UNSENT_BYTES and not self._is_over:
+            self._room = self._room or asyncio.Event()
+            self.connection.crowded.add(self)
+            await self._room.wait()
 
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
         """Goes ahead of the first answer."""
@@ -312,7 +330,7 @@ class _Requests:
             raise StopAsyncIteration
         return self._read(message)
 
-    def take_at_once(self, take: Callable[[object], None]) -> None:
+    def take_at_once(self, take: Callable[[object], Rest | None]) -> None:
         """From now on `take` gets those that come while the handler waits for the next; it sees the handler's context variables."""
         run, read = copy_context().run, self._read
         self._inbox.taker = lambda message: run(take, read(message))

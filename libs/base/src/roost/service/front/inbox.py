@@ -14,6 +14,7 @@ from typing import Final
 
 from roost.service.front.messages import MessageReader, Packed
 from roost.service.reception import ReceptionGate
+from roost.service.streams import Rest
 
 UNREAD_BYTES: Final = 64 * 1024
 
@@ -22,12 +23,12 @@ class Inbox:
     """`give_room(n)` lets the peer send n bytes more.
 
     `taker`, where there is one, gets in `next`'s place the messages that come while that waits and are not packed. `next` raises what it
-    raises.
+    raises, and awaits the rest that it leaves; what comes meanwhile waits here.
     """
 
     def __init__(self, reader: MessageReader, gate: ReceptionGate, give_room: Callable[[int], None]) -> None:
         self.is_complete = False
-        self.taker: Callable[[bytes], None] | None = None
+        self.taker: Callable[[bytes], Rest | None] | None = None
         self._reader = reader
         self._gate = gate
         self._give_room = give_room
@@ -35,7 +36,7 @@ class Inbox:
         self._unread = 0
         self._owed = 0
         self._turn: asyncio.Task[None] | None = None  # of the large message that is coming
-        self._news: asyncio.Future[None] | None = None
+        self._news: asyncio.Future[Rest | None] | None = None
 
     def feed(self, data: bytes) -> None:
         """More of the stream has come. Raises TooLarge, NotGrpc."""
@@ -67,7 +68,8 @@ class Inbox:
             if self.is_complete:
                 return None
             self._news = asyncio.get_running_loop().create_future()
-            await self._news
+            if (rest := await self._news) is not None:
+                await rest()
         message = self._messages.popleft()
         self._unread -= len(message)
         if self._owed:
@@ -95,7 +97,8 @@ class Inbox:
         if taker is None or news is None or news.done() or not isinstance(message, bytes):
             return False
         try:
-            taker(message)
+            if (rest := taker(message)) is not None and not news.done():
+                news.set_result(rest)
         except Exception as error:  # noqa: BLE001 - its handler's affair, not that of the connection and its other calls
             if not news.done():
                 news.set_exception(error)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.placement.decision import Decision
 from roost.service.decision_codec import request_from_wire, write_decision
 from roost.service.errors import to_refusal
-from roost.service.scheduler.desk import Answer, Question
+from roost.service.scheduler.conversation import Answer, Question
 from roost.service.scheduler.shell import QueuePosition
 from roost.service.scheduler.spans import QuestionSpans
-from roost.service.streams import Write
+from roost.service.streams import Rest
 from roost.v1 import scheduler_pb2
 
 DEFAULT_WATCH_S: Final = 1.0
@@ -24,7 +24,10 @@ class QuestionStream:
     """One ScheduleStream, both ways. `plane` is what its answers say of who decided."""
 
     def __init__(
-        self, send: Write[scheduler_pb2.ScheduleStreamResponse], plane: scheduler_pb2.Plane.ValueType, spans: QuestionSpans
+        self,
+        send: Callable[[scheduler_pb2.ScheduleStreamResponse], Rest | None],
+        plane: scheduler_pb2.Plane.ValueType,
+        spans: QuestionSpans,
     ) -> None:
         self._send = send
         self._plane = plane
@@ -37,8 +40,8 @@ class QuestionStream:
             self._spans.asked(message)
         return _question(message, wire)
 
-    def write(self, answer: Answer) -> Awaitable[None]:
-        """Raises PeerGone."""
+    def post(self, answer: Answer) -> Rest | None:
+        """As `streams.open_poster` says."""
         wire = answer_to_wire(answer, self._plane)
         if self._spans.is_any_open:
             self._spans.answered(wire)

@@ -1,58 +1,25 @@
-"""What whoever asks a decider can ask, whatever door they come by: handlers translate, call this, and do nothing else. No wire types.
-
-Most requests of a stream are decided as they are read and answered before the next one is read. Those that wait for a worker are in flight
-beside it; when MAX_IN_FLIGHT are, nothing more is read, which the caller feels as flow control.
-"""
+"""What whoever asks a decider can ask, whatever door they come by: handlers translate, call this, and do nothing else. No wire types."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
 
-from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.values import value
+from roost.cluster.errors import InvalidField
 from roost.placement.decision import Decision
 from roost.placement.records import DecisionRecord
 from roost.placement.request import PlacementRequest
 from roost.placement.waiting_line import Ticket
 from roost.service.access.tenants import not_told_apart
+from roost.service.scheduler.conversation import Answer, Conversation, Question
 from roost.service.scheduler.explaining import remembered
 from roost.service.scheduler.knowledge import Knowledge
-from roost.service.scheduler.shell import DeciderShell, QueuePosition
+from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.sidecars import Sidecars
-from roost.service.streams import StopSignal, Write, stream_tasks
+from roost.service.streams import Rest, StopSignal, Write, stream_tasks
 
-MAX_IN_FLIGHT: Final = 1_000  # requests of one stream that wait for a worker; the waiting room of the process is as large
-
-
-@value
-class Question:
-    """One request of a stream, or why it is none: a bad one is answered like any other and the stream lives.
-
-    `is_dry_run`: it is asked for where the request would go, and nothing else. With a `number`, which names it on its stream, its asker
-    also hears how it waits. `is_withdrawn`: nobody waits any more for the answer to the question of that number.
-    """
-
-    request_id: str
-    request: PlacementRequest | RoostError
-    is_dry_run: bool = False
-    number: int = 0
-    is_withdrawn: bool = False
-
-    @property
-    def key(self) -> str | int:
-        """What names it among those in flight."""
-        return self.number or self.request_id
-
-
-@value
-class Answer:
-    """What is said to the question: its answer, or how it waits. Beside no question: the sidecars that may be asked instead of us."""
-
-    request_id: str
-    result: Decision | RoostError | QueuePosition | tuple[str, ...]
-    number: int = 0
+Each = Callable[[Callable[[Question], Rest | None]], Awaitable[None]]
+"""Gives all questions of a stream to its argument, as `Incoming.each` does."""
 
 
 class Desk:
@@ -95,26 +62,12 @@ class Desk:
             self._check()
         return self._shell.preview(self._admit(request))
 
-    async def stream(self, questions: AsyncIterable[Question], write: Write[Answer]) -> None:
+    async def stream(self, each: Each, post: Callable[[Answer], Rest | None]) -> None:
         """Returns when every question is answered and no more come. Raises ServerStopping."""
-        flights, told_sidecars = _Flights(), 0
         async with stream_tasks() as tasks:
             watch = tasks.create_task(self._stop.refuse_when_set())
             async with asyncio.TaskGroup() as waiting:  # left when all that wait are answered
-                async for question in questions:
-                    if question.is_withdrawn:
-                        if (ticket := flights.ticket(question.key)) is not None:
-                            self._shell.withdraw(ticket)
-                        continue
-                    if question.number and told_sidecars != self._sidecars.version:
-                        told_sidecars = self._sidecars.version
-                        await write(Answer("", self._sidecars.addresses()))
-                    result = self._answer_now(question, flights)
-                    if isinstance(result, Ticket):
-                        await flights.start(question.key, result)
-                        waiting.create_task(self._answer_later(question, result, flights, write))
-                    else:
-                        await write(Answer(question.request_id, result, question.number))
+                await each(Conversation(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
             watch.cancel()
 
     def state(self) -> Knowledge:
@@ -145,33 +98,10 @@ class Desk:
         """The decider's time."""
         return self._shell.now
 
-    def _answer_now(self, question: Question, flights: _Flights) -> Decision | RoostError | Ticket:
-        if isinstance(question.request, RoostError):
-            return question.request
-        if not question.request_id:
-            return InvalidField("request_id", "is empty; on a stream each request needs one, to match its answer")
-        if question.key in flights:
-            field = "number" if question.number else "request_id"
-            return InvalidField(field, f"{question.key!r} is in flight on this stream; wait for its answer or use another")
-        try:
-            if self._check is not None:
-                self._check()
-            return self.preview(question.request) if question.is_dry_run else self._shell.ask(self._admit(question.request))
-        except RoostError as refusal:
-            return refusal
-
-    async def _answer_later(self, question: Question, ticket: Ticket, flights: _Flights, write: Write[Answer]) -> None:
-        def tell(standing: QueuePosition) -> Awaitable[None]:
-            return write(Answer(question.request_id, standing, question.number))
-
-        try:
-            try:
-                result: Decision | RoostError = await self._shell.answer(ticket, tell if question.number else None)
-            except RoostError as refusal:
-                result = refusal
-            await write(Answer(question.request_id, result, question.number))
-        finally:
-            flights.land(question.key)
+    def _decide(self, request: PlacementRequest, is_dry_run: bool) -> Decision | Ticket:  # noqa: FBT001  # as a question has it
+        if self._check is not None:
+            self._check()
+        return self.preview(request) if is_dry_run else self._shell.ask(self._admit(request))
 
 
 Mark = tuple[int, int, int, int, int, int]
@@ -182,26 +112,3 @@ def _mark_of(known: Knowledge) -> Mark:
     view, placer, *_ = known
     counts = placer.statistics
     return (view.version, placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)
-
-
-class _Flights:
-    """The questions of one stream that wait for a worker, by what names them; at most MAX_IN_FLIGHT."""
-
-    def __init__(self) -> None:
-        self._tickets: dict[str | int, Ticket] = {}
-        self._room = asyncio.Semaphore(MAX_IN_FLIGHT)
-
-    async def start(self, key: str | int, ticket: Ticket) -> None:
-        """Waits until there is room."""
-        await self._room.acquire()
-        self._tickets[key] = ticket
-
-    def land(self, key: str | int) -> None:
-        del self._tickets[key]
-        self._room.release()
-
-    def ticket(self, key: str | int) -> Ticket | None:
-        return self._tickets.get(key)
-
-    def __contains__(self, key: object) -> bool:
-        return key in self._tickets

@@ -18,7 +18,7 @@ from roost.service.scheduler.explaining import explained_from_wire, record_to_wi
 from roost.service.scheduler.knowledge import Knowledge
 from roost.service.scheduler.spans import QuestionSpans, tell
 from roost.service.scheduler.state_codec import cluster_state_to_wire
-from roost.service.streams import open_writer
+from roost.service.streams import open_poster, open_writer
 from roost.service.tracing import Spans
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 
@@ -61,8 +61,8 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     async def ScheduleStream(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request_iterator: AsyncIterable[scheduler_pb2.ScheduleStreamRequest], context: StreamContext
     ) -> None:
-        stream = QuestionStream(await open_writer(context), self._kind, QuestionSpans(self._spans))
-        await self._desk.stream(Incoming(request_iterator, stream.read), stream.write)
+        stream = QuestionStream(await open_poster(context), self._kind, QuestionSpans(self._spans))
+        await self._desk.stream(Incoming(request_iterator, stream.read).each, stream.post)
 
     async def GetClusterState(
         self, request: scheduler_pb2.GetClusterStateRequest, context: StateContext

@@ -91,7 +91,7 @@ class DeciderShell:
     # --- asking -----------------------------------------------------------------------------------
 
     def ask(self, request: PlacementRequest) -> Decision | Ticket:
-        """The decision; or a ticket, whose caller must call `answer`. Raises what `Decider.ask` raises."""
+        """The decision; or a ticket, whose caller must call `answer` or `give_up`. Raises what `Decider.ask` raises."""
         clock = self._clock
         now = clock()
         if self.refresh is not None:
@@ -146,11 +146,16 @@ class DeciderShell:
                     pause_s = NEXT_WORD_S
             return await answer
         finally:
-            del self._answers[ticket]
-            now = self._clock()
-            if self.decider.give_up(ticket, now):
-                for tap in self._gave_up:
-                    tap(ticket, now)
+            self.give_up(ticket)
+
+    def give_up(self, ticket: Ticket) -> None:
+        """Its holder is done with it, answered or not. Idempotent."""
+        if self._answers.pop(ticket, None) is None:
+            return
+        now = self._clock()
+        if self.decider.give_up(ticket, now):
+            for tap in self._gave_up:
+                tap(ticket, now)
 
     def withdraw(self, ticket: Ticket) -> None:
         """Nobody waits for the answer any more: `answer` ends as cancelled."""
