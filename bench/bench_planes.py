@@ -1,10 +1,10 @@
-"""What separates a coordinator from sidecars, one step at a time: `python bench/bench_planes.py --regimes 24 --seed 14`.
+"""What separates a coordinator from sidecars, one piece at a time: `python bench/bench_planes.py --regimes 24 --seed 14`.
 
-Drawn regimes (`roost.sim.tournament.regimes`) are played with the same requests by a coordinator, by one that hears everything late, by
-sidecars of which clients ask a single one, and by sidecars as they are. The second lacks fresh news; the third also binds at once where
-there are slots to wait for; the fourth also knows a part of the demand, and of what others have decided and begun to load, only by gossip.
-Told are the points of hit rate that each lacks, and its times to the first token as ratios, all beside the coordinator. `--seconds 40`
-plays the beginning of each, in which every model is loaded for the first time and planes differ most.
+Drawn regimes (`roost.sim.tournament.regimes`) are played with the same requests by a coordinator; by one that hears everything late, which
+tells what late binding is worth with a sidecar's news; by sidecars as they are; and by sidecars that are given one piece of a coordinator's
+knowledge for nothing (`roost.sim.granted`), or all of them. Told are the points of hit rate that each lacks, and its times to the first
+token as ratios, all beside the coordinator. `--seconds 40` plays the beginning of each, in which every model is loaded for the first time
+and planes differ most. `--experiment 10` plays the cluster of experiment 1 at ten workers instead, with ten seeds.
 """
 
 from __future__ import annotations
@@ -13,15 +13,19 @@ import argparse
 import gc
 import math
 from collections.abc import Callable
+from functools import partial
 from statistics import fmean, geometric_mean, median
 from typing import NamedTuple
 
 from rich.console import Console
 from rich.table import Table
 
+from roost.cli.experiments import simulated
+from roost.cli.experiments.counted import summarized
+from roost.cli.experiments.plan import CENTRAL, GOSSIP, Plan, Setup
 from roost.placement.registry import DEFAULT_POLICY
+from roost.sim.granted import PIECES
 from roost.sim.links import Reports
-from roost.sim.simulation import Simulation
 from roost.sim.tournament.playing import outcome_of
 from roost.sim.tournament.regimes import Regime, drawn_regimes
 
@@ -29,12 +33,8 @@ LATE_S = 0.5  # as old as a sidecar's news of a load get
 NOTICEABLE_S = 0.005  # is added to both sides of a ratio: nobody notices less
 COORDINATOR, SIDECARS = "coordinator", "sidecars"
 
-WAYS: dict[str, Callable[[Regime, int], Simulation]] = {
-    COORDINATOR: lambda regime, seed: regime.simulation(DEFAULT_POLICY, seed),
-    f"coordinator, news {LATE_S:g} s late": lambda regime, seed: regime.simulation(DEFAULT_POLICY, seed, reports=Reports(delay_s=LATE_S)),
-    "one sidecar is asked": lambda regime, seed: regime.simulation(DEFAULT_POLICY, seed, "gossip", entries=1),
-    SIDECARS: lambda regime, seed: regime.simulation(DEFAULT_POLICY, seed, "gossip"),
-}
+LATE = f"coordinator, news {LATE_S:g} s late"
+GRANTS: dict[str, tuple[str, ...]] = {SIDECARS: (), **{f"sidecars with {piece}": (piece,) for piece in PIECES}, "sidecars with all": PIECES}
 
 
 class Played(NamedTuple):
@@ -53,7 +53,13 @@ class Beside(NamedTuple):
     p95: float
 
 
-def played(simulation: Simulation, regime: Regime, at_most_s: float = math.inf) -> Played:
+def played(way: str, regime: Regime, at_most_s: float = math.inf) -> Played:
+    if way in GRANTS:
+        simulation = regime.simulation(DEFAULT_POLICY, 1, GOSSIP, granted=GRANTS[way])
+    elif way == LATE:
+        simulation = regime.simulation(DEFAULT_POLICY, 1, reports=Reports(delay_s=LATE_S))
+    else:
+        simulation = regime.simulation(DEFAULT_POLICY, 1)
     run = simulation.run(duration_s=min(at_most_s, regime.duration_s))
     outcome = outcome_of(run)
     result = Played(run.hit_rate, outcome.mean, outcome.p95)
@@ -62,12 +68,28 @@ def played(simulation: Simulation, regime: Regime, at_most_s: float = math.inf) 
     return result
 
 
+def experimented(way: str, seed: int) -> Played:
+    plan = Plan(GOSSIP if way in GRANTS else CENTRAL, Setup(), seed)
+    record = simulated.carry(plan, granted=GRANTS.get(way, ()))
+    summary = summarized(record)
+    return Played(summary.hit_rate, fmean(each.ttft_s for each in record.requests if each.is_served), summary.ttft_p95_s)
+
+
 def beside(one: Played, coordinator: Played) -> Beside:
     return Beside(
         100.0 * (coordinator.hit_rate - one.hit_rate),
         (one.mean_s + NOTICEABLE_S) / (coordinator.mean_s + NOTICEABLE_S),
         (one.p95_s + NOTICEABLE_S) / (coordinator.p95_s + NOTICEABLE_S),
     )
+
+
+def games(asked: argparse.Namespace) -> list[tuple[str, bool, Callable[[str], Played]]]:
+    """The name of each, whether all its models fit, and what plays it in one way."""
+    if asked.experiment:
+        return [(f"seed {seed}", False, partial(experimented, seed=seed)) for seed in range(1, asked.experiment + 1)]
+    drawn = drawn_regimes(20 * asked.regimes, asked.seed)
+    regimes = [each for each in drawn if each.workers <= asked.workers and each.rate_per_s <= asked.rate][: asked.regimes]
+    return [(one.name, one.models <= one.workers * one.spaces, partial(played, regime=one, at_most_s=asked.seconds)) for one in regimes]
 
 
 def main() -> None:
@@ -79,27 +101,28 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=math.inf, help="at most so much of each regime is played")
     parser.add_argument("--no-steps", action="store_true", help="play the coordinator and the sidecars, and nothing between them")
     parser.add_argument("--each", action="store_true", help="a line for each regime as it ends")
+    parser.add_argument("--experiment", type=int, default=0, metavar="SEEDS", help="play experiment 1's cluster, and no drawn ones")
     asked = parser.parse_args()
-    drawn = drawn_regimes(20 * asked.regimes, asked.seed)
-    regimes = [each for each in drawn if each.workers <= asked.workers and each.rate_per_s <= asked.rate][: asked.regimes]
-    ways = (COORDINATOR, SIDECARS) if asked.no_steps else tuple(WAYS)
+    ways = (COORDINATOR, SIDECARS) if asked.no_steps else (COORDINATOR, *([] if asked.experiment else [LATE]), *GRANTS)
     found: dict[str, list[Beside]] = {way: [] for way in ways}
-    for regime in regimes:
-        results = {way: played(WAYS[way](regime, 1), regime, asked.seconds) for way in ways}
+    fits: list[bool] = []
+    for name, has_room, play in games(asked):
+        results = {way: play(way) for way in ways}
+        fits.append(has_room)
         for way, result in results.items():
             found[way].append(beside(result, results[COORDINATOR]))
         if asked.each:
             told = ", ".join(f"{each[-1].lacks:.1f} × {each[-1].mean:.2f} × {each[-1].p95:.2f}" for each in found.values())
-            print(f"{regime.name}: {told}", flush=True)
-    table = Table(title=f"{len(regimes)} regimes, beside a coordinator: median (mean; of ratios the geometric one)")
+            print(f"{name}: {told}", flush=True)
+    table = Table(title=f"{len(fits)} played, beside a coordinator: median (mean; of ratios the geometric one)")
     for column in ("who decides", "points of hits lacking", "where all models fit", "mean", "p95"):
         table.add_column(column)
     for way, each in found.items():
         lacks = [one.lacks for one in each]
-        fitting = [one.lacks for one, regime in zip(each, regimes, strict=True) if regime.models <= regime.workers * regime.spaces]
+        fitting = [one.lacks for one, has_room in zip(each, fits, strict=True) if has_room]
         ratios = [one.mean for one in each], [one.p95 for one in each]
         columns = (f"{median(column):.2f} ({geometric_mean(column):.2f})" for column in ratios)
-        table.add_row(way, *(f"{median(points):.1f} ({fmean(points):.1f})" for points in (lacks, fitting or [math.nan])), *columns)
+        table.add_row(way, *(f"{median(points):.1f} ({fmean(points):.1f})" if points else "" for points in (lacks, fitting)), *columns)
     Console(width=120).print(table)
 
 

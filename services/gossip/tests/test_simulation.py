@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -234,8 +235,8 @@ def test_a_third_of_loss_kills_nobody_in_a_small_cluster(clusters: int) -> None:
 
 def test_what_is_told_at_once_in_a_busy_cluster_leaves_bytes_for_the_rounds_that_mend_losses() -> None:
     measured = busy(20, 4.0, 0)
-    assert float(measured["last_max_s"]) <= 2.0
-    assert 15_000 < float(measured["bytes_per_s_a_node"]) <= 30_000
+    assert cast("float", measured["last_max_s"]) <= 2.0
+    assert 15_000 < cast("int", measured["bytes_per_s_a_node"]) <= 30_000
 
 
 def test_a_cluster_split_in_two_becomes_one_again_without_an_operator() -> None:

@@ -27,7 +27,7 @@ def _nobody(_effect: object) -> None:
 class Deciding:
     """`load` has a worker load a model, or make way for one; `changed` is told what befell one.
 
-    `refresh` is called before each look at the view.
+    `refresh` is called before each look at the view, `decided` with each decision.
     """
 
     def __init__(
@@ -36,6 +36,7 @@ class Deciding:
         self.is_up = True
         self.decider = decider
         self.refresh: Callable[[], None] = lambda: None
+        self.decided: Callable[[PlacementRequest, Decision], None] | None = None
         self._agenda = agenda
         self._load = load
         self._changed = changed
@@ -61,6 +62,8 @@ class Deciding:
         else:
             for effect in self.decider.effects():
                 self._do(effect)
+            if self.decided is not None:
+                self.decided(request, answer)
             asker.decided(flight, answer)
 
     def hear(self, fact: Fact, now: float) -> bool:
@@ -86,6 +89,8 @@ class Deciding:
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, Answered):
+            if self.decided is not None and not isinstance(effect.result, RoostError):
+                self.decided(effect.ticket.request, effect.result)
             caller = self._callers.pop(effect.ticket, None)
             if caller is not None:
                 self._tell(*caller, effect.result)

@@ -6,8 +6,9 @@ itself runs; beyond, records travel as `roost.sim.ageing` says, and of the sidec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from roost.cluster.view import NEVER_S, ClusterView
@@ -15,7 +16,7 @@ from roost.cluster.worker_state import WorkerState
 from roost.flow.terms import REACH_TIMEOUT_S
 from roost.gossip.protocol.events import Event, MemberChanged
 from roost.placement.decider import Decider
-from roost.placement.effects import Errand
+from roost.placement.effects import Errand, Load
 from roost.placement.facts import TimePassed
 from roost.placement.request import PlacementRequest
 from roost.sim.ageing import Ageing
@@ -23,6 +24,7 @@ from roost.sim.agenda import Agenda
 from roost.sim.deciding import Deciding
 from roost.sim.flight import Flight
 from roost.sim.gossip_network import GossipNetwork
+from roost.sim.granted import Granted
 from roost.sim.links import ReportLink, Reports
 from roost.sim.machine import Machine
 from roost.sim.planes import Asker, Door
@@ -58,6 +60,7 @@ class _Ear:
         sidecar = self._plane.sidecar(self._number)
         if sidecar is not None:
             sidecar.known.own_report(state, stream)
+            self._plane.granted.reported(sidecar.deciding, state)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
         del epoch, stream
@@ -67,7 +70,9 @@ class _Ear:
 
 
 class GossipPlane:
-    """`entries`: how many sidecars clients ask; `is_protocol`: whether the protocol itself runs; `interval_s`: see `GossipNetwork`."""
+    """`entries`: how many sidecars clients ask; `is_protocol`: whether the protocol itself runs; `interval_s`: see `GossipNetwork`;
+    `granted`: see `roost.sim.granted`. Raises ValueError where anything is granted and the protocol does not run.
+    """
 
     name = "gossip"
 
@@ -84,7 +89,11 @@ class GossipPlane:
         is_protocol: bool,
         is_second: bool = False,
         interval_s: float = 0.0,
+        granted: Collection[str] = (),
     ) -> None:
+        if granted and not is_protocol:
+            raise ValueError('granted: is for sidecars that run the protocol; say gossip_model="protocol"')
+        self.granted = Granted(granted, agenda, self._living)
         self._agenda = agenda
         self._machines = machines
         self._names = [machine.node_id for machine in machines]
@@ -111,6 +120,9 @@ class GossipPlane:
     def sidecar(self, number: int) -> _Sidecar | None:
         """None while it is down."""
         return self._sidecars[number]
+
+    def _living(self) -> Iterator[Deciding]:
+        return (sidecar.deciding for sidecar in self._sidecars if sidecar is not None)
 
     def start(self) -> None:
         """The cluster is formed, workers connect, and time begins when all have heard of each other."""
@@ -145,6 +157,7 @@ class GossipPlane:
                 self._agenda.at(self._agenda.now + REACH_TIMEOUT_S, self._ask_from, later)
                 return
             if sidecar is not None:
+                self.granted.asked(sidecar.deciding, request)
                 sidecar.deciding.ask(flight, request, asker)
                 return
         asker.unreachable(flight)
@@ -166,6 +179,8 @@ class GossipPlane:
 
     def _have_done(self, errand: Errand) -> None:
         """A sidecar's command to its own worker, or to another by that worker's sidecar."""
+        if isinstance(errand, Load):
+            self.granted.told_to_load(errand.node_id, errand.model)
         self._agenda.at(self._agenda.now + 2 * self._delay_s, self._reach, errand)
 
     def _reach(self, errand: Errand) -> None:
@@ -199,10 +214,10 @@ class GossipPlane:
         deciding = Deciding(self._agenda, decider, load=self._have_done)
         known: Known
         if self._is_protocol:
-            known = ProtocolKnown(number, deciding, self._network, self._agenda)
+            known = ProtocolKnown(number, deciding, self._network, self._agenda, self.granted)
         else:
             known = RumouredKnown(number, self._names, deciding, self._rumours, self._agenda, is_listening=number in self._entries)
-        deciding.refresh = known.refresh
+        deciding.refresh, deciding.decided = known.refresh, partial(self.granted.decided, deciding)
         sidecar = _Sidecar(known, deciding)
         self._sidecars[number] = sidecar
         if self._is_protocol:

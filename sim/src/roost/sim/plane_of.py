@@ -46,12 +46,13 @@ class DeciderFactory:
 @dataclass(frozen=True, slots=True)
 class GossipSetting:
     """`entries`: how many sidecars clients ask, 0 for all of them, or ENTRIES where delays are drawn. `model`: "protocol", "drawn", or
-    "auto", which is the protocol up to PROTOCOL_NODES workers. `interval_s`: 0 for the protocol's own.
+    "auto", which is the protocol up to PROTOCOL_NODES workers. `interval_s`: 0 for the protocol's own. `granted`: see `roost.sim.granted`.
     """
 
     entries: int
     model: str
     interval_s: float
+    granted: tuple[str, ...] = ()
 
     def is_protocol(self, workers: int) -> bool:
         return workers <= PROTOCOL_NODES if self.model == "auto" else self.model == "protocol"
@@ -94,6 +95,7 @@ class PlaneParts:
             is_protocol=setting.is_protocol(workers),
             is_second=is_second,
             interval_s=setting.interval_s,
+            granted=setting.granted,
         )
 
 

@@ -27,6 +27,7 @@ from roost.sim.ageing import Ageing
 from roost.sim.agenda import Agenda
 from roost.sim.deciding import Deciding
 from roost.sim.gossip_network import GossipNetwork
+from roost.sim.granted import Granted
 from roost.sim.machine import WALL_OFFSET_S
 
 PUBLISH = StateParameters()
@@ -48,7 +49,7 @@ class Known(Protocol):
 class ProtocolKnown:
     """By the protocol: the sidecar's own parts around one node of the network."""
 
-    def __init__(self, number: int, deciding: Deciding, network: GossipNetwork, agenda: Agenda) -> None:
+    def __init__(self, number: int, deciding: Deciding, network: GossipNetwork, agenda: Agenda, granted: Granted) -> None:
         node = network.nodes[number]
         if node is None:
             raise AssertionError("the node must live before its view")
@@ -58,7 +59,8 @@ class ProtocolKnown:
         self._agenda = agenda
         self._hear = deciding.hear
         decider = deciding.decider
-        self.local = LocalView(deciding.hear, decider.view.entries, node, Counters(), read=record_from_bytes, wall_offset_s=WALL_OFFSET_S)
+        hear = granted.by_gossip(deciding.hear)
+        self.local = LocalView(hear, decider.view.entries, node, Counters(), read=record_from_bytes, wall_offset_s=WALL_OFFSET_S)
         self._publishing = Publishing(self._publish, Counters(), write=record_to_bytes)
         self._demand = decider.placer.demand
         self._last: WorkerState | None = None

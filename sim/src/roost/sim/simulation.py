@@ -85,6 +85,7 @@ class Simulation:
         entries: int = 0,
         gossip_model: str = "auto",
         gossip_interval_s: float = 0.0,
+        granted: Iterable[str] = (),
     ) -> None:
         check(
             workers=workers,
@@ -146,7 +147,7 @@ class Simulation:
         let_fail(self.machines, failing_loads, [spec.name for spec in specs])
         self.ledger = Ledger([spec.name for spec in specs], [machine.node_id for machine in self.machines])
         self.events: list[tuple[float, str]] = []
-        setting = GossipSetting(entries, gossip_model, gossip_interval_s)
+        setting = GossipSetting(entries, gossip_model, gossip_interval_s, tuple(granted))
         self.plane = PlaneParts(self.agenda, self.machines, known, deciders, self.note).plane(plane, setting)
         self._clients = Clients(
             self.agenda,

@@ -21,8 +21,18 @@ TIMEOUT_S = 60.0  # as long as the clients of real runs wait
 LOOPBACK = Delays(ask_s=0.003, send_s=0.002, reply_s=0.001)
 
 
-def carry(plan: Plan, *, delays: Delays = LOOPBACK, chance: int = 0, on_progress: Callable[[float], None] = lambda _: None) -> RunRecord:
-    """Carries the plan out. The same plan gives the same record; `chance` other than 0 changes all but the requests."""
+def carry(
+    plan: Plan,
+    *,
+    delays: Delays = LOOPBACK,
+    chance: int = 0,
+    granted: tuple[str, ...] = (),
+    on_progress: Callable[[float], None] = lambda _: None,
+) -> RunRecord:
+    """Carries the plan out. The same plan gives the same record; `chance` other than 0 changes all but the requests.
+
+    `granted`: what sidecars are given of a coordinator's knowledge (`roost.sim.granted`).
+    """
     setup = plan.setup
     is_board = plan.plane == CENTRAL and plan.told_every_s > 0
     simulation = Simulation(
@@ -43,6 +53,7 @@ def carry(plan: Plan, *, delays: Delays = LOOPBACK, chance: int = 0, on_progress
         timeout_s=TIMEOUT_S,
         faults=[step for fault in plan.faults for step in _steps(setup, fault)],
         sample_s=SAMPLE_S,
+        granted=granted,
     )
     record = simulation.run(duration_s=setup.duration_s, progress=lambda now, _: on_progress(now)).record()
     return replace(record, seed=plan.seed)

@@ -103,8 +103,10 @@ class Regime:
     def _time_scale(self, spec: ModelSpec) -> float:
         return self.load_s * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
 
-    def simulation(self, policy: str, seed: int, plane: str = "central", *, reports: Reports = REPORTS, entries: int = 0) -> Simulation:
-        """One run of it that has not begun. `entries`: how many sidecars clients ask, 0 for all."""
+    def simulation(
+        self, policy: str, seed: int, plane: str = "central", *, reports: Reports = REPORTS, entries: int = 0, granted: tuple[str, ...] = ()
+    ) -> Simulation:
+        """One run of it that has not begun. `entries`: how many sidecars clients ask, 0 for all; `granted`: what they are given."""
         specs = self.specs()
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
@@ -122,6 +124,7 @@ class Regime:
             seed=seed,
             reports=reports,
             entries=entries,
+            granted=granted,
             delays=DELAYS,
             may_queue=True,
         )

@@ -1,0 +1,67 @@
+"""What simulated sidecars can be given of a coordinator's knowledge: each piece does what it says, and no other does."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from roost.placement.decision import Decision
+from roost.placement.request import PlacementRequest
+from roost.sim import Simulation, poisson
+from roost.sim.deciding import Deciding
+from roost.sim.gossip import GossipPlane
+from roost.sim.granted import DEMAND, LOADS, NEWS, PIECES, RESERVATIONS
+
+REQUEST = PlacementRequest("r1", "model-0")
+
+
+def cluster(*granted: str, warm: bool = True, model: str = "auto") -> Simulation:
+    return Simulation(workers=3, arrivals=poisson(2.0), service=0.5, warm=warm, plane="gossip", granted=granted, gossip_model=model)
+
+
+def begun(piece: str, *, warm: bool = True) -> tuple[GossipPlane, Deciding, Deciding]:
+    """Two of its sidecars, whose views are up to date."""
+    plane = cluster(piece, warm=warm).plane
+    assert isinstance(plane, GossipPlane)
+    plane.start()
+    one, other = (sidecar.deciding for number in (0, 1) if (sidecar := plane.sidecar(number)) is not None)
+    one.refresh()
+    other.refresh()
+    return plane, one, other
+
+
+@pytest.mark.parametrize("piece", PIECES)
+def test_with_demand_a_sidecar_counts_what_another_is_asked_for(piece: str) -> None:
+    plane, one, other = begun(piece)
+    plane.granted.asked(one, REQUEST)
+    assert (other.decider.placer.demand.rate(REQUEST.model, 0.0) > 0) is (piece == DEMAND)
+
+
+@pytest.mark.parametrize("piece", PIECES)
+@pytest.mark.parametrize(("warm", "needed"), [(True, RESERVATIONS), (False, LOADS)])
+def test_with_reservations_or_loads_a_sidecar_counts_on_what_another_has_decided(piece: str, needed: str, *, warm: bool) -> None:
+    plane, one, other = begun(piece, warm=warm)
+    decision = one.decider.ask(REQUEST, 0.0)
+    assert isinstance(decision, Decision)
+    plane.granted.decided(one, REQUEST, decision)
+    assert [each.decider.placer.reserved(decision.worker_id) for each in (one, other)] == [1, piece == needed]
+
+
+@pytest.mark.parametrize("piece", PIECES)
+def test_with_news_a_sidecar_hears_anothers_worker_at_once(piece: str) -> None:
+    plane, one, other = begun(piece)
+    state = one.decider.view.entries["worker-0"].state
+    plane.granted.reported(one, replace(state, sequence=state.sequence + 1, busy_slots=1))
+    assert other.decider.view.entries["worker-0"].state.busy_slots == (piece == NEWS)
+
+
+def test_sidecars_that_are_given_everything_serve_everybody() -> None:
+    assert all(each.is_served for each in cluster(*PIECES, warm=False).run(requests=50).record().requests)
+
+
+def test_what_cannot_be_granted_is_refused_by_name() -> None:
+    with pytest.raises(ValueError, match="'foresight' is not one of demand"):
+        cluster("foresight")
+    with pytest.raises(ValueError, match='gossip_model="protocol"'):
+        cluster(NEWS, model="drawn")
