@@ -98,12 +98,9 @@ def test_the_parts_of_a_cost_are_told_apart() -> None:
     assert candidate is not None
     cost, _ = placer._costs.of(candidate, PlacementRequest("r", "llama-7b"))
     rate = placer._estimates.demand.rate("phi-2", 2.0)
-    asked_for = placer._estimates.demand.rate("llama-7b", 2.0)
-    busy = rate * 0.1 / 8
     assert cost.load_s == 2.0
     assert cost.eviction_s == pytest.approx(rate * 1.0 * 1.0)
     assert cost.first_token_s == pytest.approx(0.005)
-    assert cost.crowding_s == pytest.approx(asked_for * 2.0 * 0.1 / 8 * busy / (1.0 - busy)), "those who ask within a load of two seconds"
     assert cost.total_s == pytest.approx(cost.own_s + cost.eviction_s + cost.crowding_s)
 
 
@@ -353,3 +350,16 @@ def test_a_model_whose_queue_is_many_loads_long_is_copied_even_to_where_it_will_
     case = Case("expected-wait", [holder, worker("crowded", "phi-2", **measured)])
     case.placer.demand.told("another sidecar", (("llama-7b", 20.0), ("phi-2", 10.0)))
     assert case.decide().worker_id == chosen
+
+
+@pytest.mark.parametrize(("capacity_gb", "busy"), [(13, 0.0), (26, 0.5)])
+def test_a_model_is_crowded_by_those_that_stay_and_not_by_the_one_whose_place_it_takes(capacity_gb: int, busy: float) -> None:
+    models = {name: ModelStatus(name, Phase.READY, 13 * GB) for name in ("llama-7b", "phi-2")}
+    memory = {"timings": MEASURED, "memory_used_bytes": 13 * GB, "memory_capacity_bytes": capacity_gb * GB}
+    case = Case("expected-wait", [worker(name, models={name: status}, **memory) for name, status in models.items()])
+    case.placer.demand.told("another sidecar", (("llama-7b", 5.0), ("phi-2", 5.0)))
+    ground = case.placer.ground
+    other = ground.fleet.get("phi-2")
+    assert other is not None
+    cost, _ = ground.costs.of(other, PlacementRequest("r", "llama-7b"))
+    assert cost.crowding_s == pytest.approx(5.0 * 2.0 * 0.1 * busy / (1.0 - busy)), "those who ask within a load of two seconds"

@@ -43,7 +43,7 @@ class Use:
 
 
 Priced = tuple[Cost, Estimate]
-NO_ROOM_NEEDED = Room(0.0, 0.0)
+NO_ROOM_NEEDED = Room(0.0, 0.0, 0.0)
 _new_tuple = tuple.__new__  # half the time of the class that wraps it
 
 
@@ -82,7 +82,7 @@ class Costs:
         if room.memory_s > memory_s:
             memory_s = room.memory_s
             own_s = queue_s + load_s + memory_s + first_token_s
-        crowding_s = self.crowding_s(candidate, model, load_s) if own_s + room.eviction_s < at_most else 0.0
+        crowding_s = self.crowding_s(candidate, model, load_s, room) if own_s + room.eviction_s < at_most else 0.0
         return Cost(queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s)
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
@@ -123,27 +123,22 @@ class Costs:
 
     def _room(self, candidate: Candidate, short: float, *, is_copy: bool) -> Room:
         """For so many bytes more than are free."""
-        memory_s = eviction_s = 0.0
-        reserved = candidate.reserved.by_model
-        for victim in self.victims(candidate):
-            if victim.model in reserved and not victim.is_held:
-                continue  # requests are on their way to it: it leaves last
+        memory_s = eviction_s = freed_slots = 0.0
+        for victim in self._leaving(candidate) if candidate.reserved.by_model else self.victims(candidate):
             short -= victim.size_bytes
             eviction_s += self._lost_to_copy_s(candidate, victim.model) if is_copy else victim.cost_s
             memory_s = max(memory_s, victim.leaves_in_s)
-            if short <= 0:
-                return Room(memory_s, eviction_s)
-        for victim in self._leaving_last(candidate):
-            short -= victim.size_bytes
-            eviction_s += self._lost_to_copy_s(candidate, victim.model) if is_copy else victim.cost_s
-            memory_s = max(memory_s, victim.leaves_in_s)
+            freed_slots += victim.busy_slots
             if short <= 0:
                 break
-        return Room(memory_s, eviction_s)
+        return Room(memory_s, eviction_s, freed_slots)
 
-    def _leaving_last(self, candidate: Candidate) -> Iterator[Victim]:
-        """Victims for which requests are on their way, then what the worker was told to load since its last report."""
+    def _leaving(self, candidate: Candidate) -> Iterator[Victim]:
+        """Its victims, last those for which requests are on their way; then what the worker was told to load since its last report."""
         reserved = candidate.reserved.by_model
+        for victim in self.victims(candidate):
+            if victim.is_held or victim.model not in reserved:
+                yield victim
         for victim in self.victims(candidate):
             if victim.model in reserved and not victim.is_held:
                 yield victim._replace(leaves_in_s=self.estimates.own_service_s(candidate, victim.model))
@@ -151,7 +146,7 @@ class Costs:
             if model not in candidate.state.models:
                 load_s = self.estimates.whole_load_s(candidate, model)
                 size, cost_s = self.estimates.size_bytes(candidate, model), self.absence_s(candidate, model)
-                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s)
+                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(self._use(candidate, model)))
 
     def taken_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
         """What a request takes of the cluster: a slot's time; if it `loads` the model, that time too, and what others lose by it."""
@@ -207,14 +202,14 @@ class Costs:
         rate = self.demand.rate(model, self.now)
         return Use(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
-    def crowding_s(self, candidate: Candidate, model: str, load_s: float) -> float:
-        """Seconds that those who ask within one load are expected to wait for others' slots if the model comes to live there.
+    def crowding_s(self, candidate: Candidate, model: str, load_s: float, room: Room) -> float:
+        """Seconds that those who ask within one load are expected to wait for the slots of those that stay, if the model comes there.
 
         What this request waits for slots there is in its queue already, but for those who wait here for the same slots: who of them is
         still there when the load has ended waits longer by it, or it by them.
         """
         service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
-        busy = self.busy_share(candidate)
+        busy = max(0.0, self.busy_share(candidate) - room.freed_slots / slots)
         ahead = busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
         requests = self.demand.rate(model, self.now) * load_s
         late_s = max(0.0, self.lines_s(candidate, model) - load_s) if self.demand.lines else 0.0
@@ -284,7 +279,7 @@ class Costs:
             if status.in_flight or status.queued:
                 leaves_in_s = max(leaves_in_s, use.service_s)
             is_held, cost_s = leaves_in_s > 0 or (has_bounds and self._fleet.must_keep(model)), self._absence_s(candidate, model, use)
-            victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s)))
+            victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s, busy[-1])))
             if not is_held and not cost_s and use.copies > 1:
                 spare.append((use.rate / use.copies**2, model))
         names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])

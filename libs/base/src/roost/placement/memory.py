@@ -18,6 +18,7 @@ class Victim(NamedTuple):
     size_bytes: int
     cost_s: float
     leaves_in_s: float
+    busy_slots: float  # that its demand keeps busy there
 
 
 @value
@@ -33,10 +34,13 @@ class Residents:
 
 
 class Room(NamedTuple):
-    """Seconds until there is memory for a load, and seconds that others are expected to wait because of what leaves."""
+    """Seconds until there is memory for a load, seconds that others are expected to wait because of what leaves, and the slots that
+    the demand for that keeps busy no more.
+    """
 
     memory_s: float
     eviction_s: float
+    freed_slots: float
 
 
 class Weighed:
