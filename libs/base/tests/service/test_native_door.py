@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterable, Callable, Iterator
 from typing import cast
 
 import grpc
@@ -17,8 +17,10 @@ from roost.service.access.guard import AccessTerms
 from roost.service.channels import open_channel
 from roost.service.front.connection import NativeConnection
 from roost.service.front.door import NativeDoor
+from roost.service.incoming import Incoming
 from roost.service.metrics import GrpcMetrics
 from roost.service.server import ServiceBinding, rpc_server
+from roost.service.streams import open_poster, stream_tasks
 
 MUTATED_STREAMS = int(os.environ.get("MUTATED_STREAMS", "500"))  # a million take minutes: --timeout 0
 PREFACE_BYTES = 24
@@ -30,8 +32,16 @@ async def echo(request: bytes, context: Context) -> bytes:
     return request
 
 
+async def echo_each(requests: AsyncIterable[bytes], context: Context) -> None:
+    async with stream_tasks():
+        await Incoming(requests, bytes).each(await open_poster(context))
+
+
 def add(server: grpc.aio.Server) -> None:
-    handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {"Schedule": grpc.unary_unary_rpc_method_handler(echo)}
+    handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+        "Schedule": grpc.unary_unary_rpc_method_handler(echo),
+        "ScheduleStream": grpc.stream_stream_rpc_method_handler(echo_each),
+    }
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("roost.v1.Scheduler", handlers),))
 
 
@@ -90,11 +100,11 @@ def honest() -> bytes:
     for timeout, path in (
         (b"1S", b"/roost.v1.Scheduler/Schedule"),
         (b"20m", b"/roost.v1.Scheduler/Nothing"),
-        (b"9H", b"/roost.v1.Scheduler/Schedule"),
+        (b"9H", b"/roost.v1.Scheduler/ScheduleStream"),
     ):
         asked = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", path), (b":authority", b"x"), (b"te", b"trailers")]
         stream = client.send_request([*asked, (b"content-type", b"application/grpc"), (b"grpc-timeout", timeout), (b"x-bin", b"aGk")])
-        client.send_data(stream, b"\0\0\0\0\x05hello", end_stream=True)
+        client.send_data(stream, b"\0\0\0\0\x05hello" * (3 if path.endswith(b"Stream") else 1), end_stream=True)
     client.ping()
     return client.data_to_send()
 
