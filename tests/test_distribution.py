@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import shutil
 import subprocess
@@ -172,6 +173,15 @@ def starts_a_cluster_that_answers(roost: Path, folder: Path) -> None:
         cwd=folder, deadline_s=UP_S,
     )  # fmt: skip
     assert '"worker-1"' in told
+
+
+def test_no_module_that_is_compiled_has_an_async_with() -> None:
+    """The two that had one crashed the interpreter as streams ended, or hung (mypyc 2.4)."""
+    build = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
+    names = build["targets"]["wheel"]["hooks"]["custom"]["modules"]
+    paths = [path for name in names for root in build["dev-mode-dirs"] if (path := ROOT / root / "roost" / f"{name}.py").exists()]
+    assert len(paths) == len(names)
+    assert [path.name for path in paths if any(isinstance(node, ast.AsyncWith) for node in ast.walk(ast.parse(path.read_text())))] == []
 
 
 @pytest.mark.slow
