@@ -82,8 +82,9 @@ class KinshipLife:
     async def run(self, seed: int) -> None:
         seeds = [f"127.0.0.1:{seed}"] if seed else []
         config = kinship.Config.lan(name=self.name, bind="127.0.0.1:0", seeds=seeds, keys=[KEY], cluster="beside")
-        self._cluster = kinship.Cluster(config)
-        await self._cluster.start()
+        cluster = kinship.Cluster(config)
+        await cluster.start()
+        self._cluster = cluster  # not before: one that is still starting raises when it is asked for its members
         listening = asyncio.create_task(self._listen(self._cluster))
         self.port = int(self._cluster.local.addr.rpartition(":")[2])
         await self.end.wait()
