@@ -13,7 +13,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.tenants import Tenant
 from roost.service.access.callers import Caller, caller
 from roost.service.access.roles import Role
-from roost.service.access.tenants import Tenants, TenantTerms, not_told_apart
+from roost.service.access.tenants import Tenants, TenantTerms
 from roost.service.reread import LOOK_AGAIN_S
 from roost.service.startup import CannotStart
 
@@ -55,10 +55,6 @@ def test_only_gateways_and_operators_may_say_for_whom_they_call(tmp_path: Path, 
         else:
             with pytest.raises(NotAllowed, match=f"{role.value} ada may not speak for tenant shop"):
                 known.admitted(claiming("shop"))
-
-
-def test_without_a_file_of_tenants_nobody_is_told_apart() -> None:
-    assert not_told_apart(claiming("shop")).tenant is None
 
 
 def test_a_tenant_may_ask_as_often_as_its_rate_and_a_seconds_worth_at_once(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from roost.placement.effects import Errand
 from roost.placement.plans.registry import plans_named
 from roost.placement.records import DecisionRecords
 from roost.placement.terms import Terms
-from roost.service.access.tenants import Tenants, not_told_apart
+from roost.service.access.tenants import Tenants
 from roost.service.console.pages import console
 from roost.service.exposition import serve_metrics
 from roost.service.logs import get_logger
@@ -174,7 +174,7 @@ def _build(
         stop=stop,
         sidecars=sidecars,
         check=None if settings.is_alone else leadership.check,
-        admit=not_told_apart if settings.tenants is None else Tenants(settings.tenants).admitted,
+        admit=None if settings.tenants is None else Tenants(settings.tenants).admitted,
     )
     scheduler = SchedulerServicer(desk, kind=scheduler_pb2.PLANE_CENTRAL, spans=spans)
     operator = CoordinatorServicer(plane, connections, operations, sidecars, command_timeout_s=settings.command_timeout_s)

@@ -118,11 +118,6 @@ class Tenants:
         return f"<Tenants of {self._file.path}, {dict(self._running)} served>"
 
 
-def not_told_apart(request: PlacementRequest) -> PlacementRequest:
-    """As `Tenants.admitted`, where there is no file of them: nobody is heeded who says for whom a request is."""
-    return request if request.tenant is None else replace(request, tenant=None, asked_priority=0)
-
-
 def tenant_of_caller(claimed: str = "") -> str:
     """Whom the call that is being answered is for; empty for nobody in particular. Raises NotAllowed if that is not its caller's to say."""
     who = caller.get()

@@ -18,6 +18,7 @@ from ngh2 import DataReceived, RequestReceived, StreamClosed
 
 from roost.service.channels import MAX_HEADERS_BYTES
 from roost.service.front.call import NativeCall
+from roost.service.front.gathering import Gathering
 from roost.service.front.headers import ANSWER, DONE, Metadata, metadata_to_wire, status_to_wire
 from roost.service.front.identity import names_of, peer_of
 from roost.service.front.messages import framed
@@ -56,6 +57,7 @@ class NativeConnection(asyncio.Protocol):
         self.names: tuple[bytes, ...] = ()  # in its verified certificate; empty without one
         self._door = door
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self._gathering = Gathering(self._h2)
         self._calls: dict[int, NativeCall] = {}
         self._unheard: set[int] = set()  # streams that we have ended, and their peers have not
         self._is_flush_due = False
@@ -172,13 +174,9 @@ class NativeConnection(asyncio.Protocol):
 
     def give_room(self, stream_id: int, size: int) -> None:
         """The peer may send that many bytes more."""
-        if self._is_lost:
-            return
-        try:
-            self._h2.acknowledge_received_data(size, stream_id)
-        except ngh2.NGH2Error:  # the stream is closed: nobody would send them
-            return
-        self._flush_soon()
+        if not self._is_lost:
+            self._gathering.give_room(stream_id, size)
+            self._flush_soon()
 
     def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
         """Before any answer of the call."""
@@ -193,10 +191,7 @@ class NativeConnection(asyncio.Protocol):
         """How many bytes that makes."""
         data = framed(message)
         if not self._is_lost:
-            try:
-                self._h2.send_data(stream_id, data)
-            except ngh2.NGH2Error:  # its peer is gone, of which we hear next
-                return len(data)
+            self._gathering.send(stream_id, data)
             self._flush_soon()
         return len(data)
 
@@ -220,6 +215,7 @@ class NativeConnection(asyncio.Protocol):
         self._calls.pop(stream_id, None)
         if self._is_lost:
             return
+        self._gathering.hand_over()
         with _unless_over:
             if call.has_answered:
                 self._h2.send_trailers(stream_id, status)
@@ -231,8 +227,11 @@ class NativeConnection(asyncio.Protocol):
 
     def unsent_bytes(self, stream_id: int) -> int:
         """Of a call's answers: those for which the peer or the socket has no room yet."""
+        if self._is_lost:
+            return 0
+        self._gathering.hand_over()
         try:
-            return 0 if self._is_lost else self._h2.queued_body_size(stream_id)
+            return self._h2.queued_body_size(stream_id)
         except ngh2.NGH2Error:
             return 0
 
@@ -252,6 +251,8 @@ class NativeConnection(asyncio.Protocol):
     def flush(self) -> None:
         """Sends what the peer and the socket have room for."""
         h2 = self._h2
+        if not self._is_lost:
+            self._gathering.hand_over()
         while self._may_write() and (data := h2.data_to_send(SENT_AT_ONCE_BYTES)):
             self._transport.write(data)
         if not self._may_write():

@@ -16,6 +16,7 @@ from roost.cluster.values import value
 from roost.placement.decision import Decision
 from roost.placement.request import PlacementRequest
 from roost.placement.waiting_line import Ticket
+from roost.service.scheduler.clerk import Clerk
 from roost.service.scheduler.shell import DeciderShell, QueuePosition
 from roost.service.scheduler.sidecars import Sidecars
 from roost.service.streams import Rest
@@ -53,21 +54,18 @@ class Answer:
 
 
 class Conversation:
-    """State: the tickets of the questions in flight, each of which has a task in `waiting`, and which sidecars the asker was told of.
-
-    `decide` answers a request, or a dry run of it, and raises its refusal.
-    """
+    """State: the tickets of the questions in flight, each of which has a task in `waiting`, and which sidecars the asker was told of."""
 
     def __init__(
         self,
-        decide: Callable[[PlacementRequest, bool], Decision | Ticket],
+        clerk: Clerk,
         post: Callable[[Answer], Rest | None],
         *,
         shell: DeciderShell,
         sidecars: Sidecars,
         waiting: asyncio.TaskGroup,
     ) -> None:
-        self._decide = decide
+        self._clerk = clerk
         self._post = post
         self._shell = shell
         self._sidecars = sidecars
@@ -102,7 +100,7 @@ class Conversation:
             field = "number" if question.number else "request_id"
             return InvalidField(field, f"{question.key!r} is in flight on this stream; wait for its answer or use another")
         try:
-            return self._decide(request, question.is_dry_run)
+            return self._clerk.preview(request) if question.is_dry_run else self._clerk.ask(request)
         except RoostError as refusal:
             return refusal
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from roost.cluster.errors import InvalidField
 from roost.placement.decision import Decision
 from roost.placement.records import DecisionRecord
 from roost.placement.request import PlacementRequest
 from roost.placement.waiting_line import Ticket
-from roost.service.access.tenants import not_told_apart
+from roost.service.scheduler.clerk import Admit, Check, Clerk
 from roost.service.scheduler.conversation import Answer, Conversation, Question
 from roost.service.scheduler.explaining import remembered
 from roost.service.scheduler.knowledge import Knowledge
@@ -23,10 +22,7 @@ Each = Callable[[Callable[[Question], Rest | None]], Awaitable[None]]
 
 
 class Desk:
-    """Serves any number of callers at once. `check` raises where somebody else decides; None: nobody else ever does.
-
-    `admit` makes of each request what its caller may have, or raises.
-    """
+    """Serves any number of callers at once. `check` and `admit` are its clerk's."""
 
     def __init__(
         self,
@@ -34,12 +30,11 @@ class Desk:
         *,
         stop: StopSignal,
         sidecars: Sidecars | None = None,
-        check: Callable[[], object] | None = None,
-        admit: Callable[[PlacementRequest], PlacementRequest] = not_told_apart,
+        check: Check | None = None,
+        admit: Admit | None = None,
     ) -> None:
         self._shell = shell
-        self._admit = admit
-        self._check = check
+        self._clerk = Clerk(shell, check, admit)
         self._stop = stop
         self._sidecars = sidecars or Sidecars()
 
@@ -49,25 +44,19 @@ class Desk:
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (none now, or none in time), NoCapacity, ServerStopping, and what
         `check` and `admit` raise.
         """
-        if self._check is not None:
-            self._check()
-        answer = self._shell.ask(self._admit(request))
+        answer = self._clerk.ask(request)
         return await self._shell.answer(answer) if isinstance(answer, Ticket) else answer
 
     def preview(self, request: PlacementRequest) -> Decision:
-        """Where the request would run if it came now; nothing is reserved or counted. Raises as `ask`, and InvalidField if it may wait."""
-        if request.may_queue:
-            raise InvalidField("allow_queueing", "has no meaning with dry_run, which is answered at once; leave one of them out")
-        if self._check is not None:
-            self._check()
-        return self._shell.preview(self._admit(request))
+        """As `Clerk.preview`."""
+        return self._clerk.preview(request)
 
     async def stream(self, each: Each, post: Callable[[Answer], Rest | None]) -> None:
         """Returns when every question is answered and no more come. Raises ServerStopping."""
         async with stream_tasks() as tasks:
             watch = tasks.create_task(self._stop.refuse_when_set())
             async with asyncio.TaskGroup() as waiting:  # left when all that wait are answered
-                await each(Conversation(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
+                await each(Conversation(self._clerk, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
             watch.cancel()
 
     def state(self) -> Knowledge:
@@ -97,11 +86,6 @@ class Desk:
     def now(self) -> float:
         """The decider's time."""
         return self._shell.now
-
-    def _decide(self, request: PlacementRequest, is_dry_run: bool) -> Decision | Ticket:  # noqa: FBT001  # as a question has it
-        if self._check is not None:
-            self._check()
-        return self.preview(request) if is_dry_run else self._shell.ask(self._admit(request))
 
 
 Mark = tuple[int, int, int, int, int, int]
