@@ -20,6 +20,7 @@ _DATA = {
     *("bool", "bytes", "float", "int", "str", "None", "tuple", "frozenset", "Mapping"),
     *("CacheCounters", "CacheResult", "CatalogueModel", "Changes", "Cost", "DecisionOutcome", "Failing", "GpuSource", "Liveness"),
     *("ModelStatus", "ModelTiming", "Phase", "SharedCatalogue", "WorkerEntry", "WorkerState"),
+    *("Action", "Move", "Tenant"),
 }
 
 

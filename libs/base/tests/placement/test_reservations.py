@@ -72,10 +72,10 @@ def test_a_tally_is_always_the_sum_of_the_open_reservations(steps: list[tuple[st
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(list(Action)[:2]), st.sampled_from([None, *CacheResult])), max_size=50))
 def test_the_counts_add_up_and_outcomes_win(decisions: list[tuple[Action, CacheResult | None]]) -> None:
-    statistics = PlacementStatistics()
+    statistics = PlacementStatistics("d")
     expected: Counter[CacheResult] = Counter()
     for number, (action, found) in enumerate(decisions):
-        statistics.decided(f"d{number}", action)
+        statistics.decided(number, action)
         expected[found or (CacheResult.HIT if action is Action.SERVE else CacheResult.COLD_START)] += 1
     for number, (_, found) in enumerate(decisions):
         if found is not None:
@@ -87,13 +87,13 @@ def test_the_counts_add_up_and_outcomes_win(decisions: list[tuple[Action, CacheR
 
 
 def test_only_recent_decisions_can_be_corrected() -> None:
-    statistics = PlacementStatistics(recent_decisions=2)
+    statistics = PlacementStatistics("d", recent_decisions=2)
     for number in range(5):
-        statistics.decided(f"d{number}", Action.COLD_START)
+        statistics.decided(number, Action.COLD_START)
     for number in range(5):
         statistics.settled(DecisionOutcome(f"d{number}", CacheResult.JOIN))
-    assert (statistics.cold_starts, statistics.joins) == (2, 3)
+    assert (statistics.cold_starts, statistics.joins) == (3, 2)
 
 
 def test_the_hit_rate_of_nothing_is_zero() -> None:
-    assert PlacementStatistics().cache_hit_rate == 0.0
+    assert PlacementStatistics("d").cache_hit_rate == 0.0

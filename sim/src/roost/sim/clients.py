@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
@@ -175,7 +175,7 @@ class Clients(Asker):
     def _recall(self, model: str, left_out: frozenset[str]) -> Decision | None:
         """Nobody decides: nothing is reserved there, and nobody is told what became of it."""
         known = self._known_workers.recall(model, left_out)
-        return None if known is None else known._replace(decision_id="", action=Action.SERVE, moves=())
+        return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=())
 
     def _wake(self, flight: Flight) -> None:
         assert flight.flow is not None  # noqa: S101  # it has begun

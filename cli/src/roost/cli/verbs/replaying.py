@@ -121,8 +121,7 @@ def _verified_json(files: Sequence[ReplayedFile], total: Verified) -> dict[str, 
 def _answer_json(answer: Answer | None) -> Json:
     if answer is None:
         return None
-    fields: dict[str, Json] = answer._asdict()
-    return {**fields, "action": answer.action.name} if isinstance(answer, Decision) else fields
+    return {**asdict(answer), "action": answer.action.name} if isinstance(answer, Decision) else answer._asdict()
 
 
 def _file_json(each: ReplayedFile | ComparedFile) -> dict[str, Json]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+from roost.cluster.values import value
+
 
 class Action(enum.Enum):
     """What the chosen worker will do for the request."""
@@ -24,7 +26,8 @@ class Move(NamedTuple):
     to: str
 
 
-class Decision(NamedTuple):  # made for every request, at a quarter of the cost of a frozen dataclass
+@value
+class Decision:
     """One placement. `estimated_wait_s` is the expected time until the request starts to run (its slot and its model ready).
 
     `decision_id` names the reservation it made, empty where it was only asked for, as a preview; `view_age_s` is the age of what was known

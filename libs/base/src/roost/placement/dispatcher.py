@@ -272,7 +272,7 @@ class Dispatcher:
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
             self._placer.statistics.waited_for_load(result.decision_id)
-            return result._replace(waited_for_load=True)
+            return replace(result, waited_for_load=True)
         return result
 
     def _is_too_late(self, request: PlacementRequest, barred_s: float, waited_s: float = 0.0) -> bool:

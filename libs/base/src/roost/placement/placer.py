@@ -39,7 +39,6 @@ from roost.placement.two_choices import TwoChoices
 
 Priced = Callable[[PlacementRequest, Choice | Patience, int, float], None]
 Instead = Callable[[PlacementRequest, Choice | Patience, float], Choice | None]
-_new_tuple = tuple.__new__  # a third of the time of the classes that wrap it
 _SERVE = Action.SERVE  # an enum's member is looked up in Python each time it is named
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
@@ -99,7 +98,7 @@ class Placer:
         self.priced: Priced | None = None  # hears what was chosen for each new request that will wait
         self.instead: Instead | None = None  # may know better where memory is in use
         self._choose_by(rng, now=0.0)
-        self.statistics = PlacementStatistics()
+        self.statistics = PlacementStatistics(f"{decider}-")
         self.shares = Shares()
         self.seen = self._books.seen
         view.subscribe(self._books.entry_changed)
@@ -312,23 +311,19 @@ class Placer:
             self._reservations.make(decision_id, reservation, chosen.reserved)
             chosen.reserve()
             if not self.is_view_shared:
-                self.statistics.decided(decision_id, action, is_join=is_join)
-        decision = _new_tuple(
-            Decision,
-            (
-                decision_id,
-                request.request_id,
-                chosen.node_id,
-                chosen.state.address,
-                action,
-                estimate.wait_s,
-                reason(self._fleet, request, chosen, self._policy.because, estimate, moves),
-                age_s if (age_s := now - chosen.entry.received_at) > 0.0 else 0.0,
-                self.policy,
-                False,
-                moves,
-                spare_copies,
-            ),
+                self.statistics.decided(self._decisions, action, is_join=is_join)
+        decision = Decision(
+            decision_id,
+            request.request_id,
+            chosen.node_id,
+            chosen.state.address,
+            action,
+            estimate.wait_s,
+            reason(self._fleet, request, chosen, self._policy.because, estimate, moves),
+            age_s if (age_s := now - chosen.entry.received_at) > 0.0 else 0.0,
+            self.policy,
+            moves=moves,
+            spare_copies=spare_copies,
         )
         if records is not None:
             records.decided(request, decision, seen, now, passed_over)

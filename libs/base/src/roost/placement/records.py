@@ -60,8 +60,15 @@ class DecisionRecord:
     waited_s: float = 0.0
 
 
-Kept = tuple[float, PlacementRequest, Decision | RoostError, list[Considered], tuple[PassedOver, ...]]
-"""A record as it stands in the ring, for `told`."""
+@value
+class Kept:
+    """A record as it stands in the ring, for `told`."""
+
+    decided_at: float
+    request: PlacementRequest
+    result: Decision | RoostError
+    seen: list[Considered]
+    passed_over: tuple[PassedOver, ...]
 
 
 class DecisionRecords:
@@ -79,10 +86,10 @@ class DecisionRecords:
     def decided(
         self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
     ) -> None:
-        self._ring.append((now, request, decision, seen, passed_over[:MAX_TOLD]))
+        self._ring.append(Kept(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
 
     def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
-        self._ring.append((now, request, refusal, [], passed_over[:MAX_TOLD]))
+        self._ring.append(Kept(now, request, refusal, [], passed_over[:MAX_TOLD]))
 
     def waited(self, request_id: str, waited_s: float, now: float) -> None:
         """What was decided or refused now was for a request that had waited."""
@@ -94,7 +101,7 @@ class DecisionRecords:
 
     def of(self, request_id: str) -> tuple[DecisionRecord, ...]:
         """Every record of that request, in order; none if it was never asked for, or too long ago."""
-        return self._told(kept for kept in self._ring if kept[1].request_id == request_id)
+        return self._told(kept for kept in self._ring if kept.request.request_id == request_id)
 
     def last(self) -> tuple[DecisionRecord, ...]:
         """The last ones, whatever the request, in order."""
@@ -145,10 +152,10 @@ class RecordsOf(DecisionRecords):
 
 def told(kept: Kept, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
     """The record, with what became of it if that is among `outcomes`. May be called in any thread."""
-    now, request, result, seen, passed_over = kept
+    now, request, result, passed_over = kept.decided_at, kept.request, kept.result, kept.passed_over
     if isinstance(result, RoostError):
         return DecisionRecord(now, request, result, passed_over=passed_over)
-    considered = sorted(seen, key=lambda each: _rank(each, result.worker_id))
+    considered = sorted(kept.seen, key=lambda each: _rank(each, result.worker_id))
     for outcome, settled_at in outcomes:
         if outcome.decision_id == result.decision_id:
             return DecisionRecord(now, request, result, tuple(considered), outcome.cache_result, settled_at, passed_over)

@@ -56,10 +56,10 @@ class SecondOpinion:
         records = self._shell.decider.records
         if records is None or not self._sidecars.version:
             return None
-        for decided_at, request, result, *_ in records.latest(1):
-            if decided_at > self._seen_until and isinstance(result, Decision):
-                self._seen_until = decided_at
-                return request
+        for last in records.latest(1):
+            if last.decided_at > self._seen_until and isinstance(last.result, Decision):
+                self._seen_until = last.decided_at
+                return last.request
         return None
 
     async def ask(self, request: PlacementRequest) -> None:

@@ -208,11 +208,11 @@ class ExpectedWait(Policy):
         best = (first, cost)
         if request.priority == 0 or cost.queue_s <= 0 or not estimate.ahead:  # it is next at its priority
             return best
-        best_s, of, excluded = best[1].own_s, self._costs.of, request.excluded
+        best_s, excluded = best[1].own_s, request.excluded
         for other in holders.near(NEAREST):
             if other is first or other.node_id in excluded:
                 continue
-            cost, _ = considered[other] = of(other, request)
+            cost, _ = considered[other] = self._costs.of(other, request)
             own_s = cost.queue_s + cost.first_token_s  # it is ready there
             if own_s < best_s:
                 best, best_s = (other, cost), own_s
