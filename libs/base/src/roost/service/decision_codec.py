@@ -71,8 +71,11 @@ def decision_to_wire(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -
     return wire
 
 
-def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> None:
-    """Fills an empty response, one field after the other: quicker than by keywords, and a response inside a message is not copied."""
+def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> bool:
+    """Fills an empty response, one field after the other: quicker than by keywords, and a response inside a message is not copied.
+
+    True if it has only what every decision has: then the response is as good as an empty one for the next.
+    """
     wire.worker_id = decision.worker_id
     wire.action = ACTIONS[decision.action]
     wire.estimated_wait_time = decision.estimated_wait_s
@@ -83,14 +86,14 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.plane = plane
     wire.request_id = decision.request_id
     wire.policy = decision.policy
-    if decision.waited_for_load:
-        wire.waited_for_load = True
-    if not decision.decision_id:
-        wire.dry_run = True
-    if decision.spare_copies:
-        wire.spare_copies.extend(decision.spare_copies)
+    if decision.decision_id and not (decision.waited_for_load or decision.spare_copies or decision.moves):
+        return True
+    wire.waited_for_load = decision.waited_for_load
+    wire.dry_run = not decision.decision_id
+    wire.spare_copies.extend(decision.spare_copies)
     for move in decision.moves:
         wire.moves.add(model=move.model, requests=move.requests, to_worker_id=move.to)
+    return False
 
 
 def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Protocol, TypeVar
@@ -64,9 +65,11 @@ async def open_writer(call: Answering[T]) -> Write[T]:
 
 
 async def open_poster(call: Answering[T]) -> Callable[[T], Rest | None]:
-    """As `open_writer`, but that an answer is sent by a plain call where the transport can; whoever posts awaits the rest, if any."""
+    """As `open_writer`, but that an answer is sent by a plain call where the transport can; whoever posts awaits the rest, if any, and
+    may change the answer at once.
+    """
     write = await open_writer(call)
-    return getattr(call, "post", lambda answer: partial(write, answer))
+    return getattr(call, "post", lambda answer: partial(write, copy.copy(answer)))
 
 
 @contextlib.asynccontextmanager

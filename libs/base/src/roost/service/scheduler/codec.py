@@ -18,6 +18,7 @@ from roost.v1 import scheduler_pb2
 DEFAULT_WATCH_S: Final = 1.0
 SHORTEST_WATCH_S: Final = 0.05
 LONGEST_WATCH_S: Final = 60.0
+USES: Final = 32  # of one message, which keeps all that was ever written into it; to make one takes a quarter of the time of an answer
 
 
 class QuestionStream:
@@ -32,6 +33,9 @@ class QuestionStream:
         self._send = send
         self._plane = plane
         self._spans = spans
+        self._wire = scheduler_pb2.ScheduleStreamResponse()
+        self._response = self._wire.response
+        self._uses = self._number = 0
 
     def read(self, message: scheduler_pb2.ScheduleStreamRequest) -> Question:
         """Raises nothing: what is wrong with the request becomes its answer."""
@@ -42,10 +46,24 @@ class QuestionStream:
 
     def post(self, answer: Answer) -> Rest | None:
         """As `streams.open_poster` says."""
-        wire = answer_to_wire(answer, self._plane)
+        result = answer.result
+        wire = self._decided(answer, result) if isinstance(result, Decision) else _undecided(answer, result)
         if self._spans.is_any_open:
             self._spans.answered(wire)
         return self._send(wire)
+
+    def _decided(self, answer: Answer, decision: Decision) -> scheduler_pb2.ScheduleStreamResponse:
+        """Good until the next one."""
+        if self._uses >= USES:
+            self._wire = scheduler_pb2.ScheduleStreamResponse()
+            self._response, self._uses = self._wire.response, 0
+        wire = self._wire
+        wire.request_id = answer.request_id
+        if answer.number or self._number:
+            wire.number = self._number = answer.number
+        is_plain = write_decision(self._response, decision, self._plane)
+        self._uses = self._uses + 1 if is_plain else USES
+        return wire
 
 
 def _question(message: scheduler_pb2.ScheduleStreamRequest, wire: scheduler_pb2.ScheduleRequest) -> Question:
@@ -64,15 +82,8 @@ def _withdrawn(message: scheduler_pb2.ScheduleStreamRequest) -> InvalidField:
     return InvalidField("number", f"is {message.number} beside withdrawn; name the question that is withdrawn")
 
 
-def answer_to_wire(answer: Answer, plane: scheduler_pb2.Plane.ValueType) -> scheduler_pb2.ScheduleStreamResponse:
-    request_id, result, number = answer.request_id, answer.result, answer.number
-    if isinstance(result, Decision):  # first: it is the most frequent
-        wire = scheduler_pb2.ScheduleStreamResponse()
-        wire.request_id = request_id
-        if number:
-            wire.number = number
-        write_decision(wire.response, result, plane)
-        return wire
+def _undecided(answer: Answer, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:
+    request_id, number = answer.request_id, answer.number
     if isinstance(result, RoostError):
         return scheduler_pb2.ScheduleStreamResponse(request_id=request_id, number=number, refusal=to_refusal(result))
     if isinstance(result, QueuePosition):
