@@ -10,33 +10,28 @@ views that are older than a load takes, for then it counts on models that have g
 
 How it finds the smallest without looking at all workers: those that have the model ready are indexed by their cost at priority 0, so the
 best of them is exact at that priority; at higher ones, where fewer stand ahead, the NEAREST best are compared. Those that load it are all
-looked at, up to a bound. Of the others it compares the least loaded, the one with most free memory, one drawn by chance, and the lightest
-holders of the models that are cheapest to put out: six at most, so the choice among them may cost more than the best there is. In a
-cluster of up to ALL_LOOKED_AT workers all are compared.
+looked at, up to a bound. Of the others it compares a few (`Homes`), so the choice among them may cost more than the best there is.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import ClassVar
 
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
-from roost.placement.costs import FIRST_TOKEN_SHARE, Costs, Priced
-from roost.placement.estimate import DEPENDS_ON_MODEL
+from roost.placement.costs import Costs, Priced
 from roost.placement.fleet import Fleet
-from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
 from roost.placement.load_index import lightest
 from roost.placement.policies.coming import Coming
+from roost.placement.policies.holders import holders_by_wait
+from roost.placement.policies.homes import Homes
 from roost.placement.policies.late_binding import LOOKAHEAD_S, LateBinding
-from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
 from roost.placement.policies.readers import Readers
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.sampling import draw
 from roost.placement.spare import Spare
 
 # Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
@@ -48,24 +43,17 @@ HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
 # each other's place in turn, and drawn clusters load a fifth more.
 OVERRUN_LOADS = 4.0
 BY_CHANCE = 2.0  # standard deviations of a count of requests; at 3 the first seconds of 300 workers have a sixth more at p95
-LOAD_WEIGHT_S = 1e-6
 # Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
 # a decision costs a fifth more.
 NEAREST = 2
-ALL_LOOKED_AT = 8  # workers: of so few each is looked at
-LOOKED_AT = 3  # holders of victims; each costs as much as the rest of a decision
-DRAWN = 1  # by chance: where workers differ in ways that no index knows, such as in how fast they load, some of the best come up
-VICTIM_ORDER_FOR_S = 0.25
 ALONE = Waiting()
-ANYWHERE = math.inf  # an index may have filed a candidate by a key of any height
-MAX_VICTIMS = 32  # of the order by cost that are worth keeping
 
 Best = tuple[Candidate, Cost]
 Considered = dict[Candidate, Priced]  # what has been priced for one question
 
 
 class ExpectedWait(Policy):
-    """State: the indexes, the loads that were decided and not seen yet, and the models that are cheapest to put out."""
+    """State: who has a model ready, the loads that were decided and not seen yet, and where one could be loaded."""
 
     name: ClassVar = "expected-wait"
     because = "is expected to start it soonest"
@@ -75,15 +63,12 @@ class ExpectedWait(Policy):
         self._fleet = fleet
         self._rng = rng
         self._costs = costs
-        self._ready = IndexByModel(fleet, self._key_for, self._lowered)
-        self._lightest = IndexByGroup(fleet, load)
-        self._roomiest = IndexByGroup(fleet, self._fullness)
+        self._ready = holders_by_wait(fleet, costs.estimates)
+        self._homes = Homes(fleet, rng, costs, self._ready)
         self._coming = Coming(fleet)
         self._readers = Readers(fleet, costs)
         self._patience = LateBinding(fleet, costs).patience
         self._spare = Spare(fleet, costs)
-        self._cheapest: tuple[str, ...] = ()
-        self._cheapest_as_of = float("-inf")
 
     def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | Patience | None:
         considered: Considered = {}
@@ -252,7 +237,7 @@ class ExpectedWait(Policy):
         model = request.model
         best: Best | None = None
         seen: list[Candidate] = []
-        for candidate in self._worth_a_look(request):
+        for candidate in self._homes.worth_a_look(request):
             if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.has_room(candidate, model)):
                 continue
             seen.append(candidate)
@@ -266,91 +251,9 @@ class ExpectedWait(Policy):
                 at_most = total_s
         return best
 
-    def _worth_a_look(self, request: PlacementRequest) -> Iterator[Candidate]:
-        if len(self._fleet) <= ALL_LOOKED_AT:
-            yield from draw(self._fleet, request, self._rng, ALL_LOOKED_AT)  # in an order by chance: the first of equals is taken
-            return
-        for index in (self._lightest, self._roomiest):
-            candidate = lightest(index.for_model(request.model), self._rng, request.excluded)
-            if candidate is not None:
-                yield candidate
-        yield from draw(self._fleet, request, self._rng, DRAWN)
-        groups = self._fleet.groups_for(request.model)
-        left = LOOKED_AT
-        for victim in self._victims():
-            holders = self._ready.get(victim)
-            candidate = None if holders is None or victim == request.model else holders.lightest(self._rng)
-            if candidate is None or candidate.group not in groups or candidate.node_id in request.excluded:
-                continue
-            yield candidate
-            left -= 1
-            if left == 0:
-                return
-
-    def _victims(self) -> tuple[str, ...]:
-        """The models that are cheapest to put out somewhere, cheapest first."""
-        now = self._costs.now
-        if not 0 <= now - self._cheapest_as_of <= VICTIM_ORDER_FOR_S:
-            self._cheapest_as_of = now
-            self._cheapest = tuple(sorted(self._fleet.ready_models(), key=self._absence_s)[:MAX_VICTIMS])
-        return self._cheapest
-
-    def _absence_s(self, model: str) -> float:
-        holders = self._fleet.ready_on(model)
-        return self._costs.absence_s(next(iter(holders.values())), model)
-
     def _anyone(self, request: PlacementRequest, considered: Considered) -> Best | None:
-        candidate = lightest(self._lightest.for_model(request.model), self._rng, request.excluded)
+        candidate = self._homes.least_loaded(request)
         if candidate is None:
             return None
         cost, _ = considered[candidate] = self._costs.of(candidate, request)
         return candidate, cost
-
-    # --- keys of the indexes: each only grows by a reservation -----------------------------------------
-
-    def _key_for(self, model: str) -> Callable[[Candidate], float]:
-        """The cost of one more request at priority 0 where the model is ready; between equals the load decides."""
-        estimates = self._costs.estimates
-        services = estimates.services
-        request = PlacementRequest("", model)
-
-        def key(candidate: Candidate) -> float:
-            base_s = candidate.base_s
-            if base_s is not None:
-                filed_at = base_s
-            else:
-                wait_s = estimates.ready_wait_s(candidate, request)
-                base_s = filed_at = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
-                if candidate.plain is DEPENDS_ON_MODEL:
-                    filed_at = ANYWHERE
-                else:
-                    candidate.keep_base(base_s)
-            if filed_at:
-                candidate.filed_at[model] = filed_at
-            elif model in candidate.filed_at:  # no report can lower it: of many models most are so
-                del candidate.filed_at[model]
-            if filed_at > candidate.filed_below:
-                candidate.keep_filed_below(filed_at)
-            if candidate.node_id in services.longer_by_worker:
-                return base_s + FIRST_TOKEN_SHARE * services.longer_s(candidate.node_id, model)
-            return base_s
-
-        return key
-
-    def _lowered(self, candidate: Candidate) -> list[str]:
-        """The models by whose index the candidate may be filed above its key of now. Most reports lower none, however many are ready."""
-        wait_s, remeasured, ready = self._costs.estimates.plain_wait_s(candidate), candidate.remeasured, candidate.ready
-        if wait_s is None or remeasured is None:
-            return list(ready)
-        base_s = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
-        lowered = [model for model in remeasured if model in ready] if remeasured else []
-        if candidate.filed_below > base_s:
-            lowered += [
-                model for model, filed_at in candidate.filed_at.items() if filed_at > base_s and model in ready and model not in remeasured
-            ]
-            candidate.keep_filed_below(base_s)  # until a key says otherwise
-        candidate.keep_base(base_s)
-        return lowered
-
-    def _fullness(self, candidate: Candidate) -> float:
-        return -self._costs.free_bytes(candidate)

@@ -1,0 +1,75 @@
+"""Which workers are worth a look where a model has to be loaded, without looking at all of them.
+
+They are the least loaded, the one with most free memory, one drawn by chance, and the lightest holders of the models that are cheapest to
+put out: six at most. In a cluster of up to ALL_LOOKED_AT workers they are all.
+"""
+
+from __future__ import annotations
+
+import math
+
+from roost.placement.candidate import Candidate
+from roost.placement.costs import Costs
+from roost.placement.fleet import Fleet
+from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
+from roost.placement.load_index import lightest
+from roost.placement.policies.load import load
+from roost.placement.request import PlacementRequest
+from roost.placement.rng import Rng
+from roost.placement.sampling import draw
+
+ALL_LOOKED_AT = 8  # workers: of so few each is looked at
+LOOKED_AT = 3  # holders of victims; each costs as much as the rest of a decision
+DRAWN = 1  # by chance: where workers differ in ways that no index knows, such as in how fast they load, some of the best come up
+VICTIM_ORDER_FOR_S = 0.25
+MAX_VICTIMS = 32  # of the order by cost that are worth keeping
+
+
+class Homes:
+    """State: the workers by load and by free memory, and the models that are cheapest to put out. `ready`: who has each of these."""
+
+    def __init__(self, fleet: Fleet, rng: Rng, costs: Costs, ready: IndexByModel) -> None:
+        self._fleet = fleet
+        self._rng = rng
+        self._costs = costs
+        self._ready = ready
+        self._lightest = IndexByGroup(fleet, load)
+        self._roomiest = IndexByGroup(fleet, self._fullness)
+        self._cheapest: tuple[str, ...] = ()
+        self._cheapest_as_of = -math.inf
+
+    def least_loaded(self, request: PlacementRequest) -> Candidate | None:
+        """Of all that can take the request."""
+        return lightest(self._lightest.for_model(request.model), self._rng, request.excluded)
+
+    def worth_a_look(self, request: PlacementRequest) -> list[Candidate]:
+        """One may be among them twice, and may have the model."""
+        if len(self._fleet) <= ALL_LOOKED_AT:
+            return draw(self._fleet, request, self._rng, ALL_LOOKED_AT)  # in an order by chance: the first of equals is taken
+        firsts = [self.least_loaded(request), lightest(self._roomiest.for_model(request.model), self._rng, request.excluded)]
+        found = [each for each in firsts if each is not None]
+        found.extend(draw(self._fleet, request, self._rng, DRAWN))
+        groups, most = self._fleet.groups_for(request.model), len(found) + LOOKED_AT
+        for victim in self._victims():
+            holders = self._ready.get(victim)
+            candidate = None if holders is None or victim == request.model else holders.lightest(self._rng)
+            if candidate is not None and candidate.group in groups and candidate.node_id not in request.excluded:
+                found.append(candidate)
+                if len(found) == most:
+                    break
+        return found
+
+    def _victims(self) -> tuple[str, ...]:
+        """The models that are cheapest to put out somewhere, cheapest first."""
+        now = self._costs.now
+        if not 0 <= now - self._cheapest_as_of <= VICTIM_ORDER_FOR_S:
+            self._cheapest_as_of = now
+            self._cheapest = tuple(sorted(self._fleet.ready_models(), key=self._absence_s)[:MAX_VICTIMS])
+        return self._cheapest
+
+    def _absence_s(self, model: str) -> float:
+        holders = self._fleet.ready_on(model)
+        return self._costs.absence_s(next(iter(holders.values())), model)
+
+    def _fullness(self, candidate: Candidate) -> float:
+        return -self._costs.free_bytes(candidate)
