@@ -19,7 +19,8 @@ from roost.service.access.guard import Shown
 from roost.service.front.headers import Header, Metadata, metadata_from_wire, seconds_of
 from roost.service.front.inbox import Inbox
 from roost.service.front.messages import ACCEPTED, MessageReader, NotGrpc, Packed, TooLarge, only_message
-from roost.service.front.methods import Method, Read
+from roost.service.front.methods import Method
+from roost.service.front.requests import Requests
 from roost.service.interceptors import Context
 from roost.service.prompt import rest_of
 from roost.service.streams import CallEnded, Rest
@@ -72,7 +73,7 @@ class NativeCall:
                 self._encoding = fields[b"grpc-encoding"]
                 self._open_inbox()
             if self._method.takes_many:
-                self._start(_Requests(self._inbox or self._open_inbox(), self._method.read, self._refuse))
+                self._start(Requests(self._inbox or self._open_inbox(), self._method.read, self._refuse))
         except ValueError as error:
             self.lose(_CODE.INTERNAL, str(error))
         except NotGrpc as error:
@@ -306,37 +307,6 @@ class NativeCall:
             self._inbox.close()
         if self._room is not None:
             self._room.set()
-
-
-class _Requests:
-    """Those of a call that has many, as its handler reads them."""
-
-    def __init__(self, inbox: Inbox, read: Read, refuse: Callable[[TooLarge | NotGrpc], None]) -> None:
-        self._inbox = inbox
-        self._read = read
-        self._refuse = refuse
-
-    def __aiter__(self) -> _Requests:
-        return self
-
-    async def __anext__(self) -> object:
-        try:
-            message = await self._inbox.next()
-        except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
-            await asyncio.sleep(0)  # which ends its handler
-            message = None
-        if message is None:
-            raise StopAsyncIteration
-        return self._read(message)
-
-    def take_at_once(self, take: Callable[[object], Rest | None]) -> None:
-        """From now on `take` gets those that come while the handler waits for the next; it sees the handler's context variables."""
-        run, read = copy_context().run, self._read
-        self._inbox.taker = lambda message: run(take, read(message))
-
-    async def aclose(self) -> None:
-        """As of gRPC's own, which is a generator. The inbox is closed with its call."""
 
 
 def _header(call: NativeCall) -> bytes:
