@@ -28,8 +28,9 @@ def hold(name: str, made: journeys.Journey) -> None:
 
 
 async def test_a_schedule_and_a_report_go_the_way_that_the_page_tells() -> None:
-    asking, reporting = await journeys.schedule_and_report()
+    asking, streaming, reporting = await journeys.schedule_and_report()
     hold("schedule", asking)
+    hold("stream", streaming)
     hold("report", reporting)
 
 
@@ -41,6 +42,6 @@ def test_a_datagram_goes_the_way_that_the_page_tells() -> None:
     hold("datagram", journeys.datagram())
 
 
-@pytest.mark.parametrize("name", ["schedule", "report", "datagram", "cold"])
+@pytest.mark.parametrize("name", ["schedule", "stream", "report", "datagram", "cold"])
 def test_each_journey_is_told_in_steps(name: str) -> None:
     assert len(TOLD[name][1]) >= 10

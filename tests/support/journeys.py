@@ -1,4 +1,4 @@
-"""Four journeys through the code, each really made while every call is noted: what `docs/architecture.md` tells is held against them."""
+"""Five journeys through the code, each really made while every call is noted: what `docs/architecture.md` tells is held against them."""
 
 from __future__ import annotations
 
@@ -38,10 +38,14 @@ from roost.placement.terms import Terms
 from roost.service.codec import state_from_wire
 from roost.service.logs import get_logger
 from roost.service.report_changes import ReportReader
+from roost.service.scheduler.codec import QuestionStream
+from roost.service.scheduler.conversation import Question
 from roost.service.scheduler.desk import Desk
 from roost.service.scheduler.servicer import SchedulerServicer
 from roost.service.scheduler.shell import DeciderShell
+from roost.service.scheduler.spans import QuestionSpans
 from roost.service.streams import StopSignal
+from roost.service.tracing import Spans
 from roost.v1 import coordinator_pb2, messages_pb2, scheduler_pb2
 from roost.worker.engines.simulated import SimulatedEngine
 from roost.worker.generation import Completed, GenerationRequest
@@ -89,13 +93,14 @@ def _report(number: int, sequence: int, ready: str, **fields: object) -> coordin
     return coordinator_pb2.ConnectRequest(report=report)
 
 
-async def schedule_and_report() -> tuple[Journey, Journey]:
-    """A `Schedule` that hits, with the records on; and the worker's report that tells of its arrival."""
+async def schedule_and_report() -> tuple[Journey, Journey, Journey]:
+    """A `Schedule` that hits, with the records on; the same on a stream; and the worker's report that tells of the first's arrival."""
     decider = Decider(ClusterView(), Terms("c1", can_tell=True), rng=random.Random(1), records=DecisionRecords(1_000))
     metrics = CoordinatorMetrics(CollectorRegistry(), decider.terms.policy)
     shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics], load=_nothing)
     plane = CentralPlane(shell, WorkerStreams("c1"), metrics=metrics, log=get_logger())
-    servicer = SchedulerServicer(Desk(shell, stop=StopSignal("the coordinator")), kind=scheduler_pb2.PLANE_CENTRAL)
+    desk = Desk(shell, stop=StopSignal("the coordinator"))
+    servicer = SchedulerServicer(desk, kind=scheduler_pb2.PLANE_CENTRAL)
 
     readers: defaultdict[str, ReportReader] = defaultdict(ReportReader)  # one a stream
 
@@ -117,7 +122,19 @@ async def schedule_and_report() -> tuple[Journey, Journey]:
     report = _report(number, 2, f"m{number % 3}", outcomes=[outcome])
     with Journey() as reporting:
         say(report)
-    return asking, reporting
+    return asking, await _on_a_stream(desk, "m2"), reporting
+
+
+async def _on_a_stream(desk: Desk, model: str) -> Journey:
+    journey, stream = Journey(), QuestionStream(lambda _: None, scheduler_pb2.PLANE_CENTRAL, QuestionSpans(Spans()))
+    request = scheduler_pb2.ScheduleRequest(request_id="streamed", model_required=model, allow_queueing=True)
+
+    async def each(take: Callable[[Question], object]) -> None:
+        with journey:
+            take(stream.read(scheduler_pb2.ScheduleStreamRequest(request=request)))
+
+    await desk.stream(each, stream.post)
+    return journey
 
 
 async def cold_generation() -> Journey:
