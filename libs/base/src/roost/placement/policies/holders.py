@@ -23,12 +23,12 @@ ANYWHERE = math.inf  # an index may have filed a candidate by a key of any heigh
 
 def holders_by_wait(fleet: Fleet, estimates: Estimates) -> IndexByModel:
     """An index for each model, which follows the fleet from now on."""
-    keys = _Keys(estimates)
+    keys = Keys(estimates)
     return IndexByModel(fleet, keys.key_for, keys.lowered)
 
 
-class _Keys:
-    """Has no state of its own."""
+class Keys:
+    """What such an index asks for. Has no state of its own."""
 
     def __init__(self, estimates: Estimates) -> None:
         self._estimates = estimates
