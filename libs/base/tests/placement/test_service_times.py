@@ -39,6 +39,24 @@ def test_a_worker_that_has_measured_enough_and_is_far_from_the_others_counts_for
     assert times.of("a", "m") == 1.0
 
 
+@pytest.mark.parametrize(
+    ("service_s", "requests", "believed_s"),
+    [
+        pytest.param(0.3, 1, 2.87, id="one short answer is chance"),
+        pytest.param(6.0, 2, 3.32, id="so are two long ones"),
+        pytest.param(0.01, 1, 0.01, id="one that is hundreds of times shorter is not"),
+        pytest.param(0.3, 3, 0.3, id="nor are three short ones"),
+        pytest.param(2.5, ENOUGH_SAMPLES, 2.5, id="enough are believed"),
+    ],
+)
+def test_a_model_of_which_little_was_measured_counts_as_like_the_others(service_s: float, requests: int, believed_s: float) -> None:
+    times = ServiceTimes()
+    for number in range(20):
+        times.learn(f"w{number}", "o", NOTHING, {"o": ModelTiming(3.0, service_samples=ENOUGH_SAMPLES)})
+    times.learn("a", "m", NOTHING, measured(service_s, requests))
+    assert times.of("a", "m") == times.of("another", "m") == pytest.approx(believed_s, abs=0.02)
+
+
 def test_one_that_has_gone_is_forgotten_and_what_it_measured_alone_is_not() -> None:
     times = ServiceTimes()
     times.learn("a", "m", NOTHING, measured(1.0, ENOUGH_SAMPLES))

@@ -31,6 +31,8 @@ COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # what a copy replaces is away while t
 BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`, is continued by its tangent: it ends at 1
 # Copies that are busy for a larger share of their slots would let requests wait if one of them left.
 SPARE_SHARE = 0.8
+# Who loses a slot while their model loads cannot go elsewhere any more, and such waits are the longest there are where loads are short.
+OVERTAKEN_COUNTS = 2.0
 
 
 @value
@@ -218,7 +220,7 @@ class Costs:
     def overtaken_s(self, candidate: Candidate, model: str) -> float:
         """Seconds that those who wait there for a load are expected to wait longer if a request of this model, which is ready, goes first.
 
-        It takes a slot that is free as long as the load lasts, and may hold it when that has ended.
+        It takes a slot that is free as long as the load lasts, and may hold it when that has ended. Each second counts OVERTAKEN_COUNTS.
         """
         models, lines = candidate.state.models, self.demand.lines
         waiting_here = sum(lines.get(name, 0) for name in candidate.loading) if lines else 0
@@ -231,7 +233,7 @@ class Costs:
             return 0.0
         turn_s = self.estimates.own_service_s(candidate, model) / candidate.state.slots
         left_s = min(models[name].ready_in_s for name in candidate.loading) - candidate.entry.age_s(self.now)
-        return late * turn_s * math.exp(-max(0.0, left_s) / turn_s)
+        return OVERTAKEN_COUNTS * late * turn_s * math.exp(-max(0.0, left_s) / turn_s)
 
     def lines_s(self, candidate: Candidate, model: str) -> float:
         """Seconds for which its slots are taken by those who wait in this decider for other models that are there, or are being loaded."""

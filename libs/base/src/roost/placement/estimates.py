@@ -197,7 +197,7 @@ class Estimates:
     def own_service_s(self, candidate: Candidate, model: str) -> float:
         """How long a request of this model holds a slot there: as measured, as all others do, or the default."""
         services = self.services
-        service_s = services.of(candidate.node_id, model) if services.longer_by_worker else services.by_model.get(model)
+        service_s = services.of(candidate.node_id, model) if services.longer_by_worker or services.few else services.by_model.get(model)
         return service_s or services.mean_s or DEFAULT_SERVICE_TIME_S
 
     def _turns_s(self, candidate: Candidate, model: str, turns: int, places: int = 0) -> float:
