@@ -14,6 +14,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import MAX_BLOCKS
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
+    LONGEST_S,
     MAX_WHY,
     CacheCounters,
     CacheResult,
@@ -38,7 +39,7 @@ from roost.v1 import scheduler_pb2, state_pb2
 
 UINT32, UINT64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
 TOKENS = st.integers(0, 2**31 - 1)
-SECONDS = st.floats(0, allow_infinity=False, allow_nan=False)
+SECONDS = st.floats(0, LONGEST_S)
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 MODEL_NAMES = st.text(st.characters(exclude_categories=["Cs"]).filter(str.isprintable), min_size=1, max_size=128)
 WORKER_NAMES = st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True)
@@ -192,6 +193,7 @@ def test_loaded_models_may_be_left_out_or_must_agree_with_models() -> None:
         ({"timings": [state_pb2.ModelTiming(name=str(number)) for number in range(257)]}, "timings"),
         ({"timings": [state_pb2.ModelTiming(name="a")] * 2}, "timings"),
         ({"timings": [state_pb2.ModelTiming(name="a", load_time_s=float("nan"))]}, "timings.load_time_s"),
+        ({"timings": [state_pb2.ModelTiming(name="a", service_time_s=1e305)]}, "timings.service_time_s"),
         ({"outcomes": [state_pb2.DecisionOutcome(decision_id="d")]}, "outcomes.cache_result"),
         ({"outcomes": [state_pb2.DecisionOutcome(cache_result=state_pb2.CACHE_RESULT_HIT)]}, "outcomes.decision_id"),
         ({"outcomes": [state_pb2.DecisionOutcome(decision_id="d", cache_result=state_pb2.CACHE_RESULT_HIT)] * 4097}, "outcomes"),

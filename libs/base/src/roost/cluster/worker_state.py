@@ -17,6 +17,8 @@ MAX_FAILING = 256  # models; a worker on which more fail is broken, and as many 
 MAX_WHY = 200  # characters
 SOONEST_READY_S = 0.05  # said of a load that takes longer than expected, or no time: it is not ready, so it is not 0
 MAX_OUTCOMES = 4_096  # a report carries at most this many; the rest ride the next one
+LONGEST_S = 1e12  # far beyond anything real; sums and squares of such times are still numbers
+NO_DURATION = f"must be a finite number of seconds, 0 or more and at most {LONGEST_S:g}"
 
 
 class Phase(enum.Enum):
@@ -80,8 +82,8 @@ class ModelStatus:
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
-        if not 0 <= self.ready_in_s < math.inf:  # also refuses NaN
-            raise InvalidField("models.ready_in_s", "must be a finite number of seconds, 0 or more")
+        if not 0 <= self.ready_in_s <= LONGEST_S:  # also refuses NaN
+            raise InvalidField("models.ready_in_s", NO_DURATION)
 
     @property
     def is_ready(self) -> bool:
@@ -106,11 +108,11 @@ class ModelTiming:
     service_samples: int = 0
 
     def __post_init__(self) -> None:
-        if 0 <= self.service_time_s < math.inf and 0 <= self.load_time_s < math.inf and 0 <= self.prompt_token_s < math.inf:
+        if 0 <= self.service_time_s <= LONGEST_S and 0 <= self.load_time_s <= LONGEST_S and 0 <= self.prompt_token_s <= LONGEST_S:
             return  # no NaN is
         for name in ("service_time_s", "load_time_s", "prompt_token_s"):
-            if not 0 <= getattr(self, name) < math.inf:
-                raise InvalidField(f"timings.{name}", "must be a finite number of seconds, 0 or more")
+            if not 0 <= getattr(self, name) <= LONGEST_S:
+                raise InvalidField(f"timings.{name}", NO_DURATION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,8 +139,8 @@ class CatalogueModel:
         check_model_name(self.name, "catalogue.name")
         if self.aliases:
             check_aliases(self.aliases, "catalogue.aliases")
-        if not math.isfinite(self.load_time_s) or self.load_time_s < 0:
-            raise InvalidField("catalogue.load_time_s", "must be a finite number of seconds, 0 or more")
+        if not 0 <= self.load_time_s <= LONGEST_S:
+            raise InvalidField("catalogue.load_time_s", NO_DURATION)
 
 
 @dataclass(frozen=True, slots=True)
