@@ -14,7 +14,7 @@ from roost.cluster.worker_state import Changes, ModelStatus, ModelTiming, Phase,
 from roost.placement.candidate import Candidate
 from roost.placement.decision import Action
 from roost.placement.policies.expected_wait import ExpectedWait
-from roost.placement.policies.holders import Keys
+from roost.placement.policies.holders import HolderKeys
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.request import PlacementRequest
 
@@ -205,7 +205,7 @@ def test_a_report_has_only_those_models_looked_at_whose_requests_may_start_earli
     names = [f"model-{number}" for number in range(50)]
     holder = worker("w", *names, slots=4)
     case = Case("expected-wait", [holder])
-    keys, candidate = Keys(case.placer.ground.costs.estimates), case.placer.fleet.get("w")
+    keys, candidate = HolderKeys(case.placer.ground.costs.estimates), case.placer.fleet.get("w")
     assert candidate is not None
 
     def report(sequence: int, *measured: str) -> set[str]:

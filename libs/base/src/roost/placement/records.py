@@ -61,7 +61,7 @@ class DecisionRecord:
 
 
 @value
-class Kept:
+class RawRecord:
     """A record as it stands in the ring, for `told`."""
 
     decided_at: float
@@ -78,7 +78,7 @@ class DecisionRecords:
         if capacity < 1:
             raise ValueError(f"capacity must be 1 or more (got {capacity})")
         self.capacity = capacity
-        self._ring: deque[Kept] = deque(maxlen=capacity)
+        self._ring: deque[RawRecord] = deque(maxlen=capacity)
         # Twice as many, because outcomes of decisions that are forgotten come between those of decisions that are not.
         self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=2 * capacity)
         self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # request, when it was answered, how long it had waited
@@ -86,10 +86,10 @@ class DecisionRecords:
     def decided(
         self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
     ) -> None:
-        self._ring.append(Kept(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
+        self._ring.append(RawRecord(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
 
     def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
-        self._ring.append(Kept(now, request, refusal, [], passed_over[:MAX_TOLD]))
+        self._ring.append(RawRecord(now, request, refusal, [], passed_over[:MAX_TOLD]))
 
     def waited(self, request_id: str, waited_s: float, now: float) -> None:
         """What was decided or refused now was for a request that had waited."""
@@ -107,11 +107,11 @@ class DecisionRecords:
         """The last ones, whatever the request, in order."""
         return self._told(reversed(self.latest(LAST)))
 
-    def latest(self, count: int) -> tuple[Kept, ...]:
+    def latest(self, count: int) -> tuple[RawRecord, ...]:
         """The last ones, latest first, as they are kept: nothing is made of them yet."""
         return tuple(islice(reversed(self._ring), count))
 
-    def _told(self, found: Iterable[Kept]) -> tuple[DecisionRecord, ...]:
+    def _told(self, found: Iterable[RawRecord]) -> tuple[DecisionRecord, ...]:
         waits = {(name, now): waited_s for name, now, waited_s in self._waits}
         records = [told(kept, self._outcomes) for kept in found]
         return tuple([replace(each, waited_s=waits.get((each.request.request_id, each.decided_at), 0.0)) for each in records])
@@ -150,7 +150,7 @@ class RecordsOf(DecisionRecords):
         super().settled([outcome for outcome in outcomes if outcome.decision_id in self._decision_ids], now)
 
 
-def told(kept: Kept, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
+def told(kept: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
     """The record, with what became of it if that is among `outcomes`. May be called in any thread."""
     now, request, result, passed_over = kept.decided_at, kept.request, kept.result, kept.passed_over
     if isinstance(result, RoostError):

@@ -23,11 +23,11 @@ ANYWHERE = math.inf  # an index may have filed a candidate by a key of any heigh
 
 def holders_by_wait(fleet: Fleet, estimates: Estimates) -> IndexByModel:
     """An index for each model, which follows the fleet from now on."""
-    keys = Keys(estimates)
+    keys = HolderKeys(estimates)
     return IndexByModel(fleet, keys.key_for, keys.lowered)
 
 
-class Keys:
+class HolderKeys:
     """What such an index asks for. Has no state of its own."""
 
     def __init__(self, estimates: Estimates) -> None:

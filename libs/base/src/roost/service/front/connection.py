@@ -17,8 +17,8 @@ import ngh2
 from ngh2 import DataReceived, RequestReceived, StreamClosed
 
 from roost.service.channels import MAX_HEADERS_BYTES
+from roost.service.front.batching import Batching
 from roost.service.front.call import NativeCall
-from roost.service.front.gathering import Gathering
 from roost.service.front.headers import ANSWER, DONE, Metadata, metadata_to_wire, status_to_wire
 from roost.service.front.identity import names_of, peer_of
 from roost.service.front.messages import framed
@@ -57,7 +57,7 @@ class NativeConnection(asyncio.Protocol):
         self.names: tuple[bytes, ...] = ()  # in its verified certificate; empty without one
         self._door = door
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
-        self._gathering = Gathering(self._h2)
+        self._batching = Batching(self._h2)
         self._calls: dict[int, NativeCall] = {}
         self._unheard: set[int] = set()  # streams that we have ended, and their peers have not
         self._is_flush_due = False
@@ -175,7 +175,7 @@ class NativeConnection(asyncio.Protocol):
     def give_room(self, stream_id: int, size: int) -> None:
         """The peer may send that many bytes more."""
         if not self._is_lost:
-            self._gathering.give_room(stream_id, size)
+            self._batching.give_room(stream_id, size)
             self._flush_soon()
 
     def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
@@ -191,7 +191,7 @@ class NativeConnection(asyncio.Protocol):
         """How many bytes that makes."""
         data = framed(message)
         if not self._is_lost:
-            self._gathering.send(stream_id, data)
+            self._batching.send(stream_id, data)
             self._flush_soon()
         return len(data)
 
@@ -215,7 +215,7 @@ class NativeConnection(asyncio.Protocol):
         self._calls.pop(stream_id, None)
         if self._is_lost:
             return
-        self._gathering.hand_over()
+        self._batching.hand_over()
         with _unless_over:
             if call.has_answered:
                 self._h2.send_trailers(stream_id, status)
@@ -229,7 +229,7 @@ class NativeConnection(asyncio.Protocol):
         """Of a call's answers: those for which the peer or the socket has no room yet."""
         if self._is_lost:
             return 0
-        self._gathering.hand_over()
+        self._batching.hand_over()
         try:
             return self._h2.queued_body_size(stream_id)
         except ngh2.NGH2Error:
@@ -252,7 +252,7 @@ class NativeConnection(asyncio.Protocol):
         """Sends what the peer and the socket have room for."""
         h2 = self._h2
         if not self._is_lost:
-            self._gathering.hand_over()
+            self._batching.hand_over()
         while self._may_write() and (data := h2.data_to_send(SENT_AT_ONCE_BYTES)):
             self._transport.write(data)
         if not self._may_write():

@@ -9,7 +9,7 @@ from functools import partial
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_entry import WorkerEntry, sum_of
 from roost.cluster.worker_state import CacheCounters
-from roost.placement.records import Kept, told
+from roost.placement.records import RawRecord, told
 from roost.service.console.looks import LAST_DECISIONS, LatestRequest, Look, SeenWorker
 from roost.service.scheduler.explaining import record_to_wire, remembered
 from roost.service.scheduler.shell import DeciderShell
@@ -45,7 +45,7 @@ class ShownDecider:
         self,
         entries: Sequence[WorkerEntry],
         counts: CacheCounters | None,
-        kept: Sequence[Kept],
+        kept: Sequence[RawRecord],
         *,
         now: float,
         policy: str,
@@ -69,7 +69,7 @@ class ShownDecider:
         return lambda: [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
 
 
-def _told(kept: Kept, wall_offset_s: float) -> LatestRequest:
+def _told(kept: RawRecord, wall_offset_s: float) -> LatestRequest:
     record = told(kept)
     request, result = record.request, record.result
     at = record.decided_at + wall_offset_s

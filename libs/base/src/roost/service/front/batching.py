@@ -9,7 +9,7 @@ from __future__ import annotations
 import ngh2
 
 
-class Gathering:
+class Batching:
     """A stream may be closed without our having heard of it yet: what is for that one is dropped."""
 
     def __init__(self, h2: ngh2.Connection) -> None:
