@@ -217,6 +217,7 @@ def main() -> None:
     parser.add_argument(
         "--beside", metavar="PYTHON", help="of an environment with another version of Roost, whose gateway is measured, too"
     )
+    parser.add_argument("--in-turns", action="store_true", help="one server after the other, for where they are more than the cores")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -234,7 +235,8 @@ def main() -> None:
                 servers[name] = port, running.enter_context(started(folder, port, *gateway, f"--http-port={port}", program=python))
 
         async def measured() -> list[dict[str, float]]:
-            return await asyncio.gather(*(Streams(port, options.streams).measure(pid, options.seconds) for port, pid in servers.values()))
+            each = (Streams(port, options.streams).measure(pid, options.seconds) for port, pid in servers.values())
+            return [await one for one in each] if options.in_turns else await asyncio.gather(*each)
 
         for port, _ in servers.values():
             await_listening(port)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 
 import pytest
 
@@ -23,21 +23,26 @@ async def answered(after: asyncio.Future[None] | None = None) -> str:
     return "yes"
 
 
+async def wait(alarm: Alarm, answer: Awaitable[str], until: float) -> str:
+    with alarm.until(until):
+        return await answer
+
+
 async def test_each_wait_has_its_own_end(alarm: Alarm) -> None:
     loop = asyncio.get_running_loop()
     began_at = loop.time()
-    assert await alarm.wait(answered(), began_at + 0.02) == "yes"
+    assert await wait(alarm, answered(), began_at + 0.02) == "yes"
     with pytest.raises(TimeoutError):
-        await alarm.wait(answered(loop.create_future()), began_at + 0.1)
+        await wait(alarm, answered(loop.create_future()), began_at + 0.1)
     assert loop.time() >= began_at + 0.1
     with pytest.raises(TimeoutError):  # sooner than the timer that is set
-        await alarm.wait(answered(loop.create_future()), loop.time())
-    assert await alarm.wait(answered(), loop.time() + 60) == "yes"
+        await wait(alarm, answered(loop.create_future()), loop.time())
+    assert await wait(alarm, answered(), loop.time() + 60) == "yes"
 
 
 async def test_who_is_cancelled_is_not_told_of_a_timeout(alarm: Alarm) -> None:
     loop = asyncio.get_running_loop()
-    waiting = asyncio.create_task(alarm.wait(answered(loop.create_future()), loop.time() + 60))
+    waiting = asyncio.create_task(wait(alarm, answered(loop.create_future()), loop.time() + 60))
     loop.call_soon(waiting.cancel)
     with pytest.raises(asyncio.CancelledError):
         await waiting
@@ -46,9 +51,9 @@ async def test_who_is_cancelled_is_not_told_of_a_timeout(alarm: Alarm) -> None:
 async def test_a_timeout_leaves_no_cancellation_behind(alarm: Alarm) -> None:
     loop = asyncio.get_running_loop()
     with pytest.raises(TimeoutError):
-        await alarm.wait(answered(loop.create_future()), loop.time())
+        await wait(alarm, answered(loop.create_future()), loop.time())
     task = asyncio.current_task()
     assert task is not None
     assert task.cancelling() == 0
     async with asyncio.timeout(60):
-        assert await alarm.wait(answered(), loop.time() + 60) == "yes"
+        assert await wait(alarm, answered(), loop.time() + 60) == "yes"

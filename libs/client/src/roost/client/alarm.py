@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
+from types import TracebackType
 
 
 class Alarm:
@@ -20,35 +17,35 @@ class Alarm:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: asyncio.Task[object] | None = None
-        self._until = 0.0
+        self._rings_at = self._until = 0.0
+        self._cancelled_before = 0
         self._is_over = False
 
-    async def wait(self, awaitable: Awaitable[T], until: float) -> T:
-        """What it gives. Raises TimeoutError at `until`, by the loop's clock."""
-        self._until = until
-        if self._timer is None or self._timer.when() > until:
-            self._set(until)
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101  # this is a coroutine
-        cancelled_before = task.cancelling()
-        self._waiting = task
-        try:
-            return await awaitable
-        except asyncio.CancelledError:
-            if self._is_over and task.cancelling() <= cancelled_before + 1:  # else somebody else wants it to end, too
-                raise TimeoutError from None
-            raise
-        finally:
-            self._waiting = None
-            if self._is_over:
-                self._is_over = False
-                task.uncancel()
-            del task  # it keeps the error that ends it, whose frames would keep it: a circle for the garbage collector
+    def until(self, when: float) -> Alarm:
+        """For a `with` around a wait, which raises TimeoutError then, by the loop's clock."""
+        self._until = when
+        if self._timer is None or self._rings_at > when:
+            self._set(when)
+        return self
+
+    def __enter__(self) -> None:
+        task = self._waiting = asyncio.current_task(self._loop)
+        self._cancelled_before = 0 if task is None else task.cancelling()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        task, self._waiting = self._waiting, None
+        if task is None or not self._is_over:
+            return
+        self._is_over = False
+        is_ours = task.uncancel() <= self._cancelled_before  # else somebody else wants it to end, too
+        task = None  # it keeps the error that ends it, whose frames would keep it: a circle for the garbage collector
+        if is_ours and isinstance(error, asyncio.CancelledError):
+            raise TimeoutError from None
 
     def _set(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(when, self._ring)
+        self._timer, self._rings_at = self._loop.call_at(when, self._ring), when
 
     def _ring(self) -> None:
         self._timer = None

@@ -107,10 +107,10 @@ class WorkerCall:
 
 def _step_of(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | Completed | None:
     match response.WhichOneof("event"):
-        case "accepted":
-            return accepted_from_wire(response.accepted)
         case "token":
             return token_from_wire(response.token)
+        case "accepted":
+            return accepted_from_wire(response.accepted)
         case "started":
             return started_from_wire(response.started)
         case "progress":
@@ -141,7 +141,8 @@ class GenerationRun:
 
     async def events(self, request: worker_pb2.GenerateRequest, ended: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
         """Scheduled (once an attempt) and what the flow hands on; `ended` hears of the last. Raises as `RoostClient.generate` says."""
-        effect, clock = self._flow.begin(), asyncio.get_running_loop().time
+        flow, clock = self._flow, asyncio.get_running_loop().time
+        effect = flow.begin()
         try:
             while True:
                 if type(effect) is Emit:
@@ -151,13 +152,24 @@ class GenerationRun:
                         yield step
                         return
                     yield step
-                    self._flow.listens(clock())
+                    flow.listens(clock())
                 elif not isinstance(effect, GoOn):
                     await self._end_doing()
                     if isinstance(effect, Call):
                         yield Scheduled(effect.decision, effect.attempt, effect.previous)
                     self._doing = self._begun(effect, request)
-                effect = await self._next()
+                at = flow.next_timer()
+                if self._doing is None:
+                    await asyncio.sleep(max(0.0, at - clock()))
+                    effect = flow.handle_timer(clock())
+                    continue
+                try:  # not in a coroutine of its own: each token would pass through one more
+                    with self._alarm.until(at):
+                        heard = await self._doing.__anext__()
+                except TimeoutError:
+                    effect = self._silent(at, clock())
+                else:
+                    effect = flow.hear(heard, clock())
         finally:
             self._alarm.close()
             await self._end_doing()
@@ -182,28 +194,18 @@ class GenerationRun:
                 self._on_pause(effect)
         return None
 
-    async def _next(self) -> _ClientEffect:
-        """What the flow wants when the next thing has happened."""
-        clock = asyncio.get_running_loop().time
-        at = self._flow.next_timer()
-        if self._doing is None:
-            await asyncio.sleep(max(0.0, at - clock()))
-            return self._flow.handle_timer(clock())
-        try:
-            heard = await self._alarm.wait(self._doing.__anext__(), at)
-        except TimeoutError:
-            now = clock()
-            if isinstance(self._doing, Question):
-                if now - at > LAG_S and now < self._flow.deadline and self._doing.forgive():
-                    self._flow.listens(now)
-                    return GoOn()
-                self._doing.was_silent()
-                return self._flow.handle_timer(now)
-            effect = self._flow.handle_timer(now)
-            if not self._flow.is_over and self.decision is not None:  # the worker fell silent: its connection may be what is dead
-                self._channels.forget(self.decision.worker_address)
-            return effect
-        return self._flow.hear(heard, clock())
+    def _silent(self, until: float, now: float) -> _ClientEffect:
+        """What the flow wants when nothing has come until its time."""
+        if isinstance(self._doing, Question):
+            if now - until > LAG_S and now < self._flow.deadline and self._doing.forgive():
+                self._flow.listens(now)
+                return GoOn()
+            self._doing.was_silent()
+            return self._flow.handle_timer(now)
+        effect = self._flow.handle_timer(now)
+        if not self._flow.is_over and self.decision is not None:  # the worker fell silent: its connection may be what is dead
+            self._channels.forget(self.decision.worker_address)
+        return effect
 
 
 def _write_attempt(request: worker_pb2.GenerateRequest, call: Call[Decision]) -> None:

@@ -36,6 +36,7 @@ class Inbox:
         self._unread = 0
         self._owed = 0
         self._turn: asyncio.Task[None] | None = None  # of the large message that is coming
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._news: asyncio.Future[Rest | None] | None = None
 
     def feed(self, data: bytes) -> None:
@@ -67,7 +68,8 @@ class Inbox:
         while not self._messages:
             if self.is_complete:
                 return None
-            self._news = asyncio.get_running_loop().create_future()
+            loop = self._loop = self._loop or asyncio.get_running_loop()  # to ask for it is a call of the system
+            self._news = loop.create_future()
             if (rest := await self._news) is not None:
                 await rest()
         message = self._messages.popleft()

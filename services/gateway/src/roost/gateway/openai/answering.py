@@ -27,7 +27,7 @@ _REASONS: Final = {  # all else is a stop
 }
 _PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}
 
-_quoted: Final = json.JSONEncoder(ensure_ascii=False).encode  # json.dumps makes an encoder each time
+_quoted: Final = json.encoder.encode_basestring  # as json.dumps does it, which makes an encoder each time
 
 
 class Entry(TypedDict):
