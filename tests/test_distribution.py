@@ -32,6 +32,7 @@ SERVED_COMPILED = (
     "libs/base/tests/service/test_fronts.py",
     "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",
+    "libs/client/tests/test_alarm.py",
     "services/gossip/tests/service/test_sidecars.py",
     "services/worker/tests/test_servicer.py",
 )

@@ -117,7 +117,7 @@ class Flow(Generic[TargetT, DecisionT]):
     @property
     def told(self) -> int:
         """Tokens told so far."""
-        return len(self._tale.tokens)
+        return self._tale.tokens.count
 
     def begin(self) -> Effect[TargetT, DecisionT]:
         """What is done first."""
@@ -129,8 +129,8 @@ class Flow(Generic[TargetT, DecisionT]):
         if self.state is State.ASKING and type(heard) is not Unreachable:
             self._asking.answered(now)
         if type(heard) is Token:
-            if heard.index != len(self._tale.tokens):
-                heard = Lost(f"it sent token {heard.index} where {len(self._tale.tokens)} was due")
+            if heard.index != self._tale.tokens.count:
+                heard = Lost(f"it sent token {heard.index} where {self._tale.tokens.count} was due")
         elif type(heard) is Accepted or type(heard) is Started:
             misfit = self._tale.misfit(heard, self._terms.resume)
             heard = Lost(misfit, Setback.CANNOT_GO_ON) if misfit else heard
@@ -221,10 +221,10 @@ class Flow(Generic[TargetT, DecisionT]):
         self._is_watched = True
         tale = self._tale
         tale.started(heard)
-        if not tale.tokens:
+        if not tale.tokens.count:
             return GoOn()
         to_worker, was_handed_over = self._decision.worker_id, tale.handed_over_at is not None
-        return Emit(Resumed(self._lost_worker, to_worker, len(tale.tokens), tale.exactness, tale.approximate_because, was_handed_over))
+        return Emit(Resumed(self._lost_worker, to_worker, tale.tokens.count, tale.exactness, tale.approximate_because, was_handed_over))
 
     def _pause(self, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         """The decider has nobody, or no room, now. Where it has nobody but those left out, they are let in again."""
@@ -306,14 +306,14 @@ class Flow(Generic[TargetT, DecisionT]):
     def _interrupt(self, _: Heard[DecisionT] | None, __: float) -> Fail:
         assert self._setbacks is not None  # noqa: S101  # something was lost
         last = self._setbacks.failures[-1]
-        return Fail(GenerationInterrupted(last.who, last.why, self._tale.tokens))
+        return Fail(GenerationInterrupted(last.who, last.why, self._tale.tokens.unpacked()))
 
     def _failed(self, error: RoostError) -> Fail:
         """After the first token it is an interruption, with the text so far."""
         tale, decision = self._tale, self._decision
-        if decision is None or not tale.tokens:
+        if decision is None or not tale.tokens.count:
             return Fail(error)
-        interrupted = GenerationInterrupted(decision.worker_id, str(error), tale.tokens)
+        interrupted = GenerationInterrupted(decision.worker_id, str(error), tale.tokens.unpacked())
         interrupted.__cause__ = error
         return Fail(interrupted)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from dataclasses import dataclass
 
 from roost.cluster.limits import MAX_WAITED_S
@@ -35,6 +36,36 @@ class Told:
         return "".join(token.text for token in self.tokens)
 
 
+class PackedTokens:
+    """The tokens that were told, from the first on, in a sixth of the memory of their objects: a gateway keeps those of all its streams."""
+
+    __slots__ = ("_deltas", "_numbers", "_text", "count")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._numbers = array("q")  # of each its id, and where its text ends
+        self._text = bytearray()
+        self._deltas: dict[int, str] = {}
+
+    def append(self, token: Token) -> None:
+        """The next one."""
+        self._text += token.text.encode()
+        self._numbers.append(token.id)
+        self._numbers.append(len(self._text))
+        if token.delta:
+            self._deltas[self.count] = token.delta
+        self.count += 1
+
+    def unpacked(self) -> tuple[Token, ...]:
+        """As they came."""
+        tokens, begins_at = [], 0
+        for index in range(self.count):
+            ends_at = self._numbers[2 * index + 1]
+            tokens.append(Token(index, self._numbers[2 * index], self._text[begins_at:ends_at].decode(), self._deltas.get(index, "")))
+            begins_at = ends_at
+        return tuple(tokens)
+
+
 class Tale:
     """State: the tokens told, and what they depend on. Invariants: tokens are numbered from 0 without gaps; fingerprint and seed are those
     of the worker that told the first of them; what is approximate stays so. `handed_over_at`: when its last worker did that, which
@@ -44,7 +75,7 @@ class Tale:
     __slots__ = ("approximate_because", "exactness", "fingerprint", "handed_over_at", "handed_over_by", "resumes", "seed", "tokens")
 
     def __init__(self) -> None:
-        self.tokens: list[Token] = []
+        self.tokens = PackedTokens()
         self.seed: int | None = None
         self.fingerprint = ""
         self.resumes = 0
@@ -55,12 +86,12 @@ class Tale:
 
     def accepted(self, step: Accepted) -> None:
         """A worker has it."""
-        if not self.tokens:
+        if not self.tokens.count:
             self.seed, self.fingerprint = step.seed, step.fingerprint
 
     def started(self, step: Started) -> None:
         """Its engine has begun, or goes on."""
-        if not self.tokens:
+        if not self.tokens.count:
             self.fingerprint = step.fingerprint or self.fingerprint
         else:
             self.resumes += 1
@@ -72,7 +103,7 @@ class Tale:
 
     def misfit(self, step: Accepted | Started, policy: ResumePolicy) -> str:
         """Why the worker would not go on as it is wanted to; "" if it would."""
-        told = len(self.tokens)
+        told = self.tokens.count
         if isinstance(step, Accepted):
             return "" if step.resumed_from == told else f"it would begin at token {step.resumed_from} where {told} is due"
         if told and policy is ResumePolicy.EXACT and step.exactness is not Exactness.EXACT:
@@ -81,11 +112,11 @@ class Tale:
 
     def told(self, now: float) -> Told | None:
         """None while there is no token."""
-        if not self.tokens:
+        if not self.tokens.count:
             return None
         handed_over_s = None if self.handed_over_at is None else min(MAX_WAITED_S, max(0.0, now - self.handed_over_at))
         return Told(
-            tuple(self.tokens),
+            self.tokens.unpacked(),
             self.fingerprint,
             self.resumes,
             self.exactness,
@@ -95,4 +126,4 @@ class Tale:
         )
 
     def __repr__(self) -> str:
-        return f"<Tale {len(self.tokens)} tokens, {self.resumes} resumes, {self.exactness.value}>"
+        return f"<Tale {self.tokens.count} tokens, {self.resumes} resumes, {self.exactness.value}>"

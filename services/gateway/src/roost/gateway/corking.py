@@ -18,17 +18,19 @@ class CorkedTransport:
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         self._soon = asyncio.get_running_loop().call_soon
-        self._held = bytearray()
+        self._held: list[bytes] = []
+        self._held_bytes = 0
 
     def write(self, data: bytes) -> None:
         """They leave after those before them, in the next turn at the latest."""
-        if len(self._held) + len(data) >= HELD_BYTES:
+        if self._held_bytes + len(data) >= HELD_BYTES:
             self._flush()
             self._transport.write(data)
             return
         if not self._held:
             self._soon(self._flush)
-        self._held += data
+        self._held.append(data)
+        self._held_bytes += len(data)
 
     def close(self) -> None:
         """When all that was written has left."""
@@ -36,7 +38,9 @@ class CorkedTransport:
         self._transport.close()
 
     def _flush(self) -> None:
-        held, self._held = self._held, bytearray()
+        held = b"".join(self._held)
+        self._held.clear()
+        self._held_bytes = 0
         if held and not self._transport.is_closing():
             self._transport.write(held)
 
@@ -44,4 +48,4 @@ class CorkedTransport:
         return getattr(self._transport, name)
 
     def __repr__(self) -> str:
-        return f"<CorkedTransport {len(self._held)} bytes held for {self._transport!r}>"
+        return f"<CorkedTransport {self._held_bytes} bytes held for {self._transport!r}>"
