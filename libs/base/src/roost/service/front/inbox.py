@@ -17,6 +17,8 @@ from roost.service.reception import ReceptionGate
 from roost.service.streams import Rest
 
 UNREAD_BYTES: Final = 64 * 1024
+# Messages that are read without a wait before others have their turn. A hundred streams with all their unread tokens take three seconds.
+IN_A_ROW: Final = 64
 
 
 class Inbox:
@@ -35,6 +37,7 @@ class Inbox:
         self._messages: deque[bytes | Packed] = deque()
         self._unread = 0
         self._owed = 0
+        self._in_a_row = 0
         self._turn: asyncio.Task[None] | None = None  # of the large message that is coming
         self._loop: asyncio.AbstractEventLoop | None = None
         self._news: asyncio.Future[Rest | None] | None = None
@@ -65,9 +68,14 @@ class Inbox:
 
     async def next(self) -> bytes | None:
         """None after the last one. Raises TooLarge, NotGrpc."""
+        self._in_a_row += 1
+        if self._in_a_row > IN_A_ROW and self._messages:
+            self._in_a_row = 1
+            await asyncio.sleep(0)
         while not self._messages:
             if self.is_complete:
                 return None
+            self._in_a_row = 1
             loop = self._loop = self._loop or asyncio.get_running_loop()  # to ask for it is a call of the system
             self._news = loop.create_future()
             if (rest := await self._news) is not None:

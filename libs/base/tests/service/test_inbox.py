@@ -1,0 +1,20 @@
+"""The messages of a call that wait for their reader."""
+
+from __future__ import annotations
+
+import asyncio
+
+from roost.service.front.inbox import IN_A_ROW, Inbox
+from roost.service.front.messages import MessageReader, framed
+from roost.service.reception import ReceptionGate
+
+
+async def test_who_has_many_messages_at_hand_lets_others_have_their_turn() -> None:
+    inbox, read, seen = Inbox(MessageReader(100), ReceptionGate(), lambda _: None), list[bytes](), list[int]()
+    sent = [b"%d" % number for number in range(3 * IN_A_ROW)]
+    inbox.feed(b"".join(map(framed, sent)))
+    inbox.complete()
+    asyncio.get_running_loop().call_soon(lambda: seen.append(len(read)))
+    while (message := await inbox.next()) is not None:
+        read.append(message)
+    assert (read, seen) == (sent, [IN_A_ROW])
