@@ -6,7 +6,7 @@ import math
 from types import MappingProxyType
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from placement_cases import Case, worker
 
@@ -67,6 +67,7 @@ def test_one_that_has_gone_is_forgotten_and_what_it_measured_alone_is_not() -> N
     assert times.of("a", "m") == 1.0
 
 
+@example([("a", 1.0, 0), ("b", 2.0, 0), ("a", 1.0, 1)])
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.floats(1e-6, 1e6), st.integers(0, ENOUGH_SAMPLES)), min_size=1, max_size=30))
 def test_whatever_was_told_before_the_mean_is_that_of_the_last_reports_of_workers_that_are_alike(
     reports: list[tuple[str, float, int]],

@@ -49,7 +49,7 @@ class ServiceTimes:
         """Seconds on that worker; None where nobody has measured."""
         usual_s = self.by_model.get(model)
         if usual_s and model in self.few:
-            return self._filled_up(usual_s, self.few[model])
+            usual_s = self._filled_up(usual_s, self.few[model])
         return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and node_id in self.longer_by_worker else usual_s
 
     def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
