@@ -6,7 +6,7 @@ uses makes nobody wait, so its price is a share of what it takes, PRICE_LOADS of
 miss have to go for it, the price is a whole load. It goes to the worker with room
 that the demand for its own models keeps least busy. So one request's wait is not weighed against a load that all later ones gain by.
 Nothing is bought beside a model's first load unless its demand would keep the loader's slots busier than CROWDED: a thousand at once that
-are answered in a moment are one load. Before anybody has measured how long answers take, GROWS times those who wait must be more than
+are answered in a moment are one load. Before anybody has measured how long answers take, those who will wait for it must be more than
 there are slots. Where a worker has memory for all models, that is reason enough.
 And memory is free for copies only beyond what models without a home will want of it (`Spare`).
 
@@ -35,7 +35,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.spare import Spare
 
 PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain
-GROWS = 2  # times as many as wait for a load now will when it has ended
+GROWS, MOST_GROWS = 2.0, 10.0  # times as many as wait for a load now will when it has ended: at least, and at most
 HEADROOM = 1.5  # square roots of the busy slots that are kept free: about one request in twelve then finds none
 # Rates show a sudden crowd ten seconds late, its line at once: so many for each slot of its workers. It may have what is spare on workers
 # that are busy for less than that share; on busier ones copies would take each other's place in turn.
@@ -104,10 +104,21 @@ class SpareMemory(Plan):
             return True
         loading = self._fleet.loading_on(model)
         slots = _slots((*loading.values(), *self._fleet.about_to_load(model)))
+        first = min(loading.values(), key=lambda each: each.state.models[model].ready_in_s)
         if self._costs.estimates.is_service_known:
-            holder = next(iter(loading.values()))
-            return self._costs.demand.rate(model, now) * self._costs.estimates.own_service_s(holder, model) >= CROWDED * slots
-        return GROWS * (1 + backlog + sum(_waiting_for(model, candidate) for candidate in loading.values())) > slots
+            return self._costs.demand.rate(model, now) * self._costs.estimates.own_service_s(first, model) >= CROWDED * slots
+        waiting = 1 + backlog + sum(_waiting_for(model, candidate) for candidate in loading.values())
+        return self._grows(model, first, now) * waiting > slots
+
+    def _grows(self, model: str, first: Candidate, now: float) -> float:
+        """How many times as many as now will wait when the load that ends `first` has. Where a copy too many is in no model's way, they
+        are taken to go on coming as they have.
+        """
+        if not self._spare.is_ample(first):
+            return GROWS
+        load_s = self._costs.estimates.whole_load_s(first, model)
+        lasted_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
+        return MOST_GROWS if MOST_GROWS * lasted_s <= load_s else max(GROWS, load_s / lasted_s)
 
     def _home(self, request: PlacementRequest, told: str, now: float, *, may_replace: bool) -> Candidate | None:
         """The worker with room that its own models keep least busy; not the one that is `told` to load the model anyway.
