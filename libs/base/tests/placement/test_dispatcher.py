@@ -16,6 +16,7 @@ from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus
 from roost.placement.decision import Action, Decision
 from roost.placement.dispatcher import RETRY_S, Dispatcher
 from roost.placement.request import PlacementRequest
+from roost.placement.turns import MOST_CYCLES
 from roost.placement.waiting_line import Ticket
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
@@ -126,7 +127,7 @@ def test_a_load_that_would_put_out_a_model_in_demand_waits_until_it_is_worth_it(
     assert desk.bind(1.1) == []
     assert desk.bind(3.0) == []
     turn_s = desk.dispatcher.turn_s("llama-7b", 3.0)
-    assert turn_s == pytest.approx(2 * (1.5 * 2.0 + 0.1 * (1 + math.log(8)))), "two models on one space: two loads, two stays, two drains"
+    assert turn_s == pytest.approx(MOST_CYCLES * 2 * (1.5 * 2.0 + 0.1 * (1 + math.log(8)))), "a cycle: two loads, two stays, two drains"
     assert desk.bind(1.0 + turn_s) == ["waits"], "its turn has come"
 
 

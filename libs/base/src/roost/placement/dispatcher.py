@@ -281,7 +281,7 @@ class Dispatcher:
 
     def turn_s(self, model: str, now: float) -> float:
         """How long the first request for the model waits at most before it is bound whatever it costs others."""
-        return self._placer.turn_s(model, len(self._lines), now)
+        return self._placer.turn_s(model, len(self._lines), self._longest_wait_s, now)
 
     def _waiting_before(self, request: PlacementRequest, now: float) -> Waiting:
         line = self._lines.get((request.model, request.excluded))

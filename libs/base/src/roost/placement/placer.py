@@ -256,9 +256,9 @@ class Placer:
         """What plans decide from."""
         return Ground(self._fleet, self._costs, self.foresight)
 
-    def turn_s(self, model: str, lines: int, now: float) -> float:
+    def turn_s(self, model: str, lines: int, longest_wait_s: float, now: float) -> float:
         """How long the first of a line waits at most before its model's load is due, where so many lines wait."""
-        return self._turns.turn_s(model, lines, now)
+        return self._turns.turn_s(model, lines, longest_wait_s, now)
 
     def load_of_copy_s(self, model: str) -> float | None:
         """What loading one more takes, as a holder knows it; None where nobody has the model ready."""

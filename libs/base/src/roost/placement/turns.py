@@ -4,6 +4,9 @@ Where M models are in use and there are memory spaces for S, each space serves M
 time the model stays, and the time what runs in its place needs to end. So a line that is loaded after M / S turns is treated as all are,
 and one that insists on less only puts out others that insist, too: with every line due, nothing is served between loads. Where the models
 fit, that is a turn or less, and the turn is TURN_LOADS of the model's own loads.
+
+Waits scatter about that cycle, and each line that is due puts out a model in use, whose slots then stand idle. So the further models
+outnumber spaces, the more cycles a turn is, up to MOST_CYCLES: as far as the load still begins long before its requests give up.
 """
 
 from __future__ import annotations
@@ -18,12 +21,18 @@ from roost.placement.fleet import Fleet
 # because a load that takes no time is no reason to be hasty.
 TURN_LOADS = 2.0
 SHORTEST_TURN_S = 1.0
+# With twice as many models as spaces; one where they just fit. Drawn clusters of one or two spaces a worker wait 5 % less than with one
+# cycle, and at p99 the same; with more, p99 grows.
+MOST_CYCLES = 3.0
+DUE_WITHIN = 0.5  # of the longest wait
 COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again after that
 
 
-def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float) -> float:
-    """How long the first of a line waits at most before its model's load is due."""
-    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots)))
+def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float, longest_wait_s: float) -> float:
+    """How long the first of a line waits at most before its model's load is due; it would be refused after `longest_wait_s`."""
+    cycle_s = models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots))
+    cycles = 1.0 + (MOST_CYCLES - 1.0) * min(1.0, models_per_space - 1.0)
+    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, cycle_s, min(cycles * cycle_s, DUE_WITHIN * longest_wait_s))
 
 
 class Turns:
@@ -36,7 +45,7 @@ class Turns:
         self._held: set[str] = set()
         self._spaces = 0.0
 
-    def turn_s(self, model: str, waiting: int, now: float) -> float:
+    def turn_s(self, model: str, waiting: int, longest_wait_s: float, now: float) -> float:
         """For the model's line, with lines for so many models `waiting`."""
         for group in self._fleet.groups_for(model):
             some = group.members[0]
@@ -44,7 +53,7 @@ class Turns:
                 self._count(now)
             models_per_space = (len(self._held) + waiting) / max(1.0, self._spaces)
             load_s, service_s = self._estimates.whole_load_s(some, model), self._estimates.own_service_s(some, model)
-            return turn_s(load_s, service_s, some.state.slots, models_per_space)
+            return turn_s(load_s, service_s, some.state.slots, models_per_space, longest_wait_s)
         return SHORTEST_TURN_S
 
     def _count(self, now: float) -> None:
