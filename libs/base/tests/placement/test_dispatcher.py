@@ -13,6 +13,7 @@ from placement_cases import GB, Case, timings, worker
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
+from roost.placement.costs import BEGINS_WITHIN_S
 from roost.placement.decision import Action, Decision
 from roost.placement.dispatcher import RETRY_S, Dispatcher
 from roost.placement.request import PlacementRequest
@@ -79,6 +80,28 @@ def test_beyond_what_a_worker_starts_soon_requests_wait_here_and_are_bound_when_
     idle = holding("w", "llama-7b", slots=2, sequence=2, outcomes=desk.outcomes("w"))
     assert desk.report(idle, 0.3) == ["r5", "r6", "r7", "r8", "r9"]
     assert len(desk.dispatcher) == 2
+
+
+def test_nobody_is_sent_to_a_model_that_is_being_put_out_before_the_worker_has_told_of_it() -> None:
+    desk = Desk(holding("w", "phi-2", slots=4))
+    assert desk.ask("loads")
+    assert not desk.ask("comes too late", "phi-2", now=0.01), "the worker would load it again, in place of what has served nobody yet"
+    assert desk.bind(BEGINS_WITHIN_S) == ["comes too late"], "whoever was sent there for the load has not come"
+
+
+@pytest.mark.parametrize(("memory_gb", "is_bound"), [(18, False), (31, True)], ids=["full", "room for all"])
+def test_a_load_that_a_worker_was_told_of_holds_requests_back_only_where_it_needs_room(memory_gb: int, is_bound: bool) -> None:
+    desk = Desk(holding("w", "phi-2", slots=4, memory_capacity_bytes=memory_gb * GB))
+    desk.case.placer.told_to_load("w", "llama-7b", 0.0)
+    assert desk.ask("r", "phi-2", now=0.01) == is_bound
+
+
+def test_who_was_held_back_is_bound_by_the_report_that_tells_that_its_model_stayed() -> None:
+    full = {"memory_capacity_bytes": 18 * GB, "slots": 4, "timings": MEASURED}
+    desk = Desk(worker("w", "phi-2", "other", memory_used_bytes=10 * GB, **full))
+    desk.case.placer.told_to_load("w", "llama-7b", 0.0)
+    assert not desk.ask("r", "phi-2", now=0.01)
+    assert desk.report(worker("w", "phi-2", loading={"llama-7b": 2.0}, sequence=2, memory_used_bytes=18 * GB, **full), 0.015) == ["r"]
 
 
 def test_a_request_with_a_higher_priority_is_bound_before_those_that_wait() -> None:

@@ -53,7 +53,7 @@ def test_nothing_moves_before_the_waits_have_paid_for_it() -> None:
 def test_what_is_pinned_stays() -> None:
     state = holding("quiet", "cd")
     pinned = replace(state, models={**state.models, "c": replace(state.models["c"], is_pinned=True)})
-    assert begun(UNEVEN, pinned) == ["quiet: b for d", "busy: d for b"]
+    assert begun(UNEVEN, pinned) == ["quiet: a for d", "busy: d for a"]
 
 
 def test_nothing_goes_to_a_worker_that_cannot_load_it() -> None:

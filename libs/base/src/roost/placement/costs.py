@@ -23,6 +23,7 @@ from roost.placement.occupancy import ahead_and_free
 from roost.placement.request import PlacementRequest
 
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
+BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
 # The first token comes after the prompt is read: 0.1 s of a request of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
 # A model that was loaded stays for this many of its loads while requests wait for it in the decider, where its worker cannot see them.
@@ -105,6 +106,23 @@ class Costs:
         if self.has_room(candidate, model):
             return ()
         return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))  # who expects a request, last
+
+    def may_be_leaving(self, candidate: Candidate, model: str) -> bool:
+        """Whether the model, which is ready there by the last report, may be put out for a load that was just decided."""
+        reserved, models = candidate.reserved, candidate.state.models
+        if reserved.by_model.keys() <= models.keys() or (short := -self.free_bytes(candidate)) <= 0:
+            return False
+        if not any(each.model not in models and self.now < each.made_at + BEGINS_WITHIN_S for each in reserved.open.values()):
+            return False
+        if reserved.loads:  # a plan may have named any
+            return True
+        for victim in self._leaving(candidate):
+            if victim.model == model or victim.is_held:  # which of those in use goes, only the worker knows
+                return True
+            short -= victim.size_bytes
+            if short <= 0:
+                break
+        return False
 
     def room(self, candidate: Candidate, model: str) -> Room:
         """What has to happen on the worker before it can load a model that is not there."""
@@ -212,10 +230,9 @@ class Costs:
         """
         service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
         busy = max(0.0, self.busy_share(candidate) - room.freed_slots / slots)
-        ahead = busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
         requests = self.demand.rate(model, self.now) * load_s
         late_s = max(0.0, self.lines_s(candidate, model) - load_s) if self.demand.lines else 0.0
-        return requests * ahead * service_s / slots + (1.0 + requests) * late_s
+        return requests * mean_queue(busy) * service_s / slots + (1.0 + requests) * late_s
 
     def overtaken_s(self, candidate: Candidate, model: str) -> float:
         """Seconds that those who wait there for a load are expected to wait longer if a request of this model, which is ready, goes first.
@@ -294,6 +311,11 @@ class Costs:
 
     def __repr__(self) -> str:
         return f"<Costs at {self.now:.3f} s, {self.demand!r}>"
+
+
+def mean_queue(busy: float) -> float:
+    """Requests at a worker whose slots are asked for that share of their time (M/M/1), also where that is more than all."""
+    return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
 
 
 def drain_s(service_s: float, slots: int) -> float:

@@ -21,7 +21,7 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from roost.placement.candidate import Candidate
-from roost.placement.costs import BUSIEST
+from roost.placement.costs import BUSIEST, mean_queue
 from roost.placement.memory import Victim
 from roost.placement.plans.plan import Ground, Plan, Wish
 from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
@@ -84,7 +84,7 @@ class Housing(Plan):
             if gap >= LEAST_GAP and (copy := self._copy(request.model, other, gap / busy)) is not None:
                 yield copy
             if may_exchange and gap >= 2 * LEAST_GAIN:
-                yield from self._exchanges(home, other, gap)
+                yield from self._exchanges(home, other)
 
     def _is_stuck(self, home: Candidate) -> bool:
         """Whether nothing else relieves it: no copies that take its requests, no models that wait for memory and change who lives where."""
@@ -123,15 +123,20 @@ class Housing(Plan):
             return False
         return costs.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * costs.share_of(there, model)
 
-    def _exchanges(self, home: Candidate, other: Candidate, gap: float) -> Iterator[_Change]:
+    def _exchanges(self, home: Candidate, other: Candidate) -> Iterator[_Change]:
+        """Each is priced by how much shorter both queues get together: one that only moves the crowd spares nothing."""
         costs = self._costs
+        busy, busy_there = costs.busy_share(home), costs.busy_share(other)
         for goes, comes in product(self._movable(home), self._movable(other)):
             relief = costs.share_of(home, goes.model) - costs.share_of(home, comes.model)
-            gain = min(relief, gap - costs.share_of(other, goes.model) + costs.share_of(other, comes.model))
-            if gain < LEAST_GAIN or not (self._fits(goes.model, other, comes) and self._fits(comes.model, home, goes)):
+            burden = costs.share_of(other, goes.model) - costs.share_of(other, comes.model)
+            if min(relief, busy - busy_there - burden) < LEAST_GAIN:
                 continue
+            shorter = mean_queue(busy) + mean_queue(busy_there) - mean_queue(busy - relief) - mean_queue(busy_there + burden)
+            if shorter <= 0 or not (self._fits(goes.model, other, comes) and self._fits(comes.model, home, goes)):
+                continue
+            spared = shorter / mean_queue(busy)
             loads_s = costs.estimates.whole_load_s(other, goes.model) + costs.estimates.whole_load_s(home, comes.model)
-            spared = gain / (gain + max(0.0, 1.0 - costs.busy_share(home)))  # waits are as 1 / (1 - busy)
             wishes = Wish(other.node_id, goes.model, in_place_of=(comes.model,)), Wish(home.node_id, comes.model, in_place_of=(goes.model,))
             yield _Change(EXCHANGE_CAUTION * (loads_s + goes.cost_s + comes.cost_s) / spared, wishes)
 

@@ -18,6 +18,7 @@ LOOKAHEAD_S = 0.1
 # A slot that waits for its report to be answered loses about 10 ms: a twentieth of an answer of 0.2 s, and in a busy cluster a quarter more
 # waiting. So where there is a line, and no better worker is left without a request, a worker whose slots free so soon has its next one.
 NEXT_IN_LINE_S = 0.3
+UNTIL_TOLD_S = 0.01  # between two looks for the report that tells what a load has put out
 UNLUCKY = 1.0  # standard deviations, of how many slots free in that time
 # However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
 DEEPEST_QUEUE = 128
@@ -46,6 +47,8 @@ class LateBinding:
             return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
         if waiting.is_for_load:
             return None
+        if not cost.load_s and self._costs.may_be_leaving(candidate, request.model):  # it would be loaded again, in place of a third
+            return Patience(UNTIL_TOLD_S, cost)
         if waiting.backlog:  # they are served first, whatever room there is for its priority
             return Patience(max(LOOKAHEAD_S, cost.queue_s), cost)
         if cost.load_s and self._is_ready_for(request):  # whoever is free first, the copy or another, can have it then
