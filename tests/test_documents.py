@@ -209,6 +209,7 @@ def test_make_help_lists_every_target() -> None:
             pytest.param(each, marks=pytest.mark.theory)
             for each in ("recording --workers 10", "rpc --rounds 2", "security --rounds 2 --concurrency 4", "gossip --members 5 20")
         ),
+        pytest.param("steadiness --minutes 1 --seeds 1", marks=pytest.mark.theory),
         pytest.param(
             "fronts --rounds 1 --turn 0.1",
             marks=[pytest.mark.theory, pytest.mark.skipif(not shutil.which("grpc_cpp_plugin"), reason="needs gRPC for C++")],

@@ -1,0 +1,107 @@
+"""Whether placement comes to rest, and comes back: `python bench/bench_steadiness.py [--minutes 10] [--seeds 3] [--real]`.
+
+- Loads in each minute, simulated, of the closed loops of `bench_policies.py` whose models fit: with a steady popularity, and with one in
+  which the coldest model becomes the hottest each minute. The first minute, which fills the memory, is left out.
+- Waits before and after ten seconds of twice the rate, simulated, in its regime `A burst`: twice as many models as fit.
+- `--real`: 8 models on 6 worker processes with one slot and room for one, whose slots are asked for a third of their time. There loads that
+  put out each other's models would leave no time to serve anybody.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from statistics import fmean, median
+from typing import NamedTuple
+
+from policy_workloads import BASELINE, OVERCOMMITTED, peer
+
+from roost.cli.experiments.counted import summarized
+from roost.cli.experiments.live import run_measured
+from roost.cli.experiments.plan import CENTRAL, Plan, Setup
+from roost.placement.registry import DEFAULT_POLICY
+from roost.sim.tournament.regimes import BURST_S, Regime
+
+MINUTE_S = 60.0
+FITTING = {"8 on 8": (8, 2), "6 on 12": (6, 3)}  # models, and spaces of each worker
+BACK_WITHIN_S, LOOKED_AT_S = 20.0, 10.0
+CHURNING = Setup(workers=6, slots=1, places=1, models=8, zipf=0.6, rate=11.4, time_scale=2.5, output_tokens=2)
+
+
+class Row(NamedTuple):
+    """What was measured, by seed."""
+
+    what: str
+    unit: str
+    values: Sequence[float]
+
+    def __str__(self) -> str:
+        return f"{self.what}: {median(self.values):.1f} {self.unit} ({', '.join(f'{each:.1f}' for each in self.values)})"
+
+
+class TwoMinutes(Regime):
+    """Long enough to see what comes after a burst in its middle."""
+
+    @property
+    def duration_s(self) -> float:
+        return 2 * MINUTE_S
+
+
+def loads_a_minute(name: str, seed: int, minutes: int, *, drifts: bool) -> float:
+    """After the first minute. A run that is cut short has begun as the long one does."""
+    workload = peer(name, *FITTING[name], drifts_every_s=MINUTE_S if drifts else 0.0)
+    first, all_of_them = (workload.build(DEFAULT_POLICY, seed).run(duration_s=each * MINUTE_S).totals["loads"] for each in (1, 1 + minutes))
+    return (all_of_them - first) / minutes
+
+
+def around_the_burst(seed: int) -> tuple[float, float, float]:
+    """Mean seconds to the first token of those who came before it, in it, and in LOOKED_AT_S from BACK_WITHIN_S after its end."""
+    regime = TwoMinutes(**asdict(OVERCOMMITTED["A burst"]))
+    begins_s = regime.duration_s / 2
+    back_s = begins_s + BURST_S + BACK_WITHIN_S
+    run = regime.simulation(DEFAULT_POLICY, seed).run(duration_s=regime.duration_s)
+    served = [each for each in run.ledger.records() if each.is_served]
+
+    def mean_s(since_s: float, until_s: float) -> float:
+        return fmean(each.ttft_s for each in served if since_s <= each.arrival_s < until_s)
+
+    return mean_s(LOOKED_AT_S, begins_s), mean_s(begins_s, begins_s + BURST_S), mean_s(back_s, back_s + LOOKED_AT_S)
+
+
+def simulated(seeds: range, minutes: int) -> Iterator[Row]:
+    for name in FITTING:
+        for drifts in (False, True):
+            rates = [loads_a_minute(name, seed, minutes, drifts=drifts) for seed in seeds]
+            yield Row(f"{name}, {'a drift each minute' if drifts else 'steady'}", "loads a minute", rates)
+    around = zip(*map(around_the_burst, seeds), strict=True)
+    for when, waits_s in zip(("before it", "in it", f"{BACK_WITHIN_S:g} s after it"), around, strict=True):
+        yield Row(f"A burst, {when}", "s to the first token", waits_s)
+
+
+def real(seeds: range) -> Iterator[Row]:
+    """The policies take turns."""
+    waits: dict[str, list[float]] = {DEFAULT_POLICY: [], BASELINE: []}
+    for seed in seeds:
+        for policy, found in waits.items():
+            record, _ = asyncio.run(run_measured(Plan(CENTRAL, replace(CHURNING, policy=policy), seed)))
+            found.append(summarized(record).ttft_p95_s / CHURNING.load_s)
+    return (Row(f"8 on 6, real processes, {policy}", f"loads of {CHURNING.load_s:.2f} s at p95", found) for policy, found in waits.items())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Whether placement comes to rest, and comes back after a burst.")
+    parser.add_argument("--minutes", type=int, default=10, help="of simulated time in which loads are counted")
+    parser.add_argument("--seeds", type=int, default=3, help="runs of each")
+    parser.add_argument("--real", action="store_true", help="real processes instead: a minute for each seed and policy")
+    parser.add_argument("--json", action="store_true", help="one JSON object for each line")
+    asked = parser.parse_args()
+    seeds = range(1, asked.seeds + 1)
+    for row in real(seeds) if asked.real else simulated(seeds, asked.minutes):
+        print(json.dumps(row._asdict()) if asked.json else row, flush=True)
+
+
+if __name__ == "__main__":
+    main()
