@@ -34,14 +34,14 @@ from rich.table import Table
 from roost.placement.costs import RESIDENCY_LOADS
 from roost.placement.registry import policy_names
 from roost.placement.terms import LONGEST_WAIT_S
-from roost.placement.turns import turn_s
+from roost.placement.turns import DUE_WITHIN, turn_s
 from roost.sim.central import CentralPlane
 from roost.sim.summary import quantile
 from roost.sim.tournament.judging import MARGIN, NOTICEABLE_S
 
 # How long a request waits at most in `12 on 8`: until its model's turn has come; for one load that was due before it on its worker (only
 # four models are absent at a time), and until what that loaded may leave; for its own load; and for the others of its line.
-TURN_S = turn_s(PEER_LOAD_S, PEER_SERVICE_S, 2, 12 / 8, LONGEST_WAIT_S)
+TURN_S = turn_s(PEER_LOAD_S, PEER_SERVICE_S, 2, 12 / 8, DUE_WITHIN * LONGEST_WAIT_S)
 WORST_S = TURN_S + (1 + RESIDENCY_LOADS + 1) * PEER_LOAD_S + 32 * PEER_SERVICE_S
 
 

@@ -7,7 +7,7 @@ import math
 import pytest
 from placement_cases import GB, Case, timings, worker
 
-from roost.placement.turns import SHORTEST_TURN_S, turn_s
+from roost.placement.turns import MOST_CYCLES, SHORTEST_TURN_S, turn_s
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
 
@@ -23,18 +23,18 @@ MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
     ids=["never hasty", "two loads where the models fit", "each space serves two in turn", "what runs must end first"],
 )
 def test_a_turn_is_a_fair_cycle(load_s: float, service_s: float, slots: int, models_per_space: float, expected_s: float) -> None:
-    assert turn_s(load_s, service_s, slots, models_per_space, longest_wait_s=0.0) == pytest.approx(expected_s)
+    assert turn_s(load_s, service_s, slots, models_per_space, stretches_to_s=0.0) == pytest.approx(expected_s)
 
 
 @pytest.mark.parametrize(
-    ("models_per_space", "longest_wait_s", "expected_s"),
-    [(1.0, 30.0, 2.0), (1.5, 30.0, 2 * 3.0), (2.0, 30.0, 3 * 4.0), (5.0, math.inf, 3 * 10.0), (5.0, 30.0, 15.0), (10.0, 30.0, 20.0)],
+    ("models_per_space", "stretches_to_s", "expected_s"),
+    [(1.0, 30.0, 2.0), (1.5, 30.0, 2 * 3.0), (2.0, 30.0, 3 * 4.0), (5.0, math.inf, 3 * 10.0), (5.0, 15.0, 15.0), (10.0, 15.0, 20.0)],
     ids=["just fit", "half as many more", "twice as many", "three at most", "due long before anybody gives up", "one at least"],
 )
 def test_the_further_models_outnumber_spaces_the_more_cycles_a_turn_is(
-    models_per_space: float, longest_wait_s: float, expected_s: float
+    models_per_space: float, stretches_to_s: float, expected_s: float
 ) -> None:
-    assert turn_s(1.0, 0.5, 1, models_per_space, longest_wait_s) == pytest.approx(expected_s)
+    assert turn_s(1.0, 0.5, 1, models_per_space, stretches_to_s) == pytest.approx(expected_s)
 
 
 def test_models_that_wait_count_and_those_on_several_workers_count_once() -> None:
@@ -43,3 +43,12 @@ def test_models_that_wait_count_and_those_on_several_workers_count_once() -> Non
     one_turn_s = 1.5 * 2.0 + 0.1
     assert case.placer.turn_s("llama-7b", 0, 0.0, 1.0) == pytest.approx(4.0), "two models in four spaces"
     assert case.placer.turn_s("llama-7b", 6, 0.0, 1.0) == pytest.approx(8 / 4 * one_turn_s)
+
+
+@pytest.mark.parametrize(("waited_for", "cycles"), [(["phi-2"], 1.0), (["a", "b", "c"], MOST_CYCLES)], ids=["all fit", "too many"])
+def test_lines_for_slots_make_no_turn_longer_by_cycles_where_all_models_fit(waited_for: list[str], cycles: float) -> None:
+    full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": MEASURED, "slots": 1}
+    placer = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full)]).placer
+    for model in waited_for:
+        placer.demand.waits(model)
+    assert placer.turn_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(cycles * 2 * (1.5 * 2.0 + 0.1))

@@ -28,15 +28,17 @@ DUE_WITHIN = 0.5  # of the longest wait
 COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again after that
 
 
-def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float, longest_wait_s: float) -> float:
-    """How long the first of a line waits at most before its model's load is due; it would be refused after `longest_wait_s`."""
+def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float, stretches_to_s: float) -> float:
+    """How long the first of a line waits at most before its model's load is due. More cycles than one come to `stretches_to_s` at most."""
     cycle_s = models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots))
     cycles = 1.0 + (MOST_CYCLES - 1.0) * min(1.0, models_per_space - 1.0)
-    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, cycle_s, min(cycles * cycle_s, DUE_WITHIN * longest_wait_s))
+    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, cycle_s, min(cycles * cycle_s, stretches_to_s))
 
 
 class Turns:
-    """State: the models that are in memory somewhere and the spaces there are, counted `as_of` then."""
+    """State: the models that are in memory somewhere, the spaces there are, and whether those and the ones that are waited for would fit
+    into them; counted `as_of` then.
+    """
 
     def __init__(self, fleet: Fleet, estimates: Estimates) -> None:
         self._fleet = fleet
@@ -44,16 +46,17 @@ class Turns:
         self._as_of = -math.inf
         self._held: set[str] = set()
         self._spaces = 0.0
+        self._all_fit = True
 
     def turn_s(self, model: str, waiting: int, longest_wait_s: float, now: float) -> float:
-        """For the model's line, with lines for so many models `waiting`."""
+        """For the model's line, with lines for so many models `waiting`, whose requests are refused after `longest_wait_s`."""
         for group in self._fleet.groups_for(model):
             some = group.members[0]
             if not 0 <= now - self._as_of <= COUNTED_FOR_S:
                 self._count(now)
             models_per_space = (len(self._held) + waiting) / max(1.0, self._spaces)
             load_s, service_s = self._estimates.whole_load_s(some, model), self._estimates.own_service_s(some, model)
-            return turn_s(load_s, service_s, some.state.slots, models_per_space, longest_wait_s)
+            return turn_s(load_s, service_s, some.state.slots, models_per_space, 0.0 if self._all_fit else DUE_WITHIN * longest_wait_s)
         return SHORTEST_TURN_S
 
     def _count(self, now: float) -> None:
@@ -64,6 +67,7 @@ class Turns:
             held_bytes = sum(status.size_bytes for status in models.values())
             self._spaces += max(1.0, len(models) * capacity / held_bytes if held_bytes and capacity else len(models))
             self._held.update(candidate.ready)
+        self._all_fit = len(self._held.union(self._estimates.demand.lines)) <= self._spaces
 
     def __repr__(self) -> str:
         return f"<Turns {len(self._held)} models in {self._spaces:.1f} spaces>"
