@@ -153,9 +153,7 @@ def bars(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
         ours = get(name)
         others = [result for (workload, policy), result in results.items() if workload == name and policy not in {"expected-wait", BOUND}]
         others = [result for result in others if ours and result.failed <= ours.failed]
-        # In a closed loop clients who wait for a crowded model ask for no others: half of the requests can be fast because others are slow.
-        measures = ("mean_s", "p95_s", "p99_s") if name in CLOSED else ("mean_s", "p50_s", "p95_s", "p99_s")
-        for measure in measures if ours and others else ():
+        for measure in ("mean_s", "p50_s", "p95_s", "p99_s") if ours and others else ():
             best = min(others, key=lambda result: float(getattr(result, measure)))
             own_s, best_s = float(getattr(ours, measure)), float(getattr(best, measure))
             told = f"{name}: {measure[:-2]} {own_s:.3f} s, best or within a tenth of the best ({best.policy}, {best_s:.3f})"

@@ -90,7 +90,7 @@ def test_nobody_is_sent_to_a_model_that_is_being_put_out_before_the_worker_has_t
 
 
 @pytest.mark.parametrize(("memory_gb", "is_bound"), [(18, False), (31, True)], ids=["full", "room for all"])
-def test_a_load_that_a_worker_was_told_of_holds_requests_back_only_where_it_needs_room(memory_gb: int, is_bound: bool) -> None:
+def test_a_load_that_a_worker_was_told_of_holds_requests_back_only_where_it_needs_room(memory_gb: int, *, is_bound: bool) -> None:
     desk = Desk(holding("w", "phi-2", slots=4, memory_capacity_bytes=memory_gb * GB))
     desk.case.placer.told_to_load("w", "llama-7b", 0.0)
     assert desk.ask("r", "phi-2", now=0.01) == is_bound

@@ -154,7 +154,7 @@ def test_where_nobody_has_measured_how_long_a_request_takes_it_counts_whether_th
 @pytest.mark.parametrize(
     ("left_s", "memory_gb", "is_bought"), [(9.0, 20, True), (4.0, 20, False), (9.0, 15, False)], ids=["early", "late", "in another's way"]
 )
-def test_with_memory_for_all_the_first_of_a_crowd_tell_how_many_will_come(left_s: float, memory_gb: int, is_bought: bool) -> None:
+def test_with_memory_for_all_the_first_of_a_crowd_tell_how_many_will_come(left_s: float, memory_gb: int, *, is_bought: bool) -> None:
     room = {"slots": 8, "timings": timings(llama_7b=(0.0, 10.0)), "memory_capacity_bytes": memory_gb * GB}
     ground = Ground(held("w1", loading={"llama-7b": left_s}, **room), held("w2", **room), held("w3", **room))
     assert (ground.asked(10.0, BEGAN, backlog=1) is not None) == is_bought

@@ -45,8 +45,10 @@ class LateBinding:
             return Patience(LOOKAHEAD_S, cost)
         if not candidate.has_or_loads(request.model):
             return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
-        if waiting.is_for_load:
-            return None
+        return None if waiting.is_for_load else self._patience_for_slot(request, waiting, candidate, cost)
+
+    def _patience_for_slot(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
+        """Until the worker, which has the model or is loading it, would start it soon."""
         if not cost.load_s and self._costs.may_be_leaving(candidate, request.model):  # it would be loaded again, in place of a third
             return Patience(UNTIL_TOLD_S, cost)
         if waiting.backlog:  # they are served first, whatever room there is for its priority
