@@ -31,8 +31,8 @@ from policy_workloads import ARENA_BUDGETS, BASELINE, BOUND, CLOSED, PEER_LOAD_S
 from rich.console import Console
 from rich.table import Table
 
-from roost.placement.costs import RESIDENCY_LOADS
 from roost.placement.registry import policy_names
+from roost.placement.rooms import RESIDENCY_LOADS
 from roost.placement.terms import LONGEST_WAIT_S
 from roost.placement.turns import DUE_WITHIN, turn_s
 from roost.sim.central import CentralPlane

@@ -13,10 +13,10 @@ from placement_cases import GB, Case, timings, worker
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
-from roost.placement.costs import BEGINS_WITHIN_S
 from roost.placement.decision import Action, Decision
 from roost.placement.dispatcher import RETRY_S, Dispatcher
 from roost.placement.request import PlacementRequest
+from roost.placement.rooms import BEGINS_WITHIN_S
 from roost.placement.turns import MOST_CYCLES
 from roost.placement.waiting_line import Ticket
 

@@ -1,63 +1,28 @@
-"""What each worker would cost a request, and what making room there would cost others.
-
-State: the time of the decision under way, and for each candidate what it could put out and how busy its models keep it, worked out again
-after a report or VICTIMS_FOR_S.
-A worker puts out models that nobody uses before models in use, and the cheapest of them first, as its own cache does (`worth_of_bytes`).
-"""
+"""What each worker would cost a request, and what others would lose by it: by the room that is made, and by the slots that are taken."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 
-from roost.cluster.names import MAX_NAMED_VICTIMS
-from roost.cluster.values import value
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
-from roost.placement.demand import cost_of_absence_s
 from roost.placement.estimate import Estimate
-from roost.placement.estimates import Estimates
-from roost.placement.fleet import Fleet
-from roost.placement.memory import Residents, Room, Victim, Weighed
+from roost.placement.memory import Room
 from roost.placement.occupancy import ahead_and_free
 from roost.placement.request import PlacementRequest
+from roost.placement.rooms import Rooms
 
-VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
-BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
 # The first token comes after the prompt is read: 0.1 s of a request of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
-# A model that was loaded stays for this many of its loads while requests wait for it in the decider, where its worker cannot see them.
-RESIDENCY_LOADS = 0.5
-COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # what a copy replaces is away while that is loaded and stays, and while it is loaded again
 BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`, is continued by its tangent: it ends at 1
-# Copies that are busy for a larger share of their slots would let requests wait if one of them left.
-SPARE_SHARE = 0.8
 # Who loses a slot while their model loads cannot go elsewhere any more, and such waits are the longest there are where loads are short.
 OVERTAKEN_COUNTS = 2.0
 
-
-@value
-class Use:
-    """How a model is asked for: requests a second, seconds that each would hold a slot of one worker, and copies that are ready."""
-
-    rate: float
-    service_s: float
-    copies: int
-
-
 Priced = tuple[Cost, Estimate]
-NO_ROOM_NEEDED = Room(0.0, 0.0, 0.0)
-_new_tuple = tuple.__new__  # half the time of the class that wraps it
 
 
-class Costs:
-    """Mutable, one owner (the placer), which sets `now` before each decision."""
-
-    def __init__(self, fleet: Fleet, estimates: Estimates) -> None:
-        self.estimates = estimates
-        self.demand = estimates.demand
-        self.now = 0.0
-        self._fleet = fleet
+class Costs(Rooms):
+    """Mutable, one owner (the placer). Has no state beside that of its rooms."""
 
     def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
         """What the request would cost there, if it went there now, and the estimate that this is based on.
@@ -93,81 +58,6 @@ class Costs:
         timing = candidate.state.timings.get(model)
         return 0.0 if timing is None else timing.prompt_token_s
 
-    def has_room(self, candidate: Candidate, model: str) -> bool:
-        """Whether the model fits beside all that is there."""
-        return self.estimates.size_bytes(candidate, model) <= self.free_bytes(candidate)
-
-    def unmissed_bytes(self, candidate: Candidate) -> float:
-        """Memory that is free, or held by what could leave now and nobody would miss: copies that the demand no longer pays for."""
-        return self.free_bytes(candidate) + sum(each.size_bytes for each in self.victims(candidate) if not each.is_held and not each.cost_s)
-
-    def spare_copies(self, candidate: Candidate, model: str) -> tuple[str, ...]:
-        """What had best leave for the model, and the worker cannot know: idle copies of which others have enough."""
-        if self.has_room(candidate, model):
-            return ()
-        return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))  # who expects a request, last
-
-    def may_be_leaving(self, candidate: Candidate, model: str) -> bool:
-        """Whether the model, which is ready there by the last report, may be put out for a load that was just decided."""
-        reserved, models = candidate.reserved, candidate.state.models
-        if reserved.by_model.keys() <= models.keys() or (short := -self.free_bytes(candidate)) <= 0:
-            return False
-        if not any(each.model not in models and self.now < each.made_at + BEGINS_WITHIN_S for each in reserved.open.values()):
-            return False
-        if reserved.loads:  # a plan may have named any
-            return True
-        for victim in self._leaving(candidate):
-            if victim.model == model or victim.is_held:  # which of those in use goes, only the worker knows
-                return True
-            short -= victim.size_bytes
-            if short <= 0:
-                break
-        return False
-
-    def room(self, candidate: Candidate, model: str) -> Room:
-        """What has to happen on the worker before it can load a model that is not there."""
-        size, is_copy = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
-        rooms = self._weighed(candidate).rooms
-        room = rooms.get((size, is_copy))
-        if room is None:
-            short = size - self.free_bytes(candidate)
-            room = rooms[size, is_copy] = NO_ROOM_NEEDED if short <= 0 or not size else self._room(candidate, short, is_copy=is_copy)
-        return room
-
-    def _weighed(self, candidate: Candidate) -> Weighed:
-        """What is known of its loads; its parts may be based on what was worked out VICTIMS_FOR_S before."""
-        weighed = candidate.weighed
-        if weighed is None or not 0 <= self.now - weighed.as_of <= VICTIMS_FOR_S:
-            weighed = candidate.keep_weighed(Weighed(self.now))
-        return weighed
-
-    def _room(self, candidate: Candidate, short: float, *, is_copy: bool) -> Room:
-        """For so many bytes more than are free."""
-        memory_s = eviction_s = freed_slots = 0.0
-        for victim in self._leaving(candidate) if candidate.reserved.by_model else self.victims(candidate):
-            short -= victim.size_bytes
-            eviction_s += self._lost_to_copy_s(candidate, victim.model) if is_copy else victim.cost_s
-            memory_s = max(memory_s, victim.leaves_in_s)
-            freed_slots += victim.busy_slots
-            if short <= 0:
-                break
-        return Room(memory_s, eviction_s, freed_slots)
-
-    def _leaving(self, candidate: Candidate) -> Iterator[Victim]:
-        """Its victims, last those for which requests are on their way; then what the worker was told to load since its last report."""
-        reserved = candidate.reserved.by_model
-        for victim in self.victims(candidate):
-            if victim.is_held or victim.model not in reserved:
-                yield victim
-        for victim in self.victims(candidate):
-            if victim.model in reserved and not victim.is_held:
-                yield victim._replace(leaves_in_s=self.estimates.own_service_s(candidate, victim.model))
-        for model in reserved:
-            if model not in candidate.state.models:
-                load_s = self.estimates.whole_load_s(candidate, model)
-                size, cost_s = self.estimates.size_bytes(candidate, model), self.absence_s(candidate, model)
-                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(self._use(candidate, model)))
-
     def taken_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
         """What a request takes of the cluster: a slot's time; if it `loads` the model, that time too, and what others lose by it."""
         service_s = self.estimates.own_service_s(candidate, model)
@@ -176,51 +66,6 @@ class Costs:
     def load_taken_s(self, candidate: Candidate, model: str) -> float:
         """What a load takes of the cluster: its time, and what whoever wants the models that leave for it is expected to wait."""
         return self.estimates.whole_load_s(candidate, model) + self.room(candidate, model).eviction_s
-
-    def free_bytes(self, candidate: Candidate) -> float:
-        """Memory that nothing holds and no decision under way will take; infinite where the worker has no bound."""
-        state = candidate.state
-        if not state.memory_capacity_bytes:
-            return math.inf
-        free, models = state.memory_capacity_bytes - state.memory_used_bytes, state.models
-        if candidate.has_unsized:
-            for status in models.values():
-                if not status.size_bytes:  # it waits for memory
-                    free -= self.estimates.size_bytes(candidate, status.name)
-        for model in candidate.reserved.by_model:
-            if model not in models:
-                free -= self.estimates.size_bytes(candidate, model)
-        return free
-
-    def victims(self, candidate: Candidate) -> tuple[Victim, ...]:
-        """What the worker could put out, first to go first."""
-        return self._residents(candidate).victims
-
-    def absence_s(self, candidate: Candidate, model: str) -> float:
-        """Seconds that others are expected to wait if the model leaves the worker."""
-        return self._absence_s(candidate, model, self._use(candidate, model))
-
-    def _lost_to_copy_s(self, candidate: Candidate, model: str) -> float:
-        """The same if a copy of another model takes its place, which only makes a line shorter. Where this one has a line, too, or
-        is in use and nowhere else, memory is scarce: it is away for COPY_LOADS, and until what runs in its next place has ended.
-        """
-        waiting, use, status = self.demand.waiting(model), self._use(candidate, model), candidate.state.models.get(model)
-        if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
-            return self._absence_s(candidate, model, use)
-        away_s = COPY_LOADS * self.estimates.whole_load_s(candidate, model) + drain_s(use.service_s, candidate.state.slots)
-        return cost_of_absence_s(use.rate, away_s, waiting) / max(1, use.copies)
-
-    def _absence_s(self, candidate: Candidate, model: str, use: Use) -> float:
-        rate, service_s, copies = use.rate, use.service_s, use.copies
-        if copies > 1:
-            if copies - 1 >= rate * service_s / candidate.state.slots / SPARE_SHARE:
-                return 0.0
-            rate /= copies
-        return cost_of_absence_s(rate, self.estimates.whole_load_s(candidate, model))
-
-    def _use(self, candidate: Candidate, model: str) -> Use:
-        rate = self.demand.rate(model, self.now)
-        return Use(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float, room: Room) -> float:
         """Seconds that those who ask within one load are expected to wait for the slots of those that stay, if the model comes there.
@@ -258,57 +103,6 @@ class Costs:
         others = ((lines[other], uses(candidate, other)) for other in lines.keys() & candidate.state.models.keys() if other != model)
         return math.fsum(waiting * use.service_s / max(1, use.copies) for waiting, use in others) / candidate.state.slots
 
-    def busy_share(self, candidate: Candidate) -> float:
-        """The share of its slots that the demand for the models that are there, or are on their way, keeps busy on average."""
-        weighed = self._weighed(candidate)
-        if weighed.busy_slots is None:
-            weighed.busy_slots = self._busy_slots(candidate)
-        return weighed.busy_slots / candidate.state.slots
-
-    def share_of(self, candidate: Candidate, model: str) -> float:
-        """What one copy of the model adds to `busy_share`, or would."""
-        return _busy_slots(self._use(candidate, model)) / candidate.state.slots
-
-    def _busy_slots(self, candidate: Candidate) -> float:
-        """Slots that the demand for the models that are there, or are on their way, keeps busy on average."""
-        models = candidate.state.models
-        coming = math.fsum([_busy_slots(self._use(candidate, name)) for name in candidate.reserved.by_model if name not in models])
-        return self._residents(candidate).busy_slots + coming
-
-    def _residents(self, candidate: Candidate) -> Residents:
-        residents = candidate.residents
-        if residents is None or not 0 <= self.now - residents.as_of <= VICTIMS_FOR_S:
-            residents = candidate.keep_residents(self._count_residents(candidate))
-        return residents
-
-    def _count_residents(self, candidate: Candidate) -> Residents:
-        victims: list[Victim] = []
-        spare: list[tuple[float, str]] = []
-        busy: list[float] = []
-        lines, has_bounds = self.demand.lines, bool(self._fleet.bounded())
-        for model, status in candidate.state.models.items():
-            use, size = self._use(candidate, model), status.size_bytes
-            busy.append(_busy_slots(use))
-            if status.is_pinned or not size:
-                continue
-            if model in candidate.ready:
-                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now) if model in lines else 0.0
-            else:
-                leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
-            if status.in_flight or status.queued:
-                leaves_in_s = max(leaves_in_s, use.service_s)
-            is_held, cost_s = leaves_in_s > 0 or (has_bounds and self._fleet.must_keep(model)), self._absence_s(candidate, model, use)
-            victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s, busy[-1])))
-            if not is_held and not cost_s and use.copies > 1:
-                spare.append((use.rate / use.copies**2, model))
-        names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])
-        return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
-
-    def stays_until(self, candidate: Candidate, model: str) -> float:
-        """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""
-        since = candidate.ready_since.get(model)
-        return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
-
     def __repr__(self) -> str:
         return f"<Costs at {self.now:.3f} s, {self.demand!r}>"
 
@@ -316,13 +110,3 @@ class Costs:
 def mean_queue(busy: float) -> float:
     """Requests at a worker whose slots are asked for that share of their time (M/M/1), also where that is more than all."""
     return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
-
-
-def drain_s(service_s: float, slots: int) -> float:
-    """Until the last of so many exponential times has ended."""
-    return service_s * (1.0 + math.log(slots))
-
-
-def _busy_slots(use: Use) -> float:
-    """Slots of one of the holders that the demand for a model keeps busy, or would where there is none."""
-    return use.rate * use.service_s / (use.copies or 1)

@@ -11,10 +11,10 @@ import math
 from statistics import fmean
 from typing import Final
 
-from roost.placement.costs import SPARE_SHARE
 from roost.placement.demand import WINDOW_S
 from roost.placement.peaks import SlidingPeak
 from roost.placement.plans.plan import Ground
+from roost.placement.rooms import SPARE_SHARE
 
 PEAK_FOR_S: Final = 300.0
 LEAST_REQUESTS: Final = 0.1  # within the window of the demand: a model that was asked for once counts for a minute

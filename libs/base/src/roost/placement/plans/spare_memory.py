@@ -26,12 +26,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from roost.placement.candidate import Candidate
-from roost.placement.costs import SPARE_SHARE
 from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Ground, Plan, Wish
 from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
+from roost.placement.rooms import SPARE_SHARE
 from roost.placement.spare import Spare
 
 PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from roost.placement.costs import RESIDENCY_LOADS
 from roost.placement.demand import WINDOW_S, Demand, cost_of_absence_s
+from roost.placement.rooms import RESIDENCY_LOADS
 from roost.worker.core.residency import Residency
 
 Rank = tuple[float, ...]
