@@ -45,7 +45,10 @@ class LateBinding:
             return Patience(LOOKAHEAD_S, cost)
         if not candidate.has_or_loads(request.model):
             return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
-        return None if waiting.is_for_load else self._patience_for_slot(request, waiting, candidate, cost)
+        begins_at_once = not (cost.queue_s or cost.load_s or waiting.backlog)
+        if waiting.is_for_load or (begins_at_once and candidate.reserved.by_model.keys() <= candidate.state.models.keys()):
+            return None
+        return self._patience_for_slot(request, waiting, candidate, cost)
 
     def _patience_for_slot(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
         """Until the worker, which has the model or is loading it, would start it soon."""
