@@ -1,4 +1,4 @@
-"""Every example of docs/clients.md, as it stands, against one gateway; only ports and the place of the contract are filled in."""
+"""Every example of docs/clients.md, as it stands, against a gateway; only ports and the place of the contract are filled in."""
 
 from __future__ import annotations
 
@@ -45,30 +45,41 @@ class Ground:
 
 
 @pytest.fixture(scope="module")
-def ground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ground]:
-    folder = tmp_path_factory.mktemp("clients")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    folder = tmp_path_factory.mktemp("cluster")
     (folder / "models.toml").write_text(MODELS)
-    (folder / "proto").symlink_to(ROOT / "proto")
     cluster = LocalCluster(folder, folder / "models.toml")
-    http_port, port, envoy_port = free_port(), free_port(), free_port()
-    ports = {"8080": http_port, "9080": port, "9000": cluster.port, "10000": envoy_port}
-    for name in EXAMPLES.keys() - ELSEWHERE:
-        (folder / name).write_text(example(name, ports))
     try:
         cluster.start_coordinator()
         cluster.start_worker("worker-1")
         cluster.await_live(1)
-        flags = ["--http-port", str(http_port), "--port", str(port), "--metrics-port", "0", "--cluster", cluster.address]
-        with (folder / "gateway.log").open("wb") as log:
-            gateway = subprocess.Popen([sys.executable, "-m", "roost.gateway", *flags], stdout=log, stderr=log, env=clean_environment())
-        try:
-            await_port(port, gateway)
-            yield Ground(folder, envoy_port)
-        finally:
-            gateway.terminate()
-            assert gateway.wait() == 0, (folder / "gateway.log").read_text()
+        yield cluster
     finally:
         cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def ground(request: pytest.FixtureRequest, cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ground]:
+    """Its gateway serves gRPC by the front that the test names, or by the default one."""
+    folder = tmp_path_factory.mktemp("clients")
+    (folder / "proto").symlink_to(ROOT / "proto")
+    http_port, port, envoy_port = free_port(), free_port(), free_port()
+    ports = {"8080": http_port, "9080": port, "9000": cluster.port, "10000": envoy_port}
+    for name in EXAMPLES.keys() - ELSEWHERE:
+        (folder / name).write_text(example(name, ports))
+    flags = ["--http-port", str(http_port), "--port", str(port), "--metrics-port", "0", "--cluster", cluster.address]
+    flags += ["--front", request.param] if hasattr(request, "param") else []
+    with (folder / "gateway.log").open("wb") as log:
+        gateway = subprocess.Popen([sys.executable, "-m", "roost.gateway", *flags], stdout=log, stderr=log, env=clean_environment())
+    try:
+        await_port(port, gateway)
+        yield Ground(folder, envoy_port)
+    finally:
+        gateway.terminate()
+        assert gateway.wait() == 0, (folder / "gateway.log").read_text()
+
+
+by_each_front = pytest.mark.parametrize("ground", ["native", "grpc"], indirect=True)
 
 
 def test_every_example_is_run_here() -> None:
@@ -89,6 +100,7 @@ def test_python(name: str, ground: Ground) -> None:
     assert SAID in ground.run(sys.executable, str(program))
 
 
+@by_each_front
 def test_node(ground: Ground) -> None:
     need("node", "npm")
     ground.run("npm", "install", "--no-audit", "--no-fund", "--silent", "@grpc/grpc-js", "@grpc/proto-loader")
@@ -96,6 +108,7 @@ def test_node(ground: Ground) -> None:
 
 
 @pytest.mark.theory  # its library takes a compiler half a minute
+@by_each_front
 def test_cpp(ground: Ground) -> None:
     need("protoc", "grpc_cpp_plugin", "g++", "pkg-config")
     assert SAID in ground.run("bash", "build.sh")
