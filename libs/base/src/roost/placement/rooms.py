@@ -3,7 +3,7 @@
 State: the time of the decision under way, and for each candidate what it could put out and how busy its models keep it, worked out again
 after a report or VICTIMS_FOR_S.
 A worker puts out models that nobody uses before models in use. Among these it is taken to choose the one whose absence costs least for each
-byte, as it does with `--eviction cost-aware`; the least recently used is mostly that one.
+byte, as it does with `--eviction cost-aware`. By default it takes the least recently used, which may be another one.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ from roost.placement.rooms import RESIDENCY_LOADS, drain_s
 # because a load that takes no time is no reason to be hasty.
 TURN_LOADS = 2.0
 SHORTEST_TURN_S = 1.0
-# With twice as many models as spaces; one where they just fit. Drawn clusters of one or two spaces a worker wait 5 % less than with one
-# cycle, and at p99 the same; with more, p99 grows.
+# With twice as many models as spaces; one where they just fit. With fewer, drawn clusters of one or two spaces a worker wait longer on
+# average; with more, p99 grows.
 MOST_CYCLES = 3.0
 DUE_WITHIN = 0.5  # of the longest wait
 COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again after that

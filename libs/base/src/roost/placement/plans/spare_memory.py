@@ -111,7 +111,7 @@ class SpareMemory(Plan):
         return self._grows(model, first, now) * waiting > slots
 
     def _grows(self, model: str, first: Candidate, now: float) -> float:
-        """How many times as many as now will wait when the load that ends `first` has. Where a copy too many is in no model's way, they
+        """By what factor those who wait will have grown when the load on `first` ends. Where a copy too many is in no model's way, they
         are taken to go on coming as they have.
         """
         if not self._spare.is_ample(first):
