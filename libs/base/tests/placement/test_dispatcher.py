@@ -82,6 +82,14 @@ def test_beyond_what_a_worker_starts_soon_requests_wait_here_and_are_bound_when_
     assert len(desk.dispatcher) == 2
 
 
+@pytest.mark.parametrize(("waiting", "are_bound"), [(2, 1), (50, 3)], ids=["a better worker may want them", "there are enough for all"])
+def test_of_a_long_line_a_worker_has_more_than_it_needs_on_average_until_its_next_report(waiting: int, are_bound: int) -> None:
+    short = {"timings": timings(llama_7b=(0.05, 60.0)), "slots": 1, "busy_slots": 1}
+    desk = Desk(holding("w", "llama-7b", queue_depth=9, **short), holding("other", "phi-2", **short))
+    assert not any(desk.ask(f"r{number}") for number in range(waiting))
+    assert len(desk.report(holding("w", "llama-7b", queue_depth=1, sequence=2, **short), 0.05)) == are_bound
+
+
 def test_nobody_is_sent_to_a_model_that_is_being_put_out_before_the_worker_has_told_of_it() -> None:
     desk = Desk(holding("w", "phi-2", slots=4))
     assert desk.ask("loads")

@@ -16,10 +16,11 @@ from roost.placement.request import PlacementRequest
 # that a slot that frees has its next request already, and not more, so that the best request can still be chosen.
 LOOKAHEAD_S = 0.1
 # A slot that waits for its report to be answered loses about 10 ms: a twentieth of an answer of 0.2 s, and in a busy cluster a quarter more
-# waiting. So where there is a line, and no better worker is left without a request, a worker whose slots free so soon has its next one.
-NEXT_IN_LINE_S = 0.3
+# waiting. So a worker has more than it needs on average, by so many standard deviations of how many slots free within LOOKAHEAD_S: where
+# all have the model, and where the line is long enough to leave no better worker without. With none, a twentieth of short slots is lost.
+STOCK_IF_ALL_HAVE_IT, STOCK_FROM_A_LINE = 1.0, 2.0
+LONGEST_STOCK_S = 0.3
 UNTIL_TOLD_S = 0.01  # between two looks for the report that tells what a load has put out
-UNLUCKY = 1.0  # standard deviations, of how many slots free in that time
 # However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
 DEEPEST_QUEUE = 128
 # A load that puts out a model in demand waits until those who wait for it have waited together as long as others are expected to wait
@@ -65,21 +66,21 @@ class LateBinding:
         return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
 
     def _waits_there_s(self, candidate: Candidate, request: PlacementRequest) -> float:
-        """How long a request may wait at the worker, not here. Where every worker has the model nobody waits for a better one, and where
-        more than one slot frees within LOOKAHEAD_S on average, more than the average may: none of them shall find nothing to do.
-        """
+        """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance."""
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
-        if not ahead and self._is_in_line_for_each(candidate):
-            return NEXT_IN_LINE_S
-        if len(self._fleet.ready_on(model)) < len(self._fleet):
-            return LOOKAHEAD_S
         turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
-        return LOOKAHEAD_S if turn_s >= LOOKAHEAD_S else LOOKAHEAD_S + UNLUCKY * math.sqrt(LOOKAHEAD_S * turn_s)
+        if self._in_line_for_each(candidate) >= ahead + 1:
+            stock = STOCK_FROM_A_LINE
+        elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
+            stock = STOCK_IF_ALL_HAVE_IT
+        else:
+            return LOOKAHEAD_S
+        return min(LONGEST_STOCK_S, LOOKAHEAD_S + stock * math.sqrt(LOOKAHEAD_S * turn_s))
 
-    def _is_in_line_for_each(self, candidate: Candidate) -> bool:
-        """Whether so many wait here for its models that each of their workers could have one."""
+    def _in_line_for_each(self, candidate: Candidate) -> float:
+        """Its share of those who wait here for its models."""
         lines = self._costs.demand.lines
-        return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready]) >= 1.0
+        return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready])
 
     def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
         """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
