@@ -9,12 +9,12 @@ from roost.placement.cost import Cost
 from roost.placement.estimate import Estimate
 from roost.placement.memory import Room
 from roost.placement.occupancy import ahead_and_free
+from roost.placement.queueing import mean_queue
 from roost.placement.request import PlacementRequest
 from roost.placement.rooms import Rooms
 
 # The first token comes after the prompt is read: 0.1 s of a request of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
-BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`, is continued by its tangent: it ends at 1
 # Who loses a slot while their model loads cannot go elsewhere any more, and such waits are the longest there are where loads are short.
 OVERTAKEN_COUNTS = 2.0
 
@@ -105,8 +105,3 @@ class Costs(Rooms):
 
     def __repr__(self) -> str:
         return f"<Costs at {self.now:.3f} s, {self.demand!r}>"
-
-
-def mean_queue(busy: float) -> float:
-    """Requests at a worker whose slots are asked for that share of their time (M/M/1), also where that is more than all."""
-    return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2

@@ -18,6 +18,7 @@ from roost.placement.demand import cost_of_absence_s
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 from roost.placement.memory import Residents, Room, Victim, Weighed
+from roost.placement.queueing import drain_s
 
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
 BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
@@ -220,11 +221,6 @@ class Rooms:
         """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""
         since = candidate.ready_since.get(model)
         return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
-
-
-def drain_s(service_s: float, slots: int) -> float:
-    """Until the last of so many exponential times has ended."""
-    return service_s * (1.0 + math.log(slots))
 
 
 def _busy_slots(use: Use) -> float:

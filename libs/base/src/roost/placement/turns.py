@@ -15,7 +15,8 @@ import math
 
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
-from roost.placement.rooms import RESIDENCY_LOADS, drain_s
+from roost.placement.queueing import drain_s
+from roost.placement.rooms import RESIDENCY_LOADS
 
 # Waiting longer than two loads to spare others a load of theirs would be no fairness where there is room for all. At least a second,
 # because a load that takes no time is no reason to be hasty.

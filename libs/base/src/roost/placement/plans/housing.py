@@ -21,12 +21,12 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from roost.placement.candidate import Candidate
-from roost.placement.costs import BUSIEST, mean_queue
 from roost.placement.memory import Victim
 from roost.placement.plans.plan import Ground, Plan, Wish
 from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
 from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Patience
+from roost.placement.queueing import BUSIEST, mean_queue
 from roost.placement.request import PlacementRequest
 
 LEAST_GAP = 0.3  # share of slots by which the home of a copy is less busy

@@ -1,0 +1,17 @@
+"""What queueing theory expects of slots whose requests come by chance and take exponential times."""
+
+from __future__ import annotations
+
+import math
+
+BUSIEST = 0.9  # share of slots beyond which the mean queue, `busy / (1 - busy)`, is continued by its tangent: it ends at 1
+
+
+def mean_queue(busy: float) -> float:
+    """Requests at a worker whose slots are asked for that share of their time (M/M/1), also where that is more than all."""
+    return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
+
+
+def drain_s(service_s: float, slots: int) -> float:
+    """Until the last of so many exponential times has ended."""
+    return service_s * (1.0 + math.log(slots))
