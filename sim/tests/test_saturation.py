@@ -143,3 +143,10 @@ def test_in_a_burst_that_the_workers_queues_would_hold_nobody_loses_a_place_in_t
     regime = Regime(3, 4, 4, models=12, skew=0.6, service_s=0.05, load_s=0.3, busy=0.85, arrivals=BURST, sizes=UNEQUAL)
     outcome = play(Game(regime, "expected-wait", seed=2))
     assert outcome.p99 < 1.2 * outcome.p95  # half as much again where only a thousand may wait
+
+
+@pytest.mark.slow
+def test_in_a_burst_quiet_models_do_not_take_turns_so_fast_that_no_worker_is_left_for_the_busy_one() -> None:
+    regime = Regime(8, 1, 1, models=16, skew=1.2, service_s=0.05, load_s=0.3, busy=0.5, arrivals=BURST, sizes=UNEQUAL)
+    ours, hashed = (play(Game(regime, policy, seed=2)) for policy in ("expected-wait", "consistent-hash"))
+    assert ours.p95 < hashed.p95  # half as much again where idle slots cost nothing

@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
-from roost.cluster.worker_state import Changes, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import Changes, Failing, ModelStatus, ModelTiming, Phase, WorkerState
 from roost.placement.candidate import Candidate
+from roost.placement.costs import SET_BACK_COUNTS
 from roost.placement.decision import Action
 from roost.placement.policies.expected_wait import ExpectedWait
 from roost.placement.policies.holders import HolderKeys
@@ -103,6 +104,27 @@ def test_the_parts_of_a_cost_are_told_apart() -> None:
     assert cost.eviction_s == pytest.approx(rate * 1.0 * 1.0)
     assert cost.first_token_s == pytest.approx(0.005)
     assert cost.total_s == pytest.approx(cost.own_s + cost.eviction_s + cost.crowding_s)
+
+
+@pytest.mark.parametrize(
+    ("line_for", "failing", "set_back"),
+    [
+        pytest.param("phi-2", {}, 10, id="the worker could serve them"),
+        pytest.param("llama-7b", {}, 0, id="the load is for them"),
+        pytest.param("elsewhere", {}, 0, id="it cannot load their model"),
+        pytest.param("phi-2", {"phi-2": Failing(lost_calls=3)}, 0, id="their model fails there"),
+    ],
+)
+def test_slots_that_stand_idle_during_a_load_set_other_lines_back(line_for: str, failing: dict[str, Failing], set_back: int) -> None:
+    placer = Case("expected-wait", [replace(full("w", "phi-2"), failing=failing), full("another", "other")]).placer
+    placer.demand.told("another sidecar", (("phi-2", 40.0),))  # four of its eight slots
+    fleet, costs, _ = placer.ground
+    there, request = fleet.get("w"), PlacementRequest("r", "llama-7b")
+    assert there is not None
+    alone_s = costs.of(there, request)[0].eviction_s
+    placer.demand.waits(line_for, 10)
+    each_s = 2.0 * 4 / 16  # a quarter of all slots for the two seconds of the load
+    assert costs.of(there, request)[0].eviction_s - alone_s == pytest.approx(SET_BACK_COUNTS * set_back * each_s)
 
 
 def test_before_any_answer_was_measured_a_model_is_loaded_where_there_is_room_however_many_ask_for_what_is_there() -> None:

@@ -10,9 +10,9 @@ class Cost:
     """Seconds. The request's own wait, but for `eviction_s` and `crowding_s`: those are what others are expected to wait because of it.
 
     `queue_s` for a slot, beyond the load; `load_s` for the model, whole or what is left of it; `memory_s` for memory to load it into;
-    `eviction_s` for whoever asks next for what is put out; `crowding_s` for whoever asks for the model while one load takes, behind the
-    requests of the models that are there, or waits there for a load that ends before this request does; `first_token_s` from the slot to
-    the first token.
+    `eviction_s` for whoever asks next for what is put out, and for all lines while its slots stand idle; `crowding_s` for whoever asks for
+    the model while one load takes, behind the requests of the models that are there, or waits there for a load that ends before this
+    request does; `first_token_s` from the slot to the first token.
     """
 
     queue_s: float

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 
+from roost.placement.backlog import Backlog
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.estimate import Estimate
+from roost.placement.estimates import Estimates
+from roost.placement.fleet import Fleet
 from roost.placement.memory import Room
 from roost.placement.occupancy import ahead_and_free
 from roost.placement.queueing import mean_queue
@@ -17,12 +20,18 @@ from roost.placement.rooms import Rooms
 FIRST_TOKEN_SHARE = 0.05
 # Who loses a slot while their model loads cannot go elsewhere any more, and such waits are the longest there are where loads are short.
 OVERTAKEN_COUNTS = 2.0
+# Beside those who wait now, those are set back who come before the lines have ended. At 8 lines wait for their turn, and tails grow.
+SET_BACK_COUNTS = 3.0
 
 Priced = tuple[Cost, Estimate]
 
 
 class Costs(Rooms):
-    """Mutable, one owner (the placer). Has no state beside that of its rooms."""
+    """Mutable, one owner (the placer). State: that of its rooms, and the backlog."""
+
+    def __init__(self, fleet: Fleet, estimates: Estimates) -> None:
+        super().__init__(fleet, estimates)
+        self._backlog = Backlog(estimates.demand)
 
     def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
         """What the request would cost there, if it went there now, and the estimate that this is based on.
@@ -50,8 +59,19 @@ class Costs(Rooms):
         if room.memory_s > memory_s:
             memory_s = room.memory_s
             own_s = queue_s + load_s + memory_s + first_token_s
-        crowding_s = self.crowding_s(candidate, model, load_s, room) if own_s + room.eviction_s < at_most else 0.0
-        return Cost(queue_s, load_s, memory_s, room.eviction_s, first_token_s, crowding_s)
+        eviction_s = room.eviction_s
+        if room.freed_slots and self.demand.lines:
+            eviction_s += self._set_back_s(candidate, model, load_s, room)
+        crowding_s = self.crowding_s(candidate, model, load_s, room) if own_s + eviction_s < at_most else 0.0
+        return Cost(queue_s, load_s, memory_s, eviction_s, first_token_s, crowding_s)
+
+    def _set_back_s(self, candidate: Candidate, model: str, load_s: float, room: Room) -> float:
+        """Seconds that all other lines wait longer together: slots that worked for what leaves do nothing while the load lasts.
+
+        So the more wait, the fewer and fuller the loads, where else they would take the time that could have ended the lines.
+        """
+        idle_share = min(1.0, room.freed_slots / candidate.state.slots) / len(self._fleet)  # of the cluster
+        return SET_BACK_COUNTS * self._backlog.beside(model, candidate, self.now) * idle_share * load_s
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
         """What reading a token of a prompt takes there; 0.0 where what was read before is not kept, or nobody has measured yet."""
