@@ -162,6 +162,15 @@ def test_a_load_that_would_put_out_a_model_in_demand_waits_until_it_is_worth_it(
     assert desk.bind(1.0 + turn_s) == ["waits"], "its turn has come"
 
 
+def test_a_line_has_its_turn_before_its_requests_are_refused_however_long_loads_take() -> None:
+    desk = Desk(holding("w", "phi-2", slots=8, timings=timings(llama_7b=(0.1, 40.0), phi_2=(0.1, 40.0))))
+    desk.dispatcher = Dispatcher(desk.case.placer, longest_wait_s=30.0)
+    desk.case.placer.demand.told("another sidecar", (("phi-2", 1.0),))
+    assert not desk.ask("waits")
+    assert desk.bind(20.0) == []
+    assert desk.bind(29.0) == ["waits"]
+
+
 @pytest.mark.parametrize(
     ("still_wait", "goes_to"),
     [

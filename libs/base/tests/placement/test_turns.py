@@ -41,8 +41,8 @@ def test_models_that_wait_count_and_those_on_several_workers_count_once() -> Non
     full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": MEASURED, "slots": 1}
     case = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full), worker("w2", "llama-7b", "phi-2", **full)])
     one_turn_s = 1.5 * 2.0 + 0.1
-    assert case.placer.turn_s("llama-7b", 0, 0.0, 1.0) == pytest.approx(4.0), "two models in four spaces"
-    assert case.placer.turn_s("llama-7b", 6, 0.0, 1.0) == pytest.approx(8 / 4 * one_turn_s)
+    assert case.placer.turn_s("llama-7b", 0, 30.0, 1.0) == pytest.approx(4.0), "two models in four spaces"
+    assert case.placer.turn_s("llama-7b", 6, 30.0, 1.0) == pytest.approx(8 / 4 * one_turn_s)
 
 
 @pytest.mark.parametrize(("waited_for", "cycles"), [(["phi-2"], 1.0), (["a", "b", "c"], MOST_CYCLES)], ids=["all fit", "too many"])

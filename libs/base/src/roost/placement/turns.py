@@ -7,6 +7,7 @@ fit, that is a turn or less, and the turn is TURN_LOADS of the model's own loads
 
 Waits scatter about that cycle, and each line that is due puts out a model in use, whose slots then stand idle. So the further models
 outnumber spaces, the more cycles a turn is, up to MOST_CYCLES: as far as the load still begins long before its requests give up.
+Where even one cycle is longer than they wait, the line is due shortly before: else it would be refused without ever having had a turn.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ SHORTEST_TURN_S = 1.0
 # With twice as many models as spaces; one where they just fit. With fewer, drawn clusters of one or two spaces a worker wait longer on
 # average; with more, p99 grows.
 MOST_CYCLES = 3.0
-DUE_WITHIN = 0.5  # of the longest wait
+DUE_WITHIN, DUE_AT_THE_LATEST = 0.5, 0.9  # of the longest wait
 COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again after that
 
 
@@ -57,7 +58,8 @@ class Turns:
                 self._count(now)
             models_per_space = (len(self._held) + waiting) / max(1.0, self._spaces)
             load_s, service_s = self._estimates.whole_load_s(some, model), self._estimates.own_service_s(some, model)
-            return turn_s(load_s, service_s, some.state.slots, models_per_space, 0.0 if self._all_fit else DUE_WITHIN * longest_wait_s)
+            fair_s = turn_s(load_s, service_s, some.state.slots, models_per_space, 0.0 if self._all_fit else DUE_WITHIN * longest_wait_s)
+            return min(fair_s, DUE_AT_THE_LATEST * longest_wait_s)
         return SHORTEST_TURN_S
 
     def _count(self, now: float) -> None:
