@@ -209,6 +209,12 @@ def test_a_small_copy_does_not_break_up_the_last_room_for_a_large_model_without_
     assert (wish and wish.node_id) == home
 
 
+def test_nor_does_the_second_of_two_that_are_bought_in_the_same_moment() -> None:
+    ground = Ground(held("w1", "phi-2", memory_capacity_bytes=12 * GB), *(held(name, memory_capacity_bytes=16 * GB) for name in "ab"))
+    assert ground.asked(1.0, model="phi-2") is not None
+    assert ground.asked(1.0, model="phi-2") is None
+
+
 @pytest.mark.parametrize(("waiting", "makes_room"), [(4, True), (0, False)])
 def test_a_sudden_crowd_has_the_place_of_a_spare_copy_before_its_rate_shows_it(waiting: int, makes_room: bool) -> None:  # noqa: FBT001
     full = {"memory_used_bytes": 10 * GB}

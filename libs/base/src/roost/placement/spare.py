@@ -1,6 +1,6 @@
 """Memory that is to spare: free, or held by copies that nobody would miss, and not wanted by models without a home.
 
-State: the bytes of it, counted again after COUNTED_FOR_S, less what was taken since then.
+State: the bytes of it, counted again after COUNTED_FOR_S, and when some was taken.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Spare:
         sizes = accumulate(self._costs.estimates.size_bytes(there, name) for name in there.group.loadable)
         return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
 
-    def take(self, size_bytes: float) -> None:
-        """Something is loaded that was not wanted when they were counted."""
-        self._bytes -= size_bytes
+    def taken(self) -> None:
+        """A worker is told to load something. It may have had one of the last rooms in which a larger model fits."""
+        self._as_of = -math.inf
 
     def _wanted_bytes(self, now: float) -> Iterator[float]:
         fleet, costs = self._fleet, self._costs

@@ -95,7 +95,7 @@ class SpareMemory(Plan):
 
     def _bought(self, home: Candidate, model: str, why: str, now: float) -> Wish:
         self._rents.spend(model, now)
-        self._spare.take(self._costs.estimates.size_bytes(home, model))
+        self._spare.taken()
         return Wish(home.node_id, model, why)
 
     def _is_crowded(self, model: str, backlog: int, now: float) -> bool:
