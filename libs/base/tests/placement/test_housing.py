@@ -23,11 +23,11 @@ def holding(node_id: str, models: str, **fields: object) -> WorkerState:
     return worker(node_id, *models, **full | {"catalogue": CATALOGUE} | fields)
 
 
-def begun(rates: Mapping[str, int], other: WorkerState, waited_s: float = 100.0) -> list[str]:
+def begun(rates: Mapping[str, float], other: WorkerState, waited_s: float = 100.0, line_for: str = "b") -> list[str]:
     placer = Case("expected-wait", [holding("busy", "ab"), other]).placer
-    for model, rate in rates.items():
-        for _ in range(rate):
-            placer.asked(PlacementRequest("r", model), 1.0)
+    placer.demand.told("whoever asks", tuple(rates.items()))
+    placer.advance(1.0)
+    placer.demand.waits(line_for)
     wishes = Housing(placer.ground).asked(PlacementRequest("r", "a"), Patience(0.1, Cost(waited_s)), 0, 1.0)
     return [f"{wish.node_id}: {wish.model} for {' '.join(wish.in_place_of)}" for wish in wishes]
 
@@ -44,6 +44,13 @@ def begun(rates: Mapping[str, int], other: WorkerState, waited_s: float = 100.0)
 )
 def test_a_model_changes_its_home_where_that_makes_workers_more_alike(rates: Mapping[str, int], changes: list[str]) -> None:
     assert begun(rates, holding("quiet", "cd")) == changes
+
+
+@pytest.mark.parametrize(("a", "changes"), [(7, 2), (4.5, 0)], ids=["its line grows without end", "their loads will change who lives there"])
+def test_while_models_wait_for_memory_only_a_worker_that_cannot_keep_up_is_relieved(a: float, changes: int) -> None:
+    rates = {"a": a, "b": 5, "c": 2, "d": 3}
+    assert begun(rates, holding("quiet", "cd"), waited_s=1000.0) != []
+    assert len(begun(rates, holding("quiet", "cd"), waited_s=1000.0, line_for="homeless")) == changes
 
 
 def test_nothing_moves_before_the_waits_have_paid_for_it() -> None:
