@@ -160,6 +160,17 @@ def test_a_copy_too_many_is_the_first_to_go() -> None:
     assert case.decide(now=6.0).worker_id in {"a", "b"}
 
 
+@pytest.mark.parametrize(("slots", "is_missed"), [(1, True), (32, False)])
+def test_the_third_of_three_copies_that_are_a_third_busy_is_missed_where_they_have_few_slots(slots: int, *, is_missed: bool) -> None:
+    placer = Case("expected-wait", [replace(full(name, "phi-2"), slots=slots) for name in "abc"]).placer
+    placer.demand.told("another sidecar", (("phi-2", 10.0 * slots),))
+    fleet, costs, _ = placer.ground
+    there = fleet.get("a")
+    assert there is not None
+    assert (costs.absence_s(there, "phi-2") > 0) == is_missed
+    assert costs.spare_copies(there, "llama-7b") == (() if is_missed else ("phi-2",))
+
+
 @st.composite
 def clusters(draw: st.DrawFn) -> list[WorkerState]:
     states = []

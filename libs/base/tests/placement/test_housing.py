@@ -39,7 +39,8 @@ def begun(rates: Mapping[str, float], other: WorkerState, waited_s: float = 100.
         pytest.param(UNEVEN | {"c": 0}, ["quiet: a for c"], id="a copy takes the place of what nobody asks for"),
         pytest.param({"a": 7, "b": 3, "c": 5, "d": 4}, [], id="both are as busy"),
         pytest.param({"a": 12, "b": 2, "c": 2, "d": 2}, [], id="an exchange would only move the crowd"),
-        pytest.param({"a": 3, "b": 2}, [], id="nobody is crowded"),
+        pytest.param({"a": 3, "b": 2}, ["quiet: a for c"], id="at one slot that is half busy, half of the requests wait"),
+        pytest.param({"a": 1, "b": 1}, [], id="nobody is crowded"),
     ],
 )
 def test_a_model_changes_its_home_where_that_makes_workers_more_alike(rates: Mapping[str, int], changes: list[str]) -> None:

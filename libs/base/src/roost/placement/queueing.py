@@ -12,6 +12,15 @@ def mean_queue(busy: float) -> float:
     return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
 
 
+def mean_waiting(busy_slots: float, slots: int) -> float:
+    """Requests in one line for so many slots, of which fewer than all are busy on average.
+
+    M/M/c by Sakasegawa's approximation (1977): exact for one slot, a little too many for more.
+    """
+    busy = busy_slots / slots
+    return math.pow(busy, math.sqrt(2.0 * (slots + 1))) / (1.0 - busy)
+
+
 def drain_s(service_s: float, slots: int) -> float:
     """Until the last of so many exponential times has ended."""
     return service_s * (1.0 + math.log(slots))

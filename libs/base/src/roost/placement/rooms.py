@@ -18,7 +18,7 @@ from roost.placement.demand import cost_of_absence_s
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 from roost.placement.memory import Residents, Room, Victim, Weighed
-from roost.placement.queueing import drain_s
+from roost.placement.queueing import drain_s, mean_waiting
 
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
 BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
@@ -27,6 +27,9 @@ RESIDENCY_LOADS = 0.5
 COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # what a copy replaces is away while that is loaded and stays, and while it is loaded again
 # Copies that are busy for a larger share of their slots would let requests wait if one of them left.
 SPARE_SHARE = 0.8
+# Where the others have no more than FEW_SLOTS together that is so far sooner: a copy is missed if so many more requests would wait without
+# it on average. Priced so with more slots, copies follow a moving demand later, and p95 is some hundredths longer.
+FEW_SLOTS, MISSED_BY = 3, 0.05
 
 
 @value
@@ -160,12 +163,15 @@ class Rooms:
         return cost_of_absence_s(use.rate, away_s, waiting) / max(1, use.copies)
 
     def _absence_s(self, candidate: Candidate, model: str, use: Use) -> float:
-        rate, service_s, copies = use.rate, use.service_s, use.copies
-        if copies > 1:
-            if copies - 1 >= rate * service_s / candidate.state.slots / SPARE_SHARE:
-                return 0.0
-            rate /= copies
-        return cost_of_absence_s(rate, self.estimates.whole_load_s(candidate, model))
+        copies, slots, busy_slots = max(1, use.copies), candidate.state.slots, use.rate * use.service_s
+        others = (copies - 1) * slots
+        if not others or busy_slots > SPARE_SHARE * others:
+            return cost_of_absence_s(use.rate / copies, self.estimates.whole_load_s(candidate, model))
+        more_wait = mean_waiting(busy_slots, others) - mean_waiting(busy_slots, others + slots) if others <= FEW_SLOTS else 0.0
+        if more_wait <= MISSED_BY:
+            return 0.0
+        load_s = self.estimates.whole_load_s(candidate, model)
+        return min(more_wait * load_s, cost_of_absence_s(use.rate / copies, load_s))
 
     def _use(self, candidate: Candidate, model: str) -> Use:
         rate = self.demand.rate(model, self.now)

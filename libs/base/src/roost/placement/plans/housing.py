@@ -23,13 +23,14 @@ from typing import NamedTuple
 from roost.placement.candidate import Candidate
 from roost.placement.memory import Victim
 from roost.placement.plans.plan import Ground, Plan, Wish
-from roost.placement.plans.rents import CROWDED, LOOK_AGAIN_S, Rents
+from roost.placement.plans.rents import LOOK_AGAIN_S, Rents
 from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.queueing import BUSIEST, mean_queue
 from roost.placement.request import PlacementRequest
 
-LEAST_GAP = 0.3  # share of slots by which the home of a copy is less busy
+LEAST_BUSY = 0.3  # share of slots: with one or two of them, about as many of its requests wait. Whether that pays, the rent says
+LEAST_GAP = 0.2  # share of slots by which the home of a copy is less busy
 QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
 OVERRUN = 1.2  # share of slots; beyond 1 by what rates and service times are wrong
 LEAST_GAIN = 0.08  # share of slots; rates that are counted over 30 s are wrong by about as much
@@ -73,7 +74,7 @@ class Housing(Plan):
 
     def _changes(self, request: PlacementRequest, home: Candidate) -> Iterator[_Change]:
         fleet, busy = self._fleet, self._costs.busy_share(home)
-        if busy < CROWDED:
+        if busy < LEAST_BUSY:
             return
         may_exchange = busy >= BUSIEST and self._is_stuck(home)
         others = (each for each in fleet.candidates() if each is not home and each.node_id not in request.excluded and _is_at_rest(each))

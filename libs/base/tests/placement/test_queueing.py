@@ -1,0 +1,18 @@
+"""Approximations beside the formulas that they stand for."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from roost.placement.queueing import mean_waiting
+
+
+@pytest.mark.parametrize("slots", [1, 2, 4, 8, 32])
+@pytest.mark.parametrize("busy", [0.0, 0.3, 0.6, 0.8])
+def test_the_line_for_several_slots_is_as_long_as_erlang_says_or_a_fifth_of_a_request_longer(slots: int, busy: float) -> None:
+    asked = busy * slots
+    all_taken = asked**slots / math.factorial(slots) / (1.0 - busy)
+    must_wait = all_taken / (all_taken + math.fsum(asked**taken / math.factorial(taken) for taken in range(slots)))
+    assert -1e-9 <= mean_waiting(asked, slots) - must_wait * busy / (1.0 - busy) <= 0.2
