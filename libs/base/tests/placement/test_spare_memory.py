@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 import pytest
-from placement_cases import GB, Case, timings, worker
+from placement_cases import GB, MODELS, Case, timings, worker
 
-from roost.cluster.worker_state import WorkerState
+from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.cost import Cost
 from roost.placement.demand import WINDOW_S
 from roost.placement.plans.plan import Wish
@@ -207,6 +207,12 @@ def test_a_small_copy_does_not_break_up_the_last_room_for_a_large_model_without_
     ground = Ground(held("w1", "phi-2", memory_capacity_bytes=12 * GB), held("w2", memory_capacity_bytes=free_gb * GB))
     wish = ground.asked(1.0, model="phi-2")
     assert (wish and wish.node_id) == home
+
+
+def test_nor_one_of_two_where_a_third_model_without_a_home_may_break_up_the_other() -> None:
+    catalogue = (*MODELS, CatalogueModel("third", "simulated", 5 * GB))
+    empty = (held(name, memory_capacity_bytes=16 * GB, catalogue=catalogue) for name in "ab")
+    assert Ground(held("w1", "phi-2", memory_capacity_bytes=12 * GB), *empty).asked(1.0, model="phi-2") is None
 
 
 def test_nor_does_the_second_of_two_that_are_bought_in_the_same_moment() -> None:

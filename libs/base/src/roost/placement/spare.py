@@ -25,7 +25,7 @@ class Spare:
         self._fleet, self._costs = fleet, costs
         self._as_of = -math.inf
         self._bytes = 0.0
-        self._scarce_bytes = 0.0  # the size of the largest without a home, where there is no more room in one piece than they need
+        self._scarce_bytes = 0.0  # the size of the largest without a home, where no more of that size fit than are without one
 
     def allows(self, there: Candidate, size_bytes: int, now: float) -> bool:
         """Whether so much is to spare, and may be taken there without breaking up room that a larger model will need."""
@@ -39,7 +39,7 @@ class Spare:
         rooms, wanted = list(map(self._costs.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
         self._as_of, self._bytes = now, sum(rooms) - sum(wanted)
         largest = max(wanted, default=0.0)
-        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in rooms) <= wanted.count(largest)
+        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in rooms) <= len(wanted)
         self._scarce_bytes = largest if is_scarce else 0.0
 
     def is_ample(self, there: Candidate) -> bool:
