@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -84,7 +85,7 @@ def test_beyond_what_a_worker_starts_soon_requests_wait_here_and_are_bound_when_
 
 @pytest.mark.parametrize(("waiting", "are_bound"), [(2, 1), (50, 3)], ids=["a better worker may want them", "there are enough for all"])
 def test_of_a_long_line_a_worker_has_more_than_it_needs_on_average_until_its_next_report(waiting: int, are_bound: int) -> None:
-    short = {"timings": timings(llama_7b=(0.05, 60.0)), "slots": 1, "busy_slots": 1}
+    short: dict[str, Any] = {"timings": timings(llama_7b=(0.05, 60.0)), "slots": 1, "busy_slots": 1}
     desk = Desk(holding("w", "llama-7b", queue_depth=9, **short), holding("other", "phi-2", **short))
     assert not any(desk.ask(f"r{number}") for number in range(waiting))
     assert len(desk.report(holding("w", "llama-7b", queue_depth=1, sequence=2, **short), 0.05)) == are_bound

@@ -47,7 +47,9 @@ def test_a_model_changes_its_home_where_that_makes_workers_more_alike(rates: Map
     assert begun(rates, holding("quiet", "cd")) == changes
 
 
-@pytest.mark.parametrize(("a", "changes"), [(7, 2), (4.5, 0)], ids=["its line grows without end", "their loads will change who lives there"])
+@pytest.mark.parametrize(
+    ("a", "changes"), [(7, 2), (4.5, 0)], ids=["its line grows without end", "their loads will change who lives there"]
+)
 def test_while_models_wait_for_memory_only_a_worker_that_cannot_keep_up_is_relieved(a: float, changes: int) -> None:
     rates = {"a": a, "b": 5, "c": 2, "d": 3}
     assert begun(rates, holding("quiet", "cd"), waited_s=1000.0) != []
