@@ -33,7 +33,7 @@ LEAST_BUSY = 0.3  # share of slots: with one or two of them, about as many of it
 LEAST_GAP = 0.2  # share of slots by which the home of a copy is less busy
 QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
 OVERRUN = 1.2  # share of slots; beyond 1 by what rates and service times are wrong
-LEAST_GAIN = 0.08  # share of slots; rates that are counted over 30 s are wrong by about as much
+LEAST_GAIN = 0.05  # share of slots; rates that are counted over 30 s are wrong by about as much where answers take a second
 EXCHANGE_CAUTION = 2.0  # times its price: both models are away meanwhile. At 1 drawn clusters waited 1 % longer than without any
 LOOKED_AT = 12  # workers with least to do, and models of each that are cheapest to put out
 
