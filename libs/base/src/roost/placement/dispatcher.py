@@ -251,7 +251,8 @@ class Dispatcher:
             if self._has_its_share(request, now):
                 state = Waiting(weight=1.0 + request.priority, can_tell=self._can_tell)
             else:
-                state = Waiting(0, line.waited_s(now), line.weight, oldest_s >= turn_s, self._can_tell)
+                is_one_tenant = not self._shares.are_several
+                state = Waiting(0, line.waited_s(now), line.weight, oldest_s >= turn_s, self._can_tell, is_one_tenant=is_one_tenant)
             result = self._placer.decide_or_wait(request, state, now)
         except NoWorkers as refusal:
             more_come = isinstance(refusal, MoreAreComing)

@@ -62,14 +62,17 @@ class LateBinding:
         # The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
         waits_there_s = math.inf if cost.load_s else LOOKAHEAD_S
         if cost.queue_s > waits_there_s:
-            waits_there_s = self._waits_there_s(candidate, request)
+            waits_there_s = self._waits_there_s(candidate, request, waiting)
         return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
 
-    def _waits_there_s(self, candidate: Candidate, request: PlacementRequest) -> float:
-        """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance."""
+    def _waits_there_s(self, candidate: Candidate, request: PlacementRequest, waiting: Waiting) -> float:
+        """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance.
+
+        Workers do not tell tenants apart: where there are several, a line gives a worker its next request and no more.
+        """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
         turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
-        if self._in_line_for_each(candidate) >= ahead + 1:
+        if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= ahead + 1:
             stock = STOCK_FROM_A_LINE
         elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
             stock = STOCK_IF_ALL_HAVE_IT
