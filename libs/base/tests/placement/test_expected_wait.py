@@ -396,3 +396,13 @@ def test_a_model_is_crowded_by_those_that_stay_and_not_by_the_one_whose_place_it
     assert other is not None
     cost, _ = ground.costs.of(other, PlacementRequest("r", "llama-7b"))
     assert cost.crowding_s == pytest.approx(5.0 * 2.0 * 0.1 * busy / (1.0 - busy)), "those who ask within a load of two seconds"
+
+
+@pytest.mark.parametrize("other", [{}, {"loading": {"llama-7b": 1.0}}], ids=["could load it", "is loading it"])
+def test_a_line_that_has_waited_for_long_takes_the_next_slot_of_a_worker_that_has_its_model(other: dict[str, object]) -> None:
+    """Else it waits for copy after copy, while the lines of the worker's other models have all its slots."""
+    measured = {"timings": timings(llama_7b=(0.05, 2.0)), "slots": 1}
+    case = Case("expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", measured | other)))
+    decision = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(waited_s=9.0, can_tell=True), 0.0)
+    assert not isinstance(decision, Patience)
+    assert (decision.worker_id, decision.action) == ("a", SERVE)

@@ -163,9 +163,10 @@ class ExpectedWait(Policy):
         """By how much a slot is expected later than the estimate says, which may have passed.
 
         Whoever waits for a slot has waited, on average, for as long as is still to come; before the model was ready they waited for that.
+        No slot is late for a request that the worker would take now: left to younger lines, it would make an old one older for ever.
         """
         candidate, cost = ready
-        if cost.queue_s <= 0:
+        if cost.queue_s <= 0 or (not waiting.is_for_load and self._patience(request, waiting, candidate, cost) is None):
             return 0.0
         ready_for_s = self._costs.now - candidate.ready_since.get(request.model, -math.inf)
         return max(0.0, min(waiting.waited_s / waiting.weight, ready_for_s) - cost.queue_s)
