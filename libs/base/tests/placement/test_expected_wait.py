@@ -406,3 +406,12 @@ def test_a_line_that_has_waited_for_long_takes_the_next_slot_of_a_worker_that_ha
     decision = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(waited_s=9.0, can_tell=True), 0.0)
     assert not isinstance(decision, Patience)
     assert (decision.worker_id, decision.action) == ("a", SERVE)
+
+
+@pytest.mark.parametrize(("capacity_gb", "chosen"), [(15, "a"), (20, "b")])
+def test_before_any_answer_was_measured_no_copy_takes_the_last_room_of_a_larger_model(capacity_gb: int, chosen: str) -> None:
+    """Nobody has asked for llama-7b yet, which takes 13 GB and fits on `b` alone."""
+    small = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 5 * GB}
+    first = worker("a", loading={"phi-2": 1.0}, queue_depth=2, **small)
+    case = Case("expected-wait", [first, worker("b", memory_capacity_bytes=capacity_gb * GB)])
+    assert case.decide("phi-2").worker_id == chosen

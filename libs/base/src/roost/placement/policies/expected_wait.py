@@ -88,12 +88,13 @@ class ExpectedWait(Policy):
 
     def taken(self, request: PlacementRequest, choice: Choice) -> None:
         if request.model not in choice.candidate.state.models:
-            self._coming.sending(choice.candidate, request.model)
+            self.told_to_load(choice.candidate, request.model)
         if request.prefix:
             self._readers.sending(choice.candidate, request)
 
     def told_to_load(self, candidate: Candidate, model: str) -> None:
         self._coming.sending(candidate, model)
+        self._spare.taken()
 
     def _best(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best | None) -> Best | None:
         """The choice and its cost, where `holder` is the best of those that have the model ready."""
@@ -118,19 +119,19 @@ class ExpectedWait(Policy):
         # A load costs at least what it takes, as far as this holder knows: nothing is looked for that cannot be cheaper.
         worth_s = COPY_HASTE * waits_s + first_token_s
         copy_s = self._costs.estimates.whole_load_s(holder[0], request.model)
-        if worth_s <= copy_s or not self._fleet.may_copy(request.model) or self._is_rash(holder[0], request.model):
+        if worth_s <= copy_s or not self._fleet.may_copy(request.model):
             return holder
         overrun_s = queue_s - OVERRUN_LOADS * copy_s
         spared_s = self._costs.demand.rate(request.model, self._costs.now) * copy_s * overrun_s if overrun_s > 0 else 0.0
         copy = self._best_without(request, considered, worth_s - load_s, spared_s=spared_s)
-        if copy is None:
+        if copy is None or self._is_rash(holder[0], copy[0], request.model):
             return holder
         if not self._costs.has_room(copy[0], request.model):
             worth_s = waits_s + first_token_s
         return copy if copy[1].total_s + load_s < worth_s else holder
 
-    def _is_rash(self, holder: Candidate, model: str) -> bool:
-        """Whether a copy would take another model's home for a guess: all just fit, nobody knows yet how long answers take, and the
+    def _is_rash(self, holder: Candidate, there: Candidate, model: str) -> bool:
+        """Whether a copy `there` would take another model's home for a guess: all just fit, nobody knows yet how long answers take, and the
         holder has no more requests than chance would give any worker.
         """
         estimates, fleet = self._costs.estimates, self._fleet
@@ -139,7 +140,7 @@ class ExpectedWait(Policy):
         usual = holder.group.outstanding / len(holder.group.members)
         if holder.outstanding > usual + BY_CHANCE * math.sqrt(max(1.0, usual)):
             return False
-        return not self._spare.allows(holder, estimates.size_bytes(holder, model), self._costs.now) and fleet.has_room_for_all()
+        return not self._spare.allows(there, estimates.size_bytes(there, model), self._costs.now) and fleet.has_room_for_all()
 
     def _hedge(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best) -> Best | None:
         """A copy that is loaded while the request waits for a slot, which may come far later than expected: it takes what is first.
