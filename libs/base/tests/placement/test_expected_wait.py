@@ -415,3 +415,12 @@ def test_before_any_answer_was_measured_no_copy_takes_the_last_room_of_a_larger_
     first = worker("a", loading={"phi-2": 1.0}, queue_depth=2, **small)
     case = Case("expected-wait", [first, worker("b", memory_capacity_bytes=capacity_gb * GB)])
     assert case.decide("phi-2").worker_id == chosen
+
+
+@pytest.mark.parametrize("model", ["llama-7b", "phi-2"])
+def test_a_line_for_short_answers_may_take_each_place_at_a_worker_that_one_for_long_answers_may(model: str) -> None:
+    state = worker("a", "llama-7b", "phi-2", slots=8, busy_slots=8, timings=timings(llama_7b=(1.6, 3.0), phi_2=(0.05, 3.0)))
+    case = Case("expected-wait", [replace(state, models={**state.models, "llama-7b": replace(state.models["llama-7b"], in_flight=8)})])
+    case.placer.demand.waits(model, 20)
+    found = case.placer.decide_or_wait(PlacementRequest("r", model), Waiting(waited_s=1.0, is_one_tenant=True), 0.0)
+    assert not isinstance(found, Patience)

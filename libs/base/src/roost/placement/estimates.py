@@ -116,7 +116,7 @@ class Estimates:
             return self._among_its_own(candidate, request, status, ahead, waiting)
         if waiting < 0:
             return A_SLOT_IS_LEFT
-        service_s = candidate.service_time_s or self._service_s(candidate, model)
+        service_s = candidate.service_time_s or self.mixed_service_s(candidate, model)
         return Estimate((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0)
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
@@ -202,9 +202,9 @@ class Estimates:
 
     def _turns_s(self, candidate: Candidate, model: str, turns: int, places: int = 0) -> float:
         """Seconds until slots, or so many places, were freed that many times."""
-        return turns * self._service_s(candidate, model) / (places or candidate.state.slots) if turns > 0 else 0.0
+        return turns * self.mixed_service_s(candidate, model) / (places or candidate.state.slots) if turns > 0 else 0.0
 
-    def _service_s(self, candidate: Candidate, model: str) -> float:
+    def mixed_service_s(self, candidate: Candidate, model: str) -> float:
         """Mean seconds that what runs and waits there holds a slot, as far as it was measured; else what this model does."""
         service_s = candidate.service_time_s
         if service_s is None:
@@ -263,7 +263,7 @@ class Estimates:
             candidate.state,
             size_of=lambda name: self.size_bytes(candidate, name),
             load_s=lambda status: status.ready_in_s or self.whole_load_s(candidate, status.name),
-            service_s=self._service_s(candidate, model),
+            service_s=self.mixed_service_s(candidate, model),
         )
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:

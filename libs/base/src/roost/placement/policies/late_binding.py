@@ -68,10 +68,11 @@ class LateBinding:
     def _waits_there_s(self, candidate: Candidate, request: PlacementRequest, waiting: Waiting) -> float:
         """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance.
 
+        It is the same for all models, by what runs there: one with longer answers would else take each place before the others may.
         Workers do not tell tenants apart: where there are several, a line gives a worker its next request and no more.
         """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
-        turn_s = self._costs.estimates.own_service_s(candidate, model) / candidate.state.slots
+        turn_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
         if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= ahead + 1:
             stock = STOCK_FROM_A_LINE
         elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
