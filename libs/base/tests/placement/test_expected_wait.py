@@ -424,3 +424,13 @@ def test_a_line_for_short_answers_may_take_each_place_at_a_worker_that_one_for_l
     case.placer.demand.waits(model, 20)
     found = case.placer.decide_or_wait(PlacementRequest("r", model), Waiting(waited_s=1.0, is_one_tenant=True), 0.0)
     assert not isinstance(found, Patience)
+
+
+@pytest.mark.parametrize(("running", "queued", "memory_s"), [(1, 0, 0.1), (8, 0, 0.31), (8, 16, 0.51)])
+def test_memory_in_use_is_free_when_the_last_request_that_holds_it_has_ended(running: int, queued: int, memory_s: float) -> None:
+    state = full("w", "phi-2")
+    held = replace(state.models["phi-2"], in_flight=running, queued=queued)
+    fleet, costs, _ = Case("expected-wait", [replace(state, models={"phi-2": held}, busy_slots=running, queue_depth=queued)]).placer.ground
+    there = fleet.get("w")
+    assert there is not None
+    assert costs.of(there, PlacementRequest("r", "llama-7b"))[0].memory_s == pytest.approx(memory_s, abs=0.005)

@@ -24,3 +24,8 @@ def mean_waiting(busy_slots: float, slots: int) -> float:
 def drain_s(service_s: float, slots: int) -> float:
     """Until the last of so many exponential times has ended."""
     return service_s * (1.0 + math.log(slots))
+
+
+def finished_s(running: int, queued: int, service_s: float, slots: int) -> float:
+    """Until the last of them has ended, of which there is one at least: the queued ones get their slots, and then these drain."""
+    return queued * service_s / slots + drain_s(service_s, min(slots, running + queued))

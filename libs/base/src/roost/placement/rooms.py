@@ -18,7 +18,7 @@ from roost.placement.demand import cost_of_absence_s
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 from roost.placement.memory import Residents, Room, Victim, Weighed
-from roost.placement.queueing import drain_s, mean_waiting
+from roost.placement.queueing import drain_s, finished_s, mean_waiting
 
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
 BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
@@ -215,7 +215,7 @@ class Rooms:
             else:
                 leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
             if status.in_flight or status.queued:
-                leaves_in_s = max(leaves_in_s, use.service_s)
+                leaves_in_s = max(leaves_in_s, finished_s(status.in_flight, status.queued, use.service_s, candidate.state.slots))
             is_held, cost_s = leaves_in_s > 0 or (has_bounds and self._fleet.must_keep(model)), self._absence_s(candidate, model, use)
             victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s, busy[-1])))
             if not is_held and not cost_s and use.copies > 1:
