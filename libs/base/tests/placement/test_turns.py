@@ -7,7 +7,7 @@ import math
 import pytest
 from placement_cases import GB, Case, timings, worker
 
-from roost.placement.turns import MOST_CYCLES, SHORTEST_TURN_S, turn_s
+from roost.placement.turns import MOST_CYCLES, SHORTEST_TURN_S, Turns, turn_s
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
 
@@ -41,8 +41,10 @@ def test_models_that_wait_count_and_those_on_several_workers_count_once() -> Non
     full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": MEASURED, "slots": 1}
     case = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full), worker("w2", "llama-7b", "phi-2", **full)])
     one_turn_s = 1.5 * 2.0 + 0.1
-    assert case.placer.turn_s("llama-7b", 0, 30.0, 1.0) == pytest.approx(4.0), "two models in four spaces"
-    assert case.placer.turn_s("llama-7b", 6, 30.0, 1.0) == pytest.approx(8 / 4 * one_turn_s)
+    assert Turns(case.placer.fleet, case.placer.estimates).turn_s("llama-7b", 0, 30.0, 1.0) == pytest.approx(4.0), (
+        "two models in four spaces"
+    )
+    assert Turns(case.placer.fleet, case.placer.estimates).turn_s("llama-7b", 6, 30.0, 1.0) == pytest.approx(8 / 4 * one_turn_s)
 
 
 @pytest.mark.parametrize(("waited_for", "cycles"), [(["phi-2"], 1.0), (["a", "b", "c"], MOST_CYCLES)], ids=["all fit", "too many"])
@@ -51,4 +53,4 @@ def test_lines_for_slots_make_no_turn_longer_by_cycles_where_all_models_fit(wait
     placer = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full)]).placer
     for model in waited_for:
         placer.demand.waits(model)
-    assert placer.turn_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(cycles * 2 * (1.5 * 2.0 + 0.1))
+    assert Turns(placer.fleet, placer.estimates).turn_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(cycles * 2 * (1.5 * 2.0 + 0.1))

@@ -21,6 +21,7 @@ from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.refusals import MoreAreComing
 from roost.placement.request import PlacementRequest
 from roost.placement.tenants import NOBODY, Tenant
+from roost.placement.turns import Turns
 from roost.placement.waiting_line import Line, LineSnapshot, Ticket
 
 MAX_WAITING = 1_000  # each holds a call open; beyond it callers are better off with a refusal and its retry hint
@@ -74,6 +75,7 @@ class Dispatcher:
         self._alone = [Waiting(weight=1.0 + priority, can_tell=self._can_tell, is_new=True) for priority in range(PRIORITIES)]
         self._given = 0  # the number of the last ticket
         self._lines: dict[_LineKey, Line] = {}
+        self._turns = Turns(placer.fleet, placer.estimates)
         self.count = 0  # of those who wait; not to be written
 
     def place(self, request: PlacementRequest, now: float) -> Decision | None:
@@ -210,6 +212,7 @@ class Dispatcher:
     def go_on(self, lines: Iterable[LineSnapshot], given: int) -> None:
         """From a snapshot: the tickets in it are those that wait from now on, and `given` is the number of the last one."""
         self._given = given
+        self._turns = Turns(self._placer.fleet, self._placer.estimates)
         self._lines = {}
         for tickets, retry_at, is_stuck in lines:
             request = tickets[0].request
@@ -282,7 +285,7 @@ class Dispatcher:
 
     def turn_s(self, model: str, now: float) -> float:
         """How long the first request for the model waits at most before it is bound whatever it costs others."""
-        return self._placer.turn_s(model, len(self._lines), self._longest_wait_s, now)
+        return self._turns.turn_s(model, len(self._lines), self._longest_wait_s, now)
 
     def _waiting_before(self, request: PlacementRequest, now: float) -> Waiting:
         line = self._lines.get((request.model, request.excluded))

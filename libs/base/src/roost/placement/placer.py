@@ -19,7 +19,7 @@ from roost.placement.bookkeeping import Bookkeeping, ReadySince
 from roost.placement.costs import Costs
 from roost.placement.decision import Action, Decision
 from roost.placement.demand import Demand
-from roost.placement.estimates import LearnedSnapshot
+from roost.placement.estimates import Estimates, LearnedSnapshot
 from roost.placement.failures import Bars, PassedOver, without
 from roost.placement.fleet import Fleet
 from roost.placement.foresight.forecast import Foresight
@@ -34,7 +34,6 @@ from roost.placement.reservations import Reservation
 from roost.placement.rng import Rng
 from roost.placement.statistics import PlacementStatistics
 from roost.placement.tenants import NOTHING_SHARED, Shares, SharesSnapshot
-from roost.placement.turns import Turns
 from roost.placement.two_choices import TwoChoices
 
 Priced = Callable[[PlacementRequest, Choice | Patience, int, float], None]
@@ -109,7 +108,6 @@ class Placer:
         self._reservations, self._estimates, self._fleet = self._books.reservations, self._books.estimates, self._books.fleet
         self._costs = Costs(self._fleet, self._estimates)
         self._costs.now = now
-        self._turns = Turns(self._fleet, self._estimates)
         chosen = self._make_policy(self._fleet, rng, self._costs)
         is_spread = chosen.is_spread or not self.is_view_shared
         self._policy: Policy = chosen if is_spread else TwoChoices(chosen, rng, self._fleet, self._costs, self._beside)
@@ -247,6 +245,11 @@ class Placer:
         return self._estimates.demand
 
     @property
+    def estimates(self) -> Estimates:
+        """How long things take. Other ones after `go_on`."""
+        return self._estimates
+
+    @property
     def fleet(self) -> Fleet:
         """The workers that may get new work, as they are known now. Another one after `go_on`."""
         return self._fleet
@@ -255,10 +258,6 @@ class Placer:
     def ground(self) -> Ground:
         """What plans decide from."""
         return Ground(self._fleet, self._costs, self.foresight)
-
-    def turn_s(self, model: str, lines: int, longest_wait_s: float, now: float) -> float:
-        """How long the first of a line waits at most before its model's load is due, where so many lines wait."""
-        return self._turns.turn_s(model, lines, longest_wait_s, now)
 
     def load_of_copy_s(self, model: str) -> float | None:
         """What loading one more takes, as a holder knows it; None where nobody has the model ready."""
