@@ -16,6 +16,7 @@ from typing import NamedTuple
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.decision import Action, Decision
+from roost.placement.line_order import in_order
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.refusals import MoreAreComing
@@ -152,16 +153,16 @@ class Dispatcher:
             return []
         ready = self._placer.fleet.ready_there(changed)
         tried = [
-            key
+            line
             for key, line in self._lines.items()
             if line.retry_at <= now or key[0] in ready or (has_opened and line.is_stuck and self._placer.may_take(changed, *key))
         ]
         bound: list[Bound] = []
         if self._shares.are_needed:
-            self._bind_in_turns([self._lines[key] for key in tried], now, bound)
+            self._bind_in_turns(tried, now, bound)
         else:
-            for key in sorted(tried, key=lambda key: self._urgency(key, now)):
-                self._bind_line(self._lines[key], now, bound)
+            for line in in_order(tried, self._placer.estimates.services, self._aging_s, now):
+                self._bind_line(line, now, bound)
         self.count -= len(bound)
         self._lines = {key: line for key, line in self._lines.items() if line.tickets}
         return bound
@@ -308,11 +309,6 @@ class Dispatcher:
             return False
         load_s = self._placer.load_of_copy_s(request.model)
         return load_s is not None and self._shares.would_be_ahead(tenant, load_s, since=now - PRESENT_S)
-
-    def _urgency(self, key: _LineKey, now: float) -> tuple[float, float]:
-        ticket = self._lines[key].first(now)
-        assert ticket is not None  # noqa: S101  # a line without anyone is dropped
-        return (-min(9.0, ticket.request.priority + (now - ticket.since) / self._aging_s), ticket.since)
 
     def __repr__(self) -> str:
         return f"<Dispatcher {self.count}/{self._capacity} waiting for {len(self._lines)} models>"

@@ -45,11 +45,14 @@ class ServiceTimes:
         """By how many seconds they take longer on that worker than on the others. Changes with its own reports alone."""
         return self.longer_by_worker.get(node_id, NOTHING).get(model, 0.0)
 
+    def usual_s(self, model: str) -> float | None:
+        """Seconds on the workers that are alike; None where nobody has measured."""
+        mean_s = self.by_model.get(model)
+        return self._filled_up(mean_s, self.few[model]) if mean_s and model in self.few else mean_s
+
     def of(self, node_id: str, model: str) -> float | None:
         """Seconds on that worker; None where nobody has measured."""
-        usual_s = self.by_model.get(model)
-        if usual_s and model in self.few:
-            usual_s = self._filled_up(usual_s, self.few[model])
+        usual_s = self.usual_s(model)
         return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and node_id in self.longer_by_worker else usual_s
 
     def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
