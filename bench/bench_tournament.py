@@ -19,7 +19,7 @@ import json
 import multiprocessing
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import chain
 from pathlib import Path
 
@@ -29,7 +29,7 @@ from rich.table import Table
 from roost.placement.registry import DEFAULT_POLICY
 from roost.sim.tournament.judging import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
 from roost.sim.tournament.playing import Game, Outcome, play
-from roost.sim.tournament.regimes import Regime, drawn_regimes
+from roost.sim.tournament.regimes import ALIKE, UNLIKE, Regime, drawn_regimes
 
 BASELINES = ("weighted-score", "affinity", "least-loaded", "power-of-two", "consistent-hash")
 Outcomes = dict[Regime, dict[str, Outcome]]
@@ -86,6 +86,9 @@ def main() -> None:
     parser.add_argument(
         "--again", type=int, default=3, help="runs with other requests of a regime that was lost, which then decide; 0 for none"
     )
+    parser.add_argument(
+        "--answers", choices=(ALIKE, UNLIKE), default=ALIKE, help="unlike: some models' are 5 and 25 times as long as others'"
+    )
     parser.add_argument("--planes", default="central", help="central, gossip, or both with a comma")
     parser.add_argument("--policies", default=",".join(BASELINES), help="whom it is compared with, with commas")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
@@ -93,7 +96,7 @@ def main() -> None:
     parser.add_argument("--label", default="", help="what our own policy is called in that file")
     parser.add_argument("--json", action="store_true", help="one JSON object for each regime")
     asked = parser.parse_args()
-    regimes = drawn_regimes(asked.regimes, asked.seed)
+    regimes = [replace(regime, answers=asked.answers) for regime in drawn_regimes(asked.regimes, asked.seed)]
     kept = Kept(asked.keep, asked.label)
     for plane in asked.planes.split(","):
         tell(plane, regimes, kept, asked)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import pairwise
+from statistics import fmean
 
 import pytest
 
 from roost.sim.tournament.judging import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
 from roost.sim.tournament.playing import Game, Outcome, play
-from roost.sim.tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, Regime, drawn_regimes
+from roost.sim.tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, drawn_regimes
 
 SMALL = Regime(workers=2, slots=2, spaces=2, models=3, skew=0.9, service_s=0.5, load_s=1.0, busy=0.3)
 OUTCOME = Outcome(served=100, failed=0, mean=1.0, p50=1.0, p95=1.0, p99=1.0, worst=2.0, loads=3, jain=1.0)
@@ -29,6 +30,14 @@ def test_requests_are_in_order_and_as_many_as_were_asked_for() -> None:
         assert all(first.at_s <= second.at_s for first, second in pairwise(asks))
         assert len(asks) == pytest.approx(regime.rate_per_s * regime.duration_s, rel=0.35)
     assert list(SMALL.asks(1)) == list(SMALL.asks(1))
+
+
+def test_unlike_answers_ask_for_as_much_of_the_slots_and_differ_by_model() -> None:
+    regime = replace(SMALL, models=12, skew=0.0, service_s=0.02)
+    alike, unlike = list(regime.asks(1)), list(replace(regime, answers=UNLIKE).asks(1))
+    assert fmean(ask.service_s for ask in unlike) == pytest.approx(regime.service_s, rel=0.15)
+    ratios = {after.model: after.service_s / before.service_s for before, after in zip(alike, unlike, strict=True)}
+    assert max(ratios.values()) == pytest.approx(25 * min(ratios.values()))
 
 
 def test_a_burst_is_of_twice_the_rate() -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import count, islice, takewhile
 from random import Random
+from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
 from roost.sim.clients import Delays
@@ -24,9 +25,11 @@ from roost.worker.core.published import BANDWIDTH_BY_TIER, DEFAULT_TIER
 POISSON, BURSTY, BURST = "poisson", "bursty", "burst"
 EQUAL, UNEQUAL = "equal", "unequal"
 STEADY, DRIFTING = "steady", "drifting"
+ALIKE, UNLIKE = "alike", "unlike"
 BURSTY_CV = 4.0
 BURST_S = 10.0  # of twice the rate
 SIZES = (0.5, 0.75, 1.0, 1.75)  # of unequal models, in turn; their mean is 1
+LENGTHS = (0.2, 1.0, 5.0)  # of the answers of unlike models, by chance, as ratios
 DRIFTS = 3  # times in a run that the model which was asked for least is asked for most
 QUEUE_CAPACITY = 256  # of a worker as it is shipped
 MOST_REQUESTS = 3_000  # about as many are drawn, if that is not too short a time to tell anything
@@ -38,7 +41,9 @@ REPORTS = Reports()
 
 @dataclass(frozen=True, slots=True)
 class Regime:
-    """`spaces`: models of mean size that one worker has memory for; `busy`: the share of all slots' time that is asked for."""
+    """`spaces`: models of mean size that one worker has memory for; `busy`: the share of all slots' time that is asked for;
+    `answers`: whether all models' are equally long on average. `service_s` is the mean over all requests either way.
+    """
 
     workers: int
     slots: int
@@ -51,6 +56,7 @@ class Regime:
     arrivals: str = POISSON
     sizes: str = EQUAL
     popularity: str = STEADY
+    answers: str = ALIKE
 
     @property
     def rate_per_s(self) -> float:
@@ -66,7 +72,8 @@ class Regime:
     @property
     def name(self) -> str:
         """As it stands in a table."""
-        extras = "".join(f" {word}" for word in (self.arrivals, self.sizes, self.popularity) if word not in {POISSON, EQUAL, STEADY})
+        words = (self.arrivals, self.sizes, self.popularity, self.answers)
+        extras = "".join(f" {word}" for word in words if word not in {POISSON, EQUAL, STEADY, ALIKE})
         return (
             f"{self.workers}×{self.slots}×{self.spaces}, {self.models} models z{self.skew:g}, {self.service_s:g} s service, "
             f"{self.load_s:g} s loads, {self.busy:g} busy{extras}"
@@ -74,6 +81,13 @@ class Regime:
 
     def asks(self, seed: int) -> Iterator[Ask]:
         """The requests of one run, in order."""
+        if self.answers == ALIKE:
+            return self._alike(seed)
+        asks, lengths = list(self._alike(seed)), rng_for(seed, "lengths").choices(LENGTHS, k=self.models)
+        mean = fmean(lengths[ask.model] for ask in asks)
+        return (ask._replace(service_s=ask.service_s * lengths[ask.model] / mean) for ask in asks)
+
+    def _alike(self, seed: int) -> Iterator[Ask]:
         popularity = zipf(self.models, self.skew)
         if self.popularity == DRIFTING:
             popularity = drifting(popularity, self.duration_s / (DRIFTS + 1))
