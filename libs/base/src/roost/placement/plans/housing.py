@@ -89,14 +89,14 @@ class Housing(Plan):
 
     def _is_stuck(self, home: Candidate) -> bool:
         """Whether nothing else relieves it: no copies that take its requests, no models that wait for memory and change who lives where.
-        Those never come to a worker that is asked for more than it can do, for its models are always in use.
+        Those seldom come to a worker that is asked for more than it can do: its models are always in use, and dear to put out.
         """
         fleet = self._fleet
         is_alone = all(fleet.copies(model) == 1 for model in home.ready)
         if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # it is not the company that crowds it
             return False
-        nobody_comes = self._costs.busy_share(home) >= 1.0 or all(map(fleet.has_ready, self._costs.demand.lines))
-        return is_alone and _is_at_rest(home) and nobody_comes
+        is_always_busy = self._costs.busy_share(home) >= 1.0
+        return is_alone and _is_at_rest(home) and (is_always_busy or all(map(fleet.has_ready, self._costs.demand.lines)))
 
     def _is_overrun(self, model: str, there: Candidate) -> bool:
         """Whether its own demand is more than its copies could serve if they had their workers to themselves."""
