@@ -434,3 +434,14 @@ def test_memory_in_use_is_free_when_the_last_request_that_holds_it_has_ended(run
     there = fleet.get("w")
     assert there is not None
     assert costs.of(there, PlacementRequest("r", "llama-7b"))[0].memory_s == pytest.approx(memory_s, abs=0.005)
+
+
+@pytest.mark.parametrize(("others_busy", "is_bound"), [(0, False), (1, True)])
+def test_who_waits_alone_is_bound_to_a_busy_slot_only_where_slots_are_scarce(others_busy: int, *, is_bound: bool) -> None:
+    measured = {"timings": timings(llama_7b=(0.2, 2.0)), "slots": 1}
+    case = Case(
+        "expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", {"busy_slots": others_busy, **measured}))
+    )
+    case.placer.demand.waits("llama-7b")
+    found = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(is_one_tenant=True), 0.0)
+    assert isinstance(found, Patience) is not is_bound
