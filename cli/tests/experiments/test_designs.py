@@ -155,11 +155,13 @@ def test_side_by_side_is_the_same_as_one_after_the_other() -> None:
 
 
 @pytest.mark.slow
-def test_a_dead_coordinator_costs_time_and_no_requests_and_sidecars_behind_it_save_the_time() -> None:
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_dead_coordinator_costs_time_and_no_requests_and_sidecars_behind_it_save_the_time(seed: int) -> None:
+    """It shows at the tail; the medians of one run are in either order."""
     setup = replace(SETUP, duration_s=40.0)  # which its workers can serve
     central, hybrid = (
-        faults.measures_of(simulated.carry(faults.Scenario("x", plane, faults.COORDINATOR, "x").plan(setup, 1)))
+        faults.measures_of(simulated.carry(faults.Scenario("x", plane, faults.COORDINATOR, "x").plan(setup, seed)))
         for plane in (CENTRAL, HYBRID)
     )
     assert central["success_rate_while_down"] == hybrid["success_rate_while_down"] == 1.0, "who cannot reach a scheduler asks again"
-    assert hybrid["ttft_p50_while_down_s"] < central["ttft_p50_while_down_s"]
+    assert hybrid["ttft_p99_while_down_s"] < central["ttft_p99_while_down_s"]
