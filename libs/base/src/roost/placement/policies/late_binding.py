@@ -21,7 +21,7 @@ LOOKAHEAD_S = 0.1
 STOCK_IF_ALL_HAVE_IT, STOCK_FROM_A_LINE = 1.0, 2.0
 LONGEST_STOCK_S = 0.3
 # Requests for each slot, below which a slot's idle moment is no loss: there the last of a line keeps its choice of workers and of a copy.
-QUIET = 0.75
+SCARCE_FROM = 0.75
 UNTIL_TOLD_S = 0.01  # between two looks for the report that tells what a load has put out
 # However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
 DEEPEST_QUEUE = 128
@@ -75,7 +75,8 @@ class LateBinding:
         """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
         turn_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
-        if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= ahead + (2 if _is_quiet(candidate) else 1):
+        long_line = ahead + (2 if _has_slots_to_spare(candidate) else 1)
+        if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= long_line:
             stock = STOCK_FROM_A_LINE
         elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
             stock = STOCK_IF_ALL_HAVE_IT
@@ -114,6 +115,6 @@ class LateBinding:
         return not holders.keys() <= request.excluded if request.excluded else bool(holders)
 
 
-def _is_quiet(candidate: Candidate) -> bool:
+def _has_slots_to_spare(candidate: Candidate) -> bool:
     """Whether the workers of its group have little to do, if they have as many slots as it has."""
-    return candidate.group.outstanding < QUIET * candidate.state.slots * len(candidate.group.members)
+    return candidate.group.outstanding < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)
