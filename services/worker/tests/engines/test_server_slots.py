@@ -63,10 +63,11 @@ def test_the_files_are_open_as_long_as_somebody_has_a_place() -> None:
 
 @needs_xllamacpp
 async def test_a_conversation_goes_on_from_what_another_server_has_read_of_it(tiny_model: Path, tmp_path: Path) -> None:
+    """Up to 64 words are on their way before it is asked to leave, and are read again letter by letter: the prompt is longer than all."""
     engine = LlamaServerEngine(ModelStore(Catalogue(), tmp_path))
-    chat, sampling = Chat((ChatMessage("user", "the cat sat on the mat " * 5),)), Sampling(max_tokens=120)
+    chat, sampling = Chat((ChatMessage("user", "the cat sat on the mat " * 11),)), Sampling(max_tokens=120)
     try:
-        first, second = [await engine.load(llama_server_spec(tiny_model)) for _ in range(2)]
+        first, second = [await engine.load(llama_server_spec(tiny_model, context_tokens=512)) for _ in range(2)]
         events = []
         async for event in first.generate(chat, sampling):
             events.append(event)
