@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
@@ -56,6 +57,37 @@ async def test_an_order_says_what_leaves_for_it_unless_that_is_pinned(is_pinned:
         order = command_to_wire(Command("c-1", LoadModel("c", in_place_of=("b",))))
         assert not (await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).code
         assert resident(here) == left
+
+
+async def obeyed(here: World, model: str, *in_place_of: str) -> str:
+    """Why an order that may put out no others was refused."""
+    order = command_to_wire(Command(f"c-{model}", LoadModel(model, in_place_of=in_place_of, evicts_no_other=True)))
+    return (await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).reason
+
+
+@pytest.mark.parametrize(
+    ("model", "in_place_of", "is_pinned", "reason", "left"),
+    [
+        pytest.param("c", ("b",), False, "", "ac", id="what is named makes room"),
+        pytest.param("c", (), False, "NO_CAPACITY", "ab", id="the room is not free"),
+        pytest.param("c", ("gone",), False, "NO_CAPACITY", "ab", id="what is named has left"),
+        pytest.param("c", ("b",), True, "NO_CAPACITY", "ab", id="what is named is pinned"),
+        pytest.param("a", (), False, "", "ab", id="it is there"),
+    ],
+)
+async def test_an_order_for_spare_memory_puts_out_nothing_that_it_does_not_name(
+    *, model: str, in_place_of: tuple[str, ...], is_pinned: bool, reason: str, left: str
+) -> None:
+    async with world() as here:
+        await fill(here, pins_b=is_pinned)
+        assert (await obeyed(here, model, *in_place_of), resident(here)) == (reason, left)
+
+
+async def test_of_two_deciders_that_saw_the_same_free_room_the_first_has_it() -> None:
+    async with world() as here:
+        await here.runtime.load("a")
+        assert await asyncio.gather(obeyed(here, "b"), obeyed(here, "c")) in (["", "NO_CAPACITY"], ["NO_CAPACITY", ""])
+        assert resident(here) in {"ab", "ac"}
 
 
 @pytest.mark.parametrize("spare", [("",), ("a",) * (MAX_NAMED_VICTIMS + 1)])

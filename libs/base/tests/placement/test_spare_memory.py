@@ -53,6 +53,7 @@ def test_a_copy_is_bought_when_the_waits_together_have_reached_the_price_and_not
     assert [wish and wish.node_id for wish in told] == [None, None, None, "w2"]
     assert told[3] is not None
     assert told[3].why == f"requests waited {PRICE_S:.1f} s together in {LOAD_S:.1f} s, a load takes {LOAD_S:.1f} s"
+    assert told[3].evicts_no_other
 
 
 def test_a_hundred_that_wait_for_the_load_under_way_and_are_answered_in_a_moment_are_one_load() -> None:

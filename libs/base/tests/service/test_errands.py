@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from structlog.testing import capture_logs
 
-from roost.cluster.errors import RoostError, WorkerUnreachable
+from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
 from roost.placement.effects import Load
 from roost.service.logs import get_logger
-from roost.service.operating.commands import Action, CommandResult
+from roost.service.operating.commands import Action, CommandResult, LoadModel
 from roost.service.operating.errands import MAX_ERRANDS, Errands
 
 DEADLINE_S = 5.0
@@ -76,6 +76,17 @@ async def test_a_load_that_is_under_way_is_not_asked_for_twice_and_one_that_fail
             errands.begin(Load("worker-1", "m"))
     assert told(logs) == [True, False, True, True]
     assert [log["event"] for log in logs].count("load_refused") == 2
+
+
+async def test_room_that_another_decider_took_first_is_no_warning() -> None:
+    errands, workers = Errands(timeout_s=7.0, log=get_logger()), Workers()
+    with capture_logs() as logs:
+        async with making(errands, workers):
+            errands.begin(Load("worker-1", "m", evicts_no_other=True))
+            assert (await workers.asked.get())[1] == LoadModel("m", evicts_no_other=True)
+            workers.answers.put_nowait(CommandResult("c", code=8, message="it was taken", reason=NoCapacity.reason))
+            await settled(errands)
+    assert [(log["event"], log["log_level"]) for log in logs] == [("load_wanted", "info"), ("load_refused", "info")]
 
 
 async def test_loads_on_their_way_are_bounded() -> None:

@@ -59,6 +59,16 @@ def test_the_least_recently_used_idle_model_makes_room() -> None:
     assert cache.closed(closing, 4.0) == (StartLoad(lease.residency),)
 
 
+def test_memory_that_another_load_waits_for_is_no_room() -> None:
+    cache = ModelCache(100)
+    ready(cache, "a")
+    idle(cache, "b")
+    assert cache.fits("c", 60, ("b",))
+    acquire(cache, "d")  # and b closes for it
+    assert not cache.fits("c", 60, ("b",))
+    assert cache.fits("c", 20, ())
+
+
 def test_memory_is_counted_until_the_evicted_model_has_closed() -> None:
     cache = ModelCache(100)
     victim = idle(cache, "a", 80)

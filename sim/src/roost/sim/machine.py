@@ -187,19 +187,19 @@ class Machine:
     def obey(self, errand: Errand) -> None:
         """What a decider has it do."""
         if isinstance(errand, Load):
-            self.preload(errand.model, errand.in_place_of)
+            self.preload(errand.model, errand.in_place_of, evicts_no_other=errand.evicts_no_other)
         elif isinstance(errand, HandOn):
             self.hand_on(errand.model, errand.requests)
         else:
             self.hand_over(errand.model)
 
-    def preload(self, model: str, in_place_of: tuple[str, ...] = ()) -> None:
+    def preload(self, model: str, in_place_of: tuple[str, ...] = (), *, evicts_no_other: bool = False) -> None:
         """The decider says to load it, with no request for it. Nothing where it cannot."""
         if not self.is_up:
             return
         self.count_busy()
         try:
-            self.core.preload(model, self._agenda.now, in_place_of=in_place_of)
+            self.core.preload(model, self._agenda.now, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
         except RoostError:
             return
         self._carry_out()

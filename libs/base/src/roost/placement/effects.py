@@ -20,13 +20,15 @@ class Answered(NamedTuple):
 class Load(NamedTuple):
     """Have the worker load the model, with no request that goes there. Nothing is lost if it cannot: requests go where there is room.
 
-    `why` is for an operator, as it reads after what is loaded where. `in_place_of` leave first if memory is short.
+    `why` is for an operator, as it reads after what is loaded where. `in_place_of` leave first if memory is short; `evicts_no_other`: it is
+    not to be loaded where more would have to leave.
     """
 
     node_id: str
     model: str
     why: str = ""
     in_place_of: tuple[str, ...] = ()
+    evicts_no_other: bool = False
 
 
 class MakeWay(NamedTuple):

@@ -134,11 +134,13 @@ class Runtime:
         now = self._clock()
         return progress.running(now) or waiting(self.core, progress.job, now)
 
-    async def load(self, name: str, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = ()) -> LoadResult:
+    async def load(
+        self, name: str, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = (), evicts_no_other: bool = False
+    ) -> LoadResult:
         """Makes a model ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         await self._look(self.core.catalogue.get(name))
-        preload = self.core.preload(name, started, is_pinned=is_pinned, in_place_of=in_place_of)
+        preload = self.core.preload(name, started, is_pinned=is_pinned, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
         ready = self._wait(preload)
         try:
             await ready

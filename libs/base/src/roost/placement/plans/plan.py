@@ -15,13 +15,15 @@ from roost.placement.request import PlacementRequest
 class Wish(NamedTuple):
     """A worker should load a model. `why` is for an operator, as it reads after "loads gemma on worker-3: ".
 
-    `in_place_of` leave first if memory is short; where it names none, copies that nobody would miss do.
+    `in_place_of` leave first if memory is short; where it names none, copies that nobody would miss do. `evicts_no_other`: it is worth no
+    more than that, and a worker whose room another decider has taken meanwhile leaves it undone.
     """
 
     node_id: str
     model: str
     why: str = ""
     in_place_of: tuple[str, ...] = ()
+    evicts_no_other: bool = False
 
 
 class Clearing(NamedTuple):

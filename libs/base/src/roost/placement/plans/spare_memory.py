@@ -15,8 +15,8 @@ taken, before anybody waits: square-root staffing (Halfin and Whitt, 1981). One 
 
 Prefers clusters with memory to spare, where it makes of one crowded copy as many as the demand pays for. Behaves badly where a load slows
 down what runs beside it, for it takes that for free; and where several deciders each see part of the demand, for each then buys later. It
-puts out nothing that is missed: a copy leaves when its memory is wanted, and is bought again only when there is room again and it has been
-paid for again.
+puts out nothing that is missed, which the worker sees to: a copy leaves when its memory is wanted, and is bought again only when there is
+room again and it has been paid for again.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class SpareMemory(Plan):
     def _bought(self, home: Candidate, model: str, why: str, now: float) -> Wish:
         self._rents.spend(model, now)
         self._spare.taken()
-        return Wish(home.node_id, model, why)
+        return Wish(home.node_id, model, why, evicts_no_other=True)
 
     def _is_crowded(self, model: str, backlog: int, now: float) -> bool:
         """Whether its waits are for slots: they are where it is ready, and where its first load will not have slots enough for it."""

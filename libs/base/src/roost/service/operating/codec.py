@@ -58,8 +58,9 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned, in_place_of):
-            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, in_place_of=in_place_of))
+        case LoadModel(model, is_pinned, in_place_of, evicts_no_other):
+            load = coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
+            wire.load_model.CopyFrom(load)
         case UnloadModel(model, when_free, hands_over):
             wire.unload_model.CopyFrom(coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=hands_over))
         case HandOnRequests(model, requests):
@@ -82,7 +83,7 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
     match command.WhichOneof("action"):
         case "load_model":
             load = command.load_model
-            return LoadModel(check_model_name(load.model), load.pin, check_victims(load.in_place_of, "in_place_of"))
+            return LoadModel(check_model_name(load.model), load.pin, check_victims(load.in_place_of, "in_place_of"), load.evicts_no_other)
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, hands_over=unload.hand_over)

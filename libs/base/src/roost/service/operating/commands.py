@@ -7,11 +7,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Make a model ready; a pinned one is not evicted to make room. `in_place_of` leave first if memory is short."""
+    """Make a model ready; a pinned one is not evicted to make room. `in_place_of` leave first if memory is short.
+
+    `evicts_no_other`: it is refused where more would have to leave.
+    """
 
     model: str
     is_pinned: bool = False
     in_place_of: tuple[str, ...] = ()
+    evicts_no_other: bool = False
     kind = "load_model"
 
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from roost.cluster.errors import RoostError
+from roost.cluster.errors import NoCapacity, RoostError
 from roost.placement.effects import Errand, HandOn, Load
 from roost.service.logs import Logger
 from roost.service.operating.commands import Action, CommandResult, HandOnRequests, LoadModel, UnloadModel
@@ -56,7 +56,7 @@ class Errands:
         try:
             result = await commands.command(errand.node_id, _action(errand), self._timeout_s)
             if result.code:
-                self._refused(errand, result.message)
+                self._refused(errand, result.message, is_usual=result.reason == NoCapacity.reason and _may_be_outrun(errand))
             else:
                 self._tell(errand)(f"{_word(errand)}_ended", worker_id=errand.node_id, model=model, elapsed_s=round(result.elapsed_s, 3))
         except RoostError as refusal:
@@ -68,8 +68,9 @@ class Errands:
         """Requests are handed on as often as they come: that is counted where they waited, and logged for who looks closely."""
         return self._log.debug if isinstance(errand, HandOn) else self._log.info
 
-    def _refused(self, errand: Errand, why: str) -> None:
-        self._log.warning(f"{_word(errand)}_refused", worker_id=errand.node_id, model=errand.model, why=why)
+    def _refused(self, errand: Errand, why: str, *, is_usual: bool = False) -> None:
+        tell = self._log.info if is_usual else self._log.warning
+        tell(f"{_word(errand)}_refused", worker_id=errand.node_id, model=errand.model, why=why)
 
     def __repr__(self) -> str:
         return f"<Errands {len(self._under_way)} under way>"
@@ -77,12 +78,17 @@ class Errands:
 
 def _action(errand: Errand) -> Action:
     match errand:
-        case Load(_, model, _, in_place_of):
-            return LoadModel(model, in_place_of=in_place_of)
+        case Load(_, model, _, in_place_of, evicts_no_other):
+            return LoadModel(model, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
         case HandOn(_, model, _, requests):
             return HandOnRequests(model, requests)
         case _:
             return UnloadModel(errand.model, hands_over=True)
+
+
+def _may_be_outrun(errand: Errand) -> bool:
+    """Whether it is for room that goes to whichever decider asks first."""
+    return isinstance(errand, Load) and errand.evicts_no_other
 
 
 def _word(errand: Errand) -> str:

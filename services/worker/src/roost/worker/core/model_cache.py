@@ -118,6 +118,18 @@ class ModelCache:
         is_coming = name in self._waiting or (resident is not None and resident.stage is Stage.LOADING)
         return _JOIN if is_coming else _COLD_START
 
+    def fits(self, name: str, size_bytes: int, in_place_of: tuple[str, ...]) -> bool:
+        """Whether it is there, on its way, or would have memory after all loads that wait, if only those leave and what leaves anyway."""
+        if self.find(name) is not _COLD_START:
+            return True
+        staying = [
+            each
+            for each in self.resident
+            if not (each.stage is Stage.CLOSING or each.is_retiring)
+            and (each.name not in in_place_of or each.is_pinned or each.stage is not Stage.READY)
+        ]
+        return size_bytes + sum(each.size_bytes for each in (*staying, *self.waiting)) <= self.budget_bytes
+
     # --- holders --------------------------------------------------------------------------------
 
     def acquire(self, name: str, size_bytes: int, now: float, in_place_of: tuple[str, ...] = ()) -> Acquired:

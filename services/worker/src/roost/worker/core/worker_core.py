@@ -167,14 +167,18 @@ class WorkerCore:
 
     # --- orders -----------------------------------------------------------------------------------
 
-    def preload(self, name: str, now: float, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = ()) -> Preload:
+    def preload(
+        self, name: str, now: float, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = (), evicts_no_other: bool = False
+    ) -> Preload:
         """Has a model loaded with no request for it; `Ready` or `Refuse` follows, unless the order leaves before.
 
-        Raises UnknownModel, WorkerDraining, ModelTooLarge, NoCapacity.
+        Raises UnknownModel, WorkerDraining, ModelTooLarge, and NoCapacity, also if it `evicts_no_other` than `in_place_of` and would have to.
         """
         spec = self.catalogue.get(name)
         if self.is_draining:
             raise WorkerDraining(self.node_id)
+        if evicts_no_other and not self.cache.fits(spec.name, spec.memory_bytes, in_place_of):
+            raise NoCapacity(f"the room for {spec.name} was taken meanwhile", PRELOADS_RETRY_S)
         if len(self._preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} ordered loads are under way", PRELOADS_RETRY_S)
         acquired = self.cache.acquire(spec.name, spec.memory_bytes, now, in_place_of)
