@@ -127,6 +127,17 @@ def test_slots_that_stand_idle_during_a_load_set_other_lines_back(line_for: str,
     assert costs.of(there, request)[0].eviction_s - alone_s == pytest.approx(SET_BACK_COUNTS * set_back * each_s)
 
 
+@pytest.mark.parametrize(("queue_depth", "is_missed"), [(0, False), (50, True)])
+def test_a_copy_is_no_spare_one_where_a_queue_waits_for_it_though_gossip_does_not_say_whose(*, queue_depth: int, is_missed: bool) -> None:
+    there = replace(full("w", "phi-2"), queue_depth=queue_depth, busy_slots=8 if queue_depth else 0)
+    placer = Case("expected-wait", [there, full("v", "phi-2"), full("holder", "llama-7b")]).placer
+    placer.demand.told("another sidecar", (("phi-2", 40.0),))  # one worker could do that
+    fleet, costs, _ = placer.ground
+    candidate = fleet.get("w")
+    assert candidate is not None
+    assert (costs.room(candidate, "llama-7b").eviction_s > 0) is is_missed
+
+
 def test_before_any_answer_was_measured_a_model_is_loaded_where_there_is_room_however_many_ask_for_what_is_there() -> None:
     room = {"memory_capacity_bytes": 30 * GB, "slots": 2}
     crowded = worker("crowded", loading={"phi-2": 3.0}, memory_used_bytes=5 * GB, **room)

@@ -31,3 +31,9 @@ def held_up_requests(candidate: Candidate) -> int:
                     held_up += status.queued
         candidate.keep_held_up(held_up)
     return held_up
+
+
+def untold_queue(candidate: Candidate) -> int:
+    """Waiting requests of which the report does not say for which model: gossip tells how long a queue is, and not whose."""
+    state = candidate.state
+    return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))

@@ -18,6 +18,7 @@ from roost.placement.demand import cost_of_absence_s
 from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 from roost.placement.memory import Residents, Room, Victim, Weighed
+from roost.placement.occupancy import untold_queue
 from roost.placement.queueing import drain_s, finished_s, mean_waiting
 
 VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
@@ -157,6 +158,8 @@ class Rooms:
         is in use and nowhere else, memory is scarce: it is away for COPY_LOADS, and until what runs in its next place has ended.
         """
         waiting, use, status = self.demand.waiting(model), self._use(candidate, model), candidate.state.models.get(model)
+        if use.copies > 1 and model in candidate.ready:  # sidecars' lines are in the workers' queues, which are taken to be alike
+            waiting += untold_queue(candidate) // len(candidate.ready) * use.copies
         if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
             return self._absence_s(candidate, model, use)
         away_s = COPY_LOADS * self.estimates.whole_load_s(candidate, model) + drain_s(use.service_s, candidate.state.slots)

@@ -172,7 +172,7 @@ class WorkerCore:
     ) -> Preload:
         """Has a model loaded with no request for it; `Ready` or `Refuse` follows, unless the order leaves before.
 
-        Raises UnknownModel, WorkerDraining, ModelTooLarge, and NoCapacity, also if it `evicts_no_other` than `in_place_of` and would have to.
+        Raises UnknownModel, WorkerDraining, ModelTooLarge; NoCapacity, also if it `evicts_no_other` than `in_place_of` and needs more.
         """
         spec = self.catalogue.get(name)
         if self.is_draining:
