@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import sys
-import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -97,7 +96,7 @@ async def schedule_and_report() -> tuple[Journey, Journey, Journey]:
     """A `Schedule` that hits, with the records on; the same on a stream; and the worker's report that tells of the first's arrival."""
     decider = Decider(ClusterView(), Terms("c1", can_tell=True), rng=random.Random(1), records=DecisionRecords(1_000))
     metrics = CoordinatorMetrics(CollectorRegistry(), decider.terms.policy)
-    shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics], load=_nothing)
+    shell = DeciderShell(decider, clock=lambda: 0.0, taps=[metrics], load=_nothing)  # as time passes, plans hear of some hits
     plane = CentralPlane(shell, WorkerStreams("c1"), metrics=metrics, log=get_logger())
     desk = Desk(shell, stop=StopSignal("the coordinator"))
     servicer = SchedulerServicer(desk, kind=scheduler_pb2.PLANE_CENTRAL)
