@@ -2,8 +2,8 @@
 
 State: for each model (and what its requests exclude) one line of waiting requests, aged like a worker's queue, with the sums that tell
 how long they have waited together and when the line is tried again. Invariants: at most `capacity` requests wait; each is bound, refused
-or taken out exactly once; whoever is bound is the best of its line; a line is tried at least every RETRY_S, and one whose first has waited
-for `turn_s` of its model is bound whatever it costs others, so that no model starves.
+or taken out exactly once; whoever is bound is the best of its line, or its equal who may pass; a line is tried at least every RETRY_S, and
+one whose first has waited for `turn_s` of its model is bound whatever it costs others, so that no model starves.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from roost.cluster.errors import NoCapacity, NoWorkers, RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.decision import Action, Decision
 from roost.placement.line_order import in_order
+from roost.placement.passing import Passing
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.refusals import MoreAreComing
@@ -77,6 +78,7 @@ class Dispatcher:
         self._given = 0  # the number of the last ticket
         self._lines: dict[_LineKey, Line] = {}
         self._turns = Turns(placer.fleet, placer.estimates)
+        self._passing = Passing(placer, aging_s=aging_s, longest_wait_s=longest_wait_s)
         self.count = 0  # of those who wait; not to be written
 
     def place(self, request: PlacementRequest, now: float) -> Decision | None:
@@ -225,7 +227,7 @@ class Dispatcher:
         self.count = sum(len(line.tickets) for line in self._lines.values())
 
     def _bind_line(self, line: Line, now: float, bound: list[Bound]) -> None:
-        while (ticket := line.first(now)) is not None and self._bind_one(line, ticket, now, bound):
+        while (ticket := self._passing.next_of(line, now)) is not None and self._bind_one(line, ticket, now, bound):
             pass
 
     def _bind_in_turns(self, lines: list[Line], now: float, bound: list[Bound]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from roost.placement.candidate import Candidate
 
+SCARCE_FROM = 0.75  # requests for each slot, below which a slot's idle moment is no loss
+
 
 def ahead_and_free(candidate: Candidate, priority: int) -> tuple[int, int]:
     """Waiting and reserved requests that are served before a new one of this priority; slots that are idle and stay so until it comes.
@@ -37,3 +39,8 @@ def untold_queue(candidate: Candidate) -> int:
     """Waiting requests of which the report does not say for which model: gossip tells how long a queue is, and not whose."""
     state = candidate.state
     return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))
+
+
+def has_slots_to_spare(candidate: Candidate) -> bool:
+    """Whether the workers of its group have little to do, if they have as many slots as it has."""
+    return candidate.group.outstanding < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)

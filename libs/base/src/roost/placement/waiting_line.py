@@ -72,6 +72,14 @@ class Line:
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
         return min(firsts, key=lambda ticket: self.turn(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
 
+    def newest_of_equals(self) -> Ticket | None:
+        """Who came last, if all are of one tenant and one priority."""
+        if len(self._queues) != 1:
+            return None
+        newest = next(reversed(self.tickets))
+        depths = next(iter(self._queues.values())).depth_by_priority()
+        return newest if depths[newest.request.priority] == len(self.tickets) else None
+
     def turn(self, ticket: Ticket, now: float) -> Turn:
         """Of the first of a tenant's, to be compared with other tenants' in any line."""
         request = ticket.request

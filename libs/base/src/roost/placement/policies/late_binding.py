@@ -8,7 +8,7 @@ from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.costs import Costs
 from roost.placement.fleet import Fleet
-from roost.placement.occupancy import ahead_and_free
+from roost.placement.occupancy import ahead_and_free, has_slots_to_spare
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.request import PlacementRequest
 
@@ -20,8 +20,6 @@ LOOKAHEAD_S = 0.1
 # all have the model, and where the line is long enough to leave no better worker without. With none, a twentieth of short slots is lost.
 STOCK_IF_ALL_HAVE_IT, STOCK_FROM_A_LINE = 1.0, 2.0
 LONGEST_STOCK_S = 0.3
-# Requests for each slot, below which a slot's idle moment is no loss: there the last of a line keeps its choice of workers and of a copy.
-SCARCE_FROM = 0.75
 UNTIL_TOLD_S = 0.01  # between two looks for the report that tells what a load has put out
 # However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
 DEEPEST_QUEUE = 128
@@ -75,7 +73,7 @@ class LateBinding:
         """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
         turn_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
-        long_line = ahead + (2 if _has_slots_to_spare(candidate) else 1)
+        long_line = ahead + (2 if has_slots_to_spare(candidate) else 1)  # then the last of a line keeps its choice of workers and of a copy
         if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= long_line:
             stock = STOCK_FROM_A_LINE
         elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
@@ -113,8 +111,3 @@ class LateBinding:
         """Whether a worker that the request may go to has its model ready."""
         holders = self._fleet.ready_on(request.model)
         return not holders.keys() <= request.excluded if request.excluded else bool(holders)
-
-
-def _has_slots_to_spare(candidate: Candidate) -> bool:
-    """Whether the workers of its group have little to do, if they have as many slots as it has."""
-    return candidate.group.outstanding < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)
