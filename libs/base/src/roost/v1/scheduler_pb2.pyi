@@ -185,7 +185,7 @@ class Waiting(_message.Message):
     AHEAD_FIELD_NUMBER: _builtins.int
     ETA_S_FIELD_NUMBER: _builtins.int
     ahead: _builtins.int
-    """Requests for the same model that come before it. 0: none."""
+    """Requests for the same model that come before it, if nobody else comes. 0: none."""
     eta_s: _builtins.float
     """Seconds until the model is expected to be loaded somewhere. 0: it is, or that is not known."""
     def __init__(
