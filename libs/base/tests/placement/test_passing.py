@@ -55,7 +55,7 @@ def test_nobody_passes_where_the_model_has_one_worker() -> None:
 
 
 def test_nobody_passes_where_slots_are_to_spare() -> None:
-    assert next_of(idle_workers=2) == 0
+    assert next_of(idle_workers=3) == 0
 
 
 def test_nobody_passes_another_priority() -> None:
@@ -72,14 +72,14 @@ def test_nobody_passes_one_who_has_aged(first_s: float, others_s: list[float], r
     assert next_of((first_s, *sorted(others_s, reverse=True)), rate=rate) == 0
 
 
-def test_a_slot_that_comes_free_goes_to_who_may_pass_and_the_next_one_to_the_first() -> None:
-    case = Case("expected-wait", [worker(name, MODEL, **BUSY, queue_depth=1) for name in "vw"])
+def test_a_slot_that_comes_free_is_no_spare_one_and_goes_to_who_may_pass_and_the_next_to_the_first() -> None:
+    case = Case("expected-wait", [worker(name, MODEL, **BUSY) for name in "vw"])
     case.placer.demand.told("others", ((MODEL, 1.0),))
     dispatcher = Dispatcher(case.placer)
     for name, since in (("first", 0.0), ("second", 0.2), ("newest", 1.9)):
         dispatcher.wait(PlacementRequest(name, MODEL, may_queue=True), since)
     bound = []
     for name in "vw":
-        case.view.apply(worker(name, MODEL, **BUSY | {"busy_slots": 0, "sequence": 2, "queue_depth": 0}), 2.0, is_streamed=True)
+        case.view.apply(worker(name, MODEL, **BUSY | {"busy_slots": 0, "sequence": 2}), 2.0, is_streamed=True)
         bound += [each.ticket.request.request_id for each in dispatcher.bind(2.0, name)]
     assert bound == ["newest", "first"]

@@ -41,6 +41,6 @@ def untold_queue(candidate: Candidate) -> int:
     return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))
 
 
-def has_slots_to_spare(candidate: Candidate) -> bool:
-    """Whether the workers of its group have little to do, if they have as many slots as it has."""
-    return candidate.group.outstanding < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)
+def has_slots_to_spare(candidate: Candidate, more: int = 0) -> bool:
+    """Whether the workers of its group have little to do, with so many `more` requests, if they have as many slots as it has."""
+    return candidate.group.outstanding + more < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)

@@ -39,7 +39,7 @@ class Passing:
         if now - newest.since >= FRESH * waited_s or waited_s >= min(self._within_s, PASSED_WITHIN * (request.deadline_s or math.inf)):
             return first
         holders = self._placer.fleet.ready_on(request.model)
-        if len(holders) <= 1 or has_slots_to_spare(next(iter(holders.values()))):
+        if len(holders) <= 1 or has_slots_to_spare(next(iter(holders.values())), more=1):
             return first
         return newest if waited_s * self._placer.demand.rate(request.model, now) < len(line.tickets) else first
 
