@@ -86,7 +86,7 @@ async def test_an_order_for_spare_memory_puts_out_nothing_that_it_does_not_name(
 async def test_of_two_deciders_that_saw_the_same_free_room_the_first_has_it() -> None:
     async with world() as here:
         await here.runtime.load("a")
-        assert await asyncio.gather(obeyed(here, "b"), obeyed(here, "c")) in (["", "NO_CAPACITY"], ["NO_CAPACITY", ""])
+        assert sorted(await asyncio.gather(obeyed(here, "b"), obeyed(here, "c"))) == ["", "NO_CAPACITY"]
         assert resident(here) in {"ab", "ac"}
 
 
