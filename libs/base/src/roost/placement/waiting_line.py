@@ -68,7 +68,7 @@ class Line:
         return True
 
     def first(self, now: float) -> Ticket | None:
-        """Who is bound next."""
+        """The best by tenant, priority and age: it is bound next, unless an equal may pass it."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
         return min(firsts, key=lambda ticket: self.turn(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
 
