@@ -135,7 +135,7 @@ def test_a_copy_is_no_spare_one_where_a_queue_waits_for_it_though_gossip_does_no
     fleet, costs, _ = placer.ground
     candidate = fleet.get("w")
     assert candidate is not None
-    assert (costs.room(candidate, "llama-7b").eviction_s > 0) is is_missed
+    assert (costs.rooms.room(candidate, "llama-7b").eviction_s > 0) is is_missed
 
 
 def test_before_any_answer_was_measured_a_model_is_loaded_where_there_is_room_however_many_ask_for_what_is_there() -> None:
@@ -178,8 +178,8 @@ def test_the_third_of_three_copies_that_are_a_third_busy_is_missed_where_they_ha
     fleet, costs, _ = placer.ground
     there = fleet.get("a")
     assert there is not None
-    assert (costs.absence_s(there, "phi-2") > 0) == is_missed
-    assert costs.spare_copies(there, "llama-7b") == (() if is_missed else ("phi-2",))
+    assert (costs.rooms.absence_s(there, "phi-2") > 0) == is_missed
+    assert costs.rooms.spare_copies(there, "llama-7b") == (() if is_missed else ("phi-2",))
 
 
 @st.composite

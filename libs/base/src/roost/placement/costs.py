@@ -8,7 +8,6 @@ from roost.placement.backlog import Backlog
 from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.estimate import Estimate
-from roost.placement.estimates import Estimates
 from roost.placement.fleet import Fleet
 from roost.placement.memory import Room
 from roost.placement.occupancy import ahead_and_free
@@ -26,12 +25,20 @@ SET_BACK_COUNTS = 3.0
 Priced = tuple[Cost, Estimate]
 
 
-class Costs(Rooms):
-    """Mutable, one owner (the placer). State: that of its rooms, and the backlog."""
+class Costs:
+    """One owner (the placer). State: the backlog."""
 
-    def __init__(self, fleet: Fleet, estimates: Estimates) -> None:
-        super().__init__(fleet, estimates)
-        self._backlog = Backlog(estimates.demand)
+    def __init__(self, fleet: Fleet, rooms: Rooms) -> None:
+        self.rooms = rooms
+        self.estimates = rooms.estimates
+        self.demand = rooms.demand
+        self._fleet = fleet
+        self._backlog = Backlog(rooms.demand)
+
+    @property
+    def now(self) -> float:
+        """The time of the decision under way."""
+        return self.rooms.now
 
     def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
         """What the request would cost there, if it went there now, and the estimate that this is based on.
@@ -55,7 +62,7 @@ class Costs(Rooms):
         own_s = queue_s + load_s + memory_s + first_token_s
         if own_s >= at_most:
             return Cost(queue_s, load_s, memory_s, 0.0, first_token_s, 0.0)
-        room = self.room(candidate, model)
+        room = self.rooms.room(candidate, model)
         if room.memory_s > memory_s:
             memory_s = room.memory_s
             own_s = queue_s + load_s + memory_s + first_token_s
@@ -85,7 +92,7 @@ class Costs(Rooms):
 
     def load_taken_s(self, candidate: Candidate, model: str) -> float:
         """What a load takes of the cluster: its time, and what whoever wants the models that leave for it is expected to wait."""
-        return self.estimates.whole_load_s(candidate, model) + self.room(candidate, model).eviction_s
+        return self.estimates.whole_load_s(candidate, model) + self.rooms.room(candidate, model).eviction_s
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float, room: Room) -> float:
         """Seconds that those who ask within one load are expected to wait for the slots of those that stay, if the model comes there.
@@ -94,7 +101,7 @@ class Costs(Rooms):
         still there when the load has ended waits longer by it, or it by them.
         """
         service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
-        busy = max(0.0, self.busy_share(candidate) - room.freed_slots / slots)
+        busy = max(0.0, self.rooms.busy_share(candidate) - room.freed_slots / slots)
         requests = self.demand.rate(model, self.now) * load_s
         late_s = max(0.0, self.lines_s(candidate, model) - load_s) if self.demand.lines else 0.0
         return requests * mean_queue(busy) * service_s / slots + (1.0 + requests) * late_s
@@ -119,7 +126,7 @@ class Costs(Rooms):
 
     def lines_s(self, candidate: Candidate, model: str) -> float:
         """Seconds for which its slots are taken by those who wait in this decider for other models that are there, or are being loaded."""
-        lines, uses = self.demand.lines, self._use
+        lines, uses = self.demand.lines, self.rooms.use
         others = ((lines[other], uses(candidate, other)) for other in lines.keys() & candidate.state.models.keys() if other != model)
         return math.fsum(waiting * use.service_s / max(1, use.copies) for waiting, use in others) / candidate.state.slots
 

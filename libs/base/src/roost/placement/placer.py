@@ -32,6 +32,7 @@ from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
 from roost.placement.request import PlacementRequest
 from roost.placement.reservations import Reservation
 from roost.placement.rng import Rng
+from roost.placement.rooms import Rooms
 from roost.placement.statistics import PlacementStatistics
 from roost.placement.tenants import NOTHING_SHARED, Shares, SharesSnapshot
 from roost.placement.two_choices import TwoChoices
@@ -106,8 +107,9 @@ class Placer:
         """A policy that knows nothing but the fleet."""
         # Of the books, what each decision reads.
         self._reservations, self._estimates, self._fleet = self._books.reservations, self._books.estimates, self._books.fleet
-        self._costs = Costs(self._fleet, self._estimates)
-        self._costs.now = now
+        self._rooms = Rooms(self._fleet, self._estimates)
+        self._costs = Costs(self._fleet, self._rooms)
+        self._rooms.now = now
         chosen = self._make_policy(self._fleet, rng, self._costs)
         is_spread = chosen.is_spread or not self.is_view_shared
         self._policy: Policy = chosen if is_spread else TwoChoices(chosen, rng, self._fleet, self._costs, self._beside)
@@ -196,7 +198,7 @@ class Placer:
 
     def asked(self, request: PlacementRequest, now: float) -> None:
         """Count a new request for its model. `decide` does so itself. Raises UnknownModel, and NoWorkers where none is live."""
-        self._costs.now = now  # as `_pass` does
+        self._rooms.now = now  # as `_pass` does
         if now >= self._reservations.next_expiry:
             self._pass(now)
         model = request.model
@@ -292,7 +294,7 @@ class Placer:
         if estimate.load_s is not None:
             action, is_join = _COLD_START, estimate.is_loading or request.model in chosen.reserved.by_model
             if cost is not None and not is_join:
-                spare_copies = self._costs.spare_copies(chosen, request.model)
+                spare_copies = self._rooms.spare_copies(chosen, request.model)
         if moves:
             action = _MIGRATE
         records = self.records if is_taken else None
@@ -349,7 +351,7 @@ class Placer:
 
     def _pass(self, now: float) -> None:
         """As `advance`, for what is under way: a recorded placer writes down what comes from outside."""
-        self._costs.now = now
+        self._rooms.now = now
         if now >= self._reservations.next_expiry:
             self._books.expire(now)
 

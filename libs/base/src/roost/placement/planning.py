@@ -106,7 +106,7 @@ class Planning:
     def _load(self, wish: Wish, now: float) -> None:
         fleet, costs, _ = self._placer.ground
         if not wish.in_place_of and (home := fleet.get(wish.node_id)) is not None:
-            wish = wish._replace(in_place_of=costs.spare_copies(home, wish.model))
+            wish = wish._replace(in_place_of=costs.rooms.spare_copies(home, wish.model))
         self._placer.told_to_load(wish.node_id, wish.model, now)
         self._tell(Load(*wish))
 

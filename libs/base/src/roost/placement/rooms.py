@@ -128,7 +128,7 @@ class Rooms:
             if model not in candidate.state.models:
                 load_s = self.estimates.whole_load_s(candidate, model)
                 size, cost_s = self.estimates.size_bytes(candidate, model), self.absence_s(candidate, model)
-                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(self._use(candidate, model)))
+                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(self.use(candidate, model)))
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Memory that nothing holds and no decision under way will take; infinite where the worker has no bound."""
@@ -151,13 +151,13 @@ class Rooms:
 
     def absence_s(self, candidate: Candidate, model: str) -> float:
         """Seconds that others are expected to wait if the model leaves the worker."""
-        return self._absence_s(candidate, model, self._use(candidate, model))
+        return self._absence_s(candidate, model, self.use(candidate, model))
 
     def _lost_to_copy_s(self, candidate: Candidate, model: str) -> float:
         """The same if a copy of another model takes its place, which only makes a line shorter. Where this one has a line, too, or
         is in use and nowhere else, memory is scarce: it is away for COPY_LOADS, and until what runs in its next place has ended.
         """
-        waiting, use, status = self.demand.waiting(model), self._use(candidate, model), candidate.state.models.get(model)
+        waiting, use, status = self.demand.waiting(model), self.use(candidate, model), candidate.state.models.get(model)
         if use.copies > 1 and model in candidate.ready:  # sidecars' lines are in the workers' queues, which are taken to be alike
             waiting += untold_queue(candidate) // len(candidate.ready) * use.copies
         if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
@@ -176,7 +176,8 @@ class Rooms:
         load_s = self.estimates.whole_load_s(candidate, model)
         return min(more_wait * load_s, cost_of_absence_s(use.rate / copies, load_s))
 
-    def _use(self, candidate: Candidate, model: str) -> Use:
+    def use(self, candidate: Candidate, model: str) -> Use:
+        """How the model is asked for, with the time that its answers take there."""
         rate = self.demand.rate(model, self.now)
         return Use(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
@@ -189,12 +190,12 @@ class Rooms:
 
     def share_of(self, candidate: Candidate, model: str) -> float:
         """What one copy of the model adds to `busy_share`, or would."""
-        return _busy_slots(self._use(candidate, model)) / candidate.state.slots
+        return _busy_slots(self.use(candidate, model)) / candidate.state.slots
 
     def _busy_slots(self, candidate: Candidate) -> float:
         """Slots that the demand for the models that are there, or are on their way, keeps busy on average."""
         models = candidate.state.models
-        coming = math.fsum([_busy_slots(self._use(candidate, name)) for name in candidate.reserved.by_model if name not in models])
+        coming = math.fsum([_busy_slots(self.use(candidate, name)) for name in candidate.reserved.by_model if name not in models])
         return self._residents(candidate).busy_slots + coming
 
     def _residents(self, candidate: Candidate) -> Residents:
@@ -209,7 +210,7 @@ class Rooms:
         busy: list[float] = []
         lines, has_bounds = self.demand.lines, bool(self._fleet.bounded())
         for model, status in candidate.state.models.items():
-            use, size = self._use(candidate, model), status.size_bytes
+            use, size = self.use(candidate, model), status.size_bytes
             busy.append(_busy_slots(use))
             if status.is_pinned or not size:
                 continue

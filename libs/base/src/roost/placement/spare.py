@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from itertools import accumulate
 
 from roost.placement.candidate import Candidate
-from roost.placement.costs import Costs
 from roost.placement.demand import WINDOW_S
 from roost.placement.fleet import Fleet
+from roost.placement.rooms import Rooms
 
 COUNTED_FOR_S = 0.25
 WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked for once a while ago may do with memory that is in use
@@ -21,8 +21,8 @@ WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked
 class Spare:
     """In a decider's first seconds, before the demand is known, any model of the catalogue may be asked for next."""
 
-    def __init__(self, fleet: Fleet, costs: Costs) -> None:
-        self._fleet, self._costs = fleet, costs
+    def __init__(self, fleet: Fleet, rooms: Rooms) -> None:
+        self._fleet, self._rooms = fleet, rooms
         self._as_of = -math.inf
         self._bytes = 0.0
         self._scarce_bytes = 0.0  # the size of the largest without a home, where no more of that size fit than are without one
@@ -33,18 +33,18 @@ class Spare:
             self._count(now)
         if size_bytes > self._bytes:
             return False
-        return size_bytes >= self._scarce_bytes or size_bytes <= self._costs.unmissed_bytes(there) % self._scarce_bytes
+        return size_bytes >= self._scarce_bytes or size_bytes <= self._rooms.unmissed_bytes(there) % self._scarce_bytes
 
     def _count(self, now: float) -> None:
-        rooms, wanted = list(map(self._costs.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
-        self._as_of, self._bytes = now, sum(rooms) - sum(wanted)
+        free, wanted = list(map(self._rooms.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
+        self._as_of, self._bytes = now, sum(free) - sum(wanted)
         largest = max(wanted, default=0.0)
-        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in rooms) <= len(wanted)
+        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in free) <= len(wanted)
         self._scarce_bytes = largest if is_scarce else 0.0
 
     def is_ample(self, there: Candidate) -> bool:
         """Whether the worker has room for all that it can load at once: then no copy there is in any model's way."""
-        sizes = accumulate(self._costs.estimates.size_bytes(there, name) for name in there.group.loadable)
+        sizes = accumulate(self._rooms.estimates.size_bytes(there, name) for name in there.group.loadable)
         return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
 
     def taken(self) -> None:
@@ -52,13 +52,13 @@ class Spare:
         self._as_of = -math.inf
 
     def _wanted_bytes(self, now: float) -> Iterator[float]:
-        fleet, costs = self._fleet, self._costs
-        is_known = costs.demand.is_known(now)
+        fleet, rooms = self._fleet, self._rooms
+        is_known = rooms.demand.is_known(now)
         for name, somewhere in {name: group.members[0] for group in fleet.groups() for name in group.loadable}.items():
             if fleet.has_ready(name) or fleet.loading_on(name):
                 continue
-            if not is_known or costs.demand.rate(name, now) * WINDOW_S > WANTED_REQUESTS:
-                yield costs.estimates.size_bytes(somewhere, name)
+            if not is_known or rooms.demand.rate(name, now) * WINDOW_S > WANTED_REQUESTS:
+                yield rooms.estimates.size_bytes(somewhere, name)
 
     def __repr__(self) -> str:
         return f"<Spare {self._bytes / 1e9:.1f} GB at {self._as_of:.3f} s>"

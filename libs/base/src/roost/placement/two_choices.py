@@ -87,7 +87,7 @@ class TwoChoices(Policy):
         candidate, cost = choice.candidate, choice.cost
         if cost is None or waiting.is_new or waiting.is_due or not waiting.waited_s or candidate.node_id == self._beside:
             return False
-        if candidate.has_or_loads(model) or self._costs.has_room(candidate, model):
+        if candidate.has_or_loads(model) or self._costs.rooms.has_room(candidate, model):
             return False
         chance = self._rng.random()
         return chance > PERSISTENCE and chance * cost.load_s > NEXT_LOOK_S
@@ -100,7 +100,7 @@ class TwoChoices(Policy):
         is_first = not (estimates.is_service_known or self._fleet.has_ready(model)) and len(self._fleet) <= FEW
         if not is_first and cost.load_s <= estimates.own_service_s(candidate, model):
             return False
-        return self._fleet.has_room_for_all() or self._costs.has_room(candidate, model)
+        return self._fleet.has_room_for_all() or self._costs.rooms.has_room(candidate, model)
 
     def _agreed(self, first: Choice, request: PlacementRequest) -> Choice:
         """The first in the model's own order that is as good as the policy's favourite. A load under way is joined."""

@@ -44,14 +44,14 @@ class WithinBounds(Plan):
 
     def _home(self, model: str) -> str:
         """Where it fits soonest, and others lose least by it; empty where all memory is in use."""
-        costs = self._ground.costs
-        rooms = [
-            (model in candidate.state.failing, *costs.room(candidate, model), costs.busy_share(candidate), candidate.node_id)
+        rooms = self._ground.rooms
+        homes = [
+            (model in candidate.state.failing, *rooms.room(candidate, model), rooms.busy_share(candidate), candidate.node_id)
             for group in self._ground.fleet.groups_for(model)
             for candidate in group.members
             if model not in candidate.state.models and model not in candidate.reserved.by_model
         ]
-        _, memory_s, *_, name = min(rooms, default=(False, math.inf, 0.0, 0.0, ""))
+        _, memory_s, *_, name = min(homes, default=(False, math.inf, 0.0, 0.0, ""))
         return name if memory_s <= 0 else ""
 
 

@@ -47,13 +47,13 @@ class Defragment(Plan):
 
     def _way(self, candidate: Candidate, model: str) -> _Way | None:
         """None where not all that is in the way can move. Nothing to do where nothing is, or somebody else has it under way."""
-        costs = self._ground.costs
+        rooms = self._ground.rooms
         if model in candidate.state.models or model in candidate.reserved.by_model:
             return _Way(0, ())
-        short = costs.estimates.size_bytes(candidate, model) - costs.free_bytes(candidate)
+        short = rooms.estimates.size_bytes(candidate, model) - rooms.free_bytes(candidate)
         steps: list[Step] = []
         running = 0
-        for victim in costs.victims(candidate):
+        for victim in rooms.victims(candidate):
             if short <= 0:
                 break
             status = candidate.state.models[victim.model]
@@ -77,9 +77,9 @@ class Defragment(Plan):
         ground, here = self._ground, candidate.node_id
         if not candidate.state.models[model].is_ready or model in candidate.reserved.by_model:
             return None  # more of them are on their way
-        stays_s = ground.costs.estimates.own_service_s(candidate, model)
+        stays_s = ground.rooms.estimates.own_service_s(candidate, model)
         if slots_elsewhere(ground, model, but=here) >= running:
             return Clearing(here, model, f"{wanted} fits there without it") if stays_s >= MARGIN * PAUSE_S else None
-        takes_s = ground.costs.estimates.whole_load_s(candidate, model) + PAUSE_S
+        takes_s = ground.rooms.estimates.whole_load_s(candidate, model) + PAUSE_S
         home = home_for(ground, model, running, but=here) if stays_s >= MARGIN * takes_s else ""
         return Wish(home, model, f"so that it can leave {here}, where {wanted} fits without it") if home else None

@@ -35,4 +35,4 @@ def home_for(ground: Ground, model: str, requests: int, but: str = "") -> str:
 def _could_load(ground: Ground, candidate: Candidate, model: str) -> bool:
     if model in candidate.state.models or model in candidate.reserved.by_model:
         return False
-    return ground.costs.estimates.size_bytes(candidate, model) <= ground.costs.unmissed_bytes(candidate)
+    return ground.rooms.estimates.size_bytes(candidate, model) <= ground.rooms.unmissed_bytes(candidate)

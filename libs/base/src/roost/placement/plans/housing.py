@@ -51,7 +51,7 @@ class Housing(Plan):
     needs_whole_view = True
 
     def __init__(self, ground: Ground) -> None:
-        self._fleet, self._costs, _ = ground
+        self._fleet, self._rooms = ground.fleet, ground.rooms
         self._rents = Rents(ground)
 
     def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
@@ -62,18 +62,18 @@ class Housing(Plan):
         rent.looks_at = now + LOOK_AGAIN_S
         if rent.paid_s < self._rents.load_s(model) or (isinstance(choice, Patience) and choice.copy_to):
             return ()
-        home = min(fleet.ready_on(model).values(), key=self._costs.busy_share)
+        home = min(fleet.ready_on(model).values(), key=self._rooms.busy_share)
         best = min(self._changes(request, home), default=None)
         if best is None or best.rent_s > rent.paid_s:
             return ()
-        why = f"{home.node_id} is asked for {self._costs.busy_share(home):.0%} of its slots' time, and {model}'s {rent.told(now)}"
+        why = f"{home.node_id} is asked for {self._rooms.busy_share(home):.0%} of its slots' time, and {model}'s {rent.told(now)}"
         for holder in fleet.ready_on(model).values():
             for neighbour in holder.ready:  # they have paid for the same crowd
                 self._rents.spend(neighbour, now)
         return [wish._replace(why=why) for wish in best.wishes]
 
     def _changes(self, request: PlacementRequest, home: Candidate) -> Iterator[_Change]:
-        fleet, busy = self._fleet, self._costs.busy_share(home)
+        fleet, busy = self._fleet, self._rooms.busy_share(home)
         if busy < LEAST_BUSY:
             return
         may_exchange = busy >= BUSIEST and self._is_stuck(home)
@@ -81,7 +81,7 @@ class Housing(Plan):
         for other in heapq.nsmallest(LOOKED_AT, others, key=load):
             if other.state.queue_depth:  # shares take copies for equally used; who has a queue is helping out already
                 continue
-            gap = busy - self._costs.busy_share(other)
+            gap = busy - self._rooms.busy_share(other)
             if gap >= LEAST_GAP and (copy := self._copy(request.model, other, gap / busy)) is not None:
                 yield copy
             if may_exchange and gap >= 2 * LEAST_GAIN:
@@ -95,61 +95,61 @@ class Housing(Plan):
         is_alone = all(fleet.copies(model) == 1 for model in home.ready)
         if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # it is not the company that crowds it
             return False
-        is_always_busy = self._costs.busy_share(home) >= 1.0
-        return is_alone and _is_at_rest(home) and (is_always_busy or all(map(fleet.has_ready, self._costs.demand.lines)))
+        is_always_busy = self._rooms.busy_share(home) >= 1.0
+        return is_alone and _is_at_rest(home) and (is_always_busy or all(map(fleet.has_ready, self._rooms.demand.lines)))
 
     def _is_overrun(self, model: str, there: Candidate) -> bool:
         """Whether its own demand is more than its copies could serve if they had their workers to themselves."""
-        return self._costs.share_of(there, model) > OVERRUN and self._costs.demand.waiting(model) > 0
+        return self._rooms.share_of(there, model) > OVERRUN and self._rooms.demand.waiting(model) > 0
 
     def _copy(self, model: str, there: Candidate, spared: float) -> _Change | None:
         """`spared`: the share of the waits that it is expected to spare."""
-        costs = self._costs
+        rooms = self._rooms
         if not self._may_load(there, model) or not self._fleet.may_copy(model):
             return None
-        load_s, leaving = costs.estimates.whole_load_s(there, model), []
-        short = costs.estimates.size_bytes(there, model) - costs.free_bytes(there)
+        load_s, leaving = rooms.estimates.whole_load_s(there, model), []
+        short = rooms.estimates.size_bytes(there, model) - rooms.free_bytes(there)
         for victim in self._movable(there):
             if short > 0 and self._may_yield(victim.model, model, there):
                 short -= victim.size_bytes
                 leaving.append(victim.model)
         if short > 0:
             return None
-        return _Change((load_s + sum(costs.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
+        return _Change((load_s + sum(rooms.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
 
     def _may_yield(self, resident: str, model: str, there: Candidate) -> bool:
         """An only copy may where less than one request comes within its load, or the other's line would grow without end; and models
         share workers: else it would find no home.
         """
-        costs, copies = self._costs, len(self._fleet.ready_on(resident))
-        is_rare = costs.demand.rate(resident, costs.now) * costs.estimates.whole_load_s(there, resident) <= 1.0
+        rooms, copies = self._rooms, len(self._fleet.ready_on(resident))
+        is_rare = rooms.demand.rate(resident, rooms.now) * rooms.estimates.whole_load_s(there, resident) <= 1.0
         if copies == 1 and not ((is_rare or self._is_overrun(model, there)) and len(there.ready) > 1):
             return False
-        return costs.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * costs.share_of(there, model)
+        return rooms.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * rooms.share_of(there, model)
 
     def _exchanges(self, home: Candidate, other: Candidate) -> Iterator[_Change]:
         """Each is priced by how much shorter both queues get together: one that only moves the crowd spares nothing."""
-        costs = self._costs
-        busy, busy_there = costs.busy_share(home), costs.busy_share(other)
+        rooms = self._rooms
+        busy, busy_there = rooms.busy_share(home), rooms.busy_share(other)
         for goes, comes in product(self._movable(home), self._movable(other)):
-            relief = costs.share_of(home, goes.model) - costs.share_of(home, comes.model)
-            burden = costs.share_of(other, goes.model) - costs.share_of(other, comes.model)
+            relief = rooms.share_of(home, goes.model) - rooms.share_of(home, comes.model)
+            burden = rooms.share_of(other, goes.model) - rooms.share_of(other, comes.model)
             if min(relief, busy - busy_there - burden) < LEAST_GAIN:
                 continue
             shorter = mean_queue(busy) + mean_queue(busy_there) - mean_queue(busy - relief) - mean_queue(busy_there + burden)
             if shorter <= 0 or not (self._fits(goes.model, other, comes) and self._fits(comes.model, home, goes)):
                 continue
             spared = shorter / mean_queue(busy)
-            loads_s = costs.estimates.whole_load_s(other, goes.model) + costs.estimates.whole_load_s(home, comes.model)
+            loads_s = rooms.estimates.whole_load_s(other, goes.model) + rooms.estimates.whole_load_s(home, comes.model)
             wishes = Wish(other.node_id, goes.model, in_place_of=(comes.model,)), Wish(home.node_id, comes.model, in_place_of=(goes.model,))
             yield _Change(EXCHANGE_CAUTION * (loads_s + goes.cost_s + comes.cost_s) / spared, wishes)
 
     def _movable(self, there: Candidate) -> Iterator[Victim]:
-        return islice((each for each in self._costs.victims(there) if not self._fleet.must_keep(each.model)), LOOKED_AT)
+        return islice((each for each in self._rooms.victims(there) if not self._fleet.must_keep(each.model)), LOOKED_AT)
 
     def _fits(self, model: str, there: Candidate, leaving: Victim) -> bool:
-        room_bytes = self._costs.free_bytes(there) + leaving.size_bytes
-        return self._may_load(there, model) and self._costs.estimates.size_bytes(there, model) <= room_bytes
+        room_bytes = self._rooms.free_bytes(there) + leaving.size_bytes
+        return self._may_load(there, model) and self._rooms.estimates.size_bytes(there, model) <= room_bytes
 
     def _may_load(self, there: Candidate, model: str) -> bool:
         return not there.has_or_loads(model) and there.group in self._fleet.groups_for(model)

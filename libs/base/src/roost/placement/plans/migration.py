@@ -97,13 +97,13 @@ class Migration(Plan):
     def _way(self, candidate: Candidate, model: str, now: float) -> _Way | None:
         """None where there is memory, or not all that holds it can move."""
         costs = self._costs
-        short = costs.estimates.size_bytes(candidate, model) - costs.free_bytes(candidate)
+        short = costs.estimates.size_bytes(candidate, model) - costs.rooms.free_bytes(candidate)
         if short <= 0 or _is_within(self._took_part, candidate.node_id, WORKER_RESTS_S, now):
             return None
         moves: list[Move] = []
         promised: Counter[str] = Counter()  # slots: two models cannot both have them
         others_s = 0.0
-        for victim in costs.victims(candidate):
+        for victim in costs.rooms.victims(candidate):
             status = candidate.state.models[victim.model]
             running = status.in_flight + status.queued
             if victim.model in candidate.reserved.by_model or not status.is_ready:

@@ -10,6 +10,7 @@ from roost.placement.fleet import Fleet
 from roost.placement.foresight.forecast import Foresight
 from roost.placement.policies.policy import Choice, Patience
 from roost.placement.request import PlacementRequest
+from roost.placement.rooms import Rooms
 
 
 class Wish(NamedTuple):
@@ -43,6 +44,11 @@ class Ground(NamedTuple):
     fleet: Fleet
     costs: Costs
     foresight: Foresight
+
+    @property
+    def rooms(self) -> Rooms:
+        """What is in each worker's memory: enough for a plan that prices no single request."""
+        return self.costs.rooms
 
 
 class Plan(Protocol):

@@ -40,9 +40,9 @@ class Prewarm(Plan):
                 for candidate in group.members
                 if candidate.node_id not in taken and not candidate.loading and not candidate.reserved.by_model.keys() - candidate.ready
             ]
-            homes = [candidate for candidate in idle if costs.has_room(candidate, model)]
+            homes = [candidate for candidate in idle if costs.rooms.has_room(candidate, model)]
             if homes:
-                home = min(homes, key=lambda each: (costs.busy_share(each), each.node_id))
+                home = min(homes, key=lambda each: (costs.rooms.busy_share(each), each.node_id))
                 taken.add(home.node_id)
                 yield Wish(home.node_id, model, "it is expected to be asked for soon")
                 continue
@@ -56,11 +56,11 @@ class Prewarm(Plan):
     def _less_likely(self, candidate: Candidate, model: str, now: float, until: float) -> str:
         """A model that nobody uses, whose place is large enough, and that can wait; empty if there is none."""
         _, costs, foresight = self._ground
-        short = costs.estimates.size_bytes(candidate, model) - costs.free_bytes(candidate)
+        short = costs.estimates.size_bytes(candidate, model) - costs.rooms.free_bytes(candidate)
         most = foresight.chance(model, now, until) / LIKELIER
         chances = [
             (foresight.chance(victim.model, now, until), victim.model)
-            for victim in costs.victims(candidate)
+            for victim in costs.rooms.victims(candidate)
             if not victim.is_held and victim.size_bytes >= short and victim.model not in candidate.reserved.by_model
         ]
         chance, leaves = min(chances, default=(1.0, ""))

@@ -58,9 +58,9 @@ class SpareMemory(Plan):
     """State: the rent that requests have paid, and what memory is to spare."""
 
     def __init__(self, ground: Ground) -> None:
-        self._fleet, self._costs, _ = ground
+        self._fleet, self._rooms = ground.fleet, ground.rooms
         self._rents = Rents(ground)
-        self._spare = Spare(ground.fleet, ground.costs)
+        self._spare = Spare(ground.fleet, ground.rooms)
 
     def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
         model, rent = request.model, self._rents.pay(request, choice, backlog, now)
@@ -87,7 +87,7 @@ class SpareMemory(Plan):
         fleet, model = self._fleet, request.model
         holders = [*fleet.ready_on(model).values(), *fleet.loading_on(model).values(), *fleet.about_to_load(model)]
         slots, busy = _slots(holders), sum([each.outstanding for each in holders])
-        if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._costs.demand.rate(model, now) * WINDOW_S < OFTEN:
+        if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._rooms.demand.rate(model, now) * WINDOW_S < OFTEN:
             return None
         home = self._home(request, "", now, may_replace=False)
         why = f"its workers have {busy} requests for {slots} slots, and memory is free"
@@ -105,8 +105,8 @@ class SpareMemory(Plan):
         loading = self._fleet.loading_on(model)
         slots = _slots((*loading.values(), *self._fleet.about_to_load(model)))
         first = min(loading.values(), key=lambda each: each.state.models[model].ready_in_s)
-        if self._costs.estimates.is_service_known:
-            return self._costs.demand.rate(model, now) * self._costs.estimates.own_service_s(first, model) >= CROWDED * slots
+        if self._rooms.estimates.is_service_known:
+            return self._rooms.demand.rate(model, now) * self._rooms.estimates.own_service_s(first, model) >= CROWDED * slots
         waiting = 1 + backlog + sum(_waiting_for(model, candidate) for candidate in loading.values())
         return self._grows(model, first, now) * waiting > slots
 
@@ -116,7 +116,7 @@ class SpareMemory(Plan):
         """
         if not self._spare.is_ample(first):
             return GROWS
-        load_s = self._costs.estimates.whole_load_s(first, model)
+        load_s = self._rooms.estimates.whole_load_s(first, model)
         lasted_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
         return MOST_GROWS if MOST_GROWS * lasted_s <= load_s else max(GROWS, load_s / lasted_s)
 
@@ -125,51 +125,51 @@ class SpareMemory(Plan):
 
         None where no memory is to spare. `may_replace`: copies that nobody would miss may go for it.
         """
-        costs, model = self._costs, request.model
+        rooms, model = self._rooms, request.model
         if not self._fleet.may_copy(model):
             return None
-        wanted = _Wanted(model, costs.demand.rate(model, now), self._fleet.copies(model))
+        wanted = _Wanted(model, rooms.demand.rate(model, now), self._fleet.copies(model))
         homes = [
             each
             for group in self._fleet.groups_for(model)
             for each in group.members
             if not (each.node_id in request.excluded or each.node_id == told or each.reserved.loads or each.has_or_loads(model))
-            and (costs.has_room(each, model) or (may_replace and self._may_replace(each, wanted)))
-            and self._spare.allows(each, costs.estimates.size_bytes(each, model), now)
+            and (rooms.has_room(each, model) or (may_replace and self._may_replace(each, wanted)))
+            and self._spare.allows(each, rooms.estimates.size_bytes(each, model), now)
         ]
-        return min(homes, key=costs.busy_share, default=None)
+        return min(homes, key=rooms.busy_share, default=None)
 
     def _may_replace(self, candidate: Candidate, wanted: _Wanted) -> bool:
         """Whether copies that nobody would miss may go for it: only if it needs the slots more than they do, or both would go in turn."""
-        costs = self._costs
-        size_bytes = costs.estimates.size_bytes(candidate, wanted.model)
-        busy_slots = wanted.rate * costs.estimates.own_service_s(candidate, wanted.model)
+        rooms = self._rooms
+        size_bytes = rooms.estimates.size_bytes(candidate, wanted.model)
+        busy_slots = wanted.rate * rooms.estimates.own_service_s(candidate, wanted.model)
         if busy_slots > SPARE_SHARE * candidate.state.slots * wanted.copies or self._is_backed_up(wanted.model, candidate):
-            return size_bytes <= costs.unmissed_bytes(candidate)
+            return size_bytes <= rooms.unmissed_bytes(candidate)
         holders = self._fleet.ready_on(wanted.model).values()
-        is_surging = costs.busy_share(candidate) < QUIET and costs.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
-        if not is_surging and any(costs.busy_share(holder) <= SPARE_SHARE for holder in holders):
+        is_surging = rooms.busy_share(candidate) < QUIET and rooms.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
+        if not is_surging and any(rooms.busy_share(holder) <= SPARE_SHARE for holder in holders):
             return False  # its own demand is no reason, and neither is that for what it lives with
-        unmissed = (each for each in costs.victims(candidate) if not each.is_held and not each.cost_s)
+        unmissed = (each for each in rooms.victims(candidate) if not each.is_held and not each.cost_s)
         spared_bytes = sum(each.size_bytes for each in unmissed if self._is_done_elsewhere(each.model, candidate))
-        return size_bytes <= costs.free_bytes(candidate) + spared_bytes
+        return size_bytes <= rooms.free_bytes(candidate) + spared_bytes
 
     def _is_backed_up(self, model: str, there: Candidate) -> bool:
         """Whether a long line waits for slots of its workers, here and in their queues, while one is free `there` and nothing loads."""
-        holders, estimates = self._fleet.ready_on(model).values(), self._costs.estimates
+        holders, estimates = self._fleet.ready_on(model).values(), self._rooms.estimates
         if there.loading or there.outstanding >= there.state.slots:
             return False
         if not holders or any(each.state.busy_slots < each.state.slots for each in holders):
             return False
-        waiting = self._costs.demand.waiting(model) + sum([each.state.queue_depth for each in holders])
+        waiting = self._rooms.demand.waiting(model) + sum([each.state.queue_depth for each in holders])
         work_s = waiting * estimates.own_service_s(there, model)
         return waiting >= BACKED_UP * _slots(holders) and work_s >= BACKED_UP_LOADS * estimates.whole_load_s(there, model)
 
     def _is_done_elsewhere(self, model: str, there: Candidate) -> bool:
         """Whether one of the others that have it could do what is done `there` of it, and not be too busy."""
-        costs, holders = self._costs, self._fleet.ready_on(model)
-        moves = costs.demand.rate(model, costs.now) * costs.estimates.own_service_s(there, model) / len(holders) / there.state.slots
-        return any(costs.busy_share(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not there)
+        rooms, holders = self._rooms, self._fleet.ready_on(model)
+        moves = rooms.demand.rate(model, rooms.now) * rooms.estimates.own_service_s(there, model) / len(holders) / there.state.slots
+        return any(rooms.busy_share(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not there)
 
 
 def _slots(holders: Iterable[Candidate]) -> int:

@@ -68,7 +68,7 @@ class ExpectedWait(Policy):
         self._coming = Coming(fleet)
         self._readers = Readers(fleet, costs)
         self._patience = LateBinding(fleet, costs).patience
-        self._spare = Spare(fleet, costs)
+        self._spare = Spare(fleet, costs.rooms)
 
     def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | Patience | None:
         considered: Considered = {}
@@ -126,7 +126,7 @@ class ExpectedWait(Policy):
         copy = self._best_without(request, considered, worth_s - load_s, spared_s=spared_s)
         if copy is None or self._is_rash(holder[0], copy[0], request.model):
             return holder
-        if not self._costs.has_room(copy[0], request.model):
+        if not self._costs.rooms.has_room(copy[0], request.model):
             worth_s = waits_s + first_token_s
         return copy if copy[1].total_s + load_s < worth_s else holder
 
@@ -240,7 +240,7 @@ class ExpectedWait(Policy):
         best: Best | None = None
         seen: list[Candidate] = []
         for candidate in self._homes.worth_a_look(request):
-            if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.has_room(candidate, model)):
+            if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.rooms.has_room(candidate, model)):
                 continue
             seen.append(candidate)
             cost, estimate = self._costs.of(candidate, request, at_most)

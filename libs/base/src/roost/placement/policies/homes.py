@@ -69,7 +69,7 @@ class Homes:
 
     def _absence_s(self, model: str) -> float:
         holders = self._fleet.ready_on(model)
-        return self._costs.absence_s(next(iter(holders.values())), model)
+        return self._costs.rooms.absence_s(next(iter(holders.values())), model)
 
     def _fullness(self, candidate: Candidate) -> float:
-        return -self._costs.free_bytes(candidate)
+        return -self._costs.rooms.free_bytes(candidate)

@@ -53,7 +53,7 @@ class LateBinding:
 
     def _patience_for_slot(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
         """Until the worker, which has the model or is loading it, would start it soon."""
-        if not cost.load_s and self._costs.may_be_leaving(candidate, request.model):  # it would be loaded again, in place of a third
+        if not cost.load_s and self._costs.rooms.may_be_leaving(candidate, request.model):  # it would be loaded again, in place of a third
             return Patience(UNTIL_TOLD_S, cost)
         if waiting.backlog:  # they are served first, whatever room there is for its priority
             return Patience(max(LOOKAHEAD_S, cost.queue_s), cost)
