@@ -124,6 +124,11 @@ class Costs:
         left_s = min(models[name].ready_in_s for name in candidate.loading) - candidate.entry.age_s(self.now)
         return OVERTAKEN_COUNTS * late * turn_s * math.exp(-max(0.0, left_s) / turn_s)
 
+    def backlog_s(self, holder: Candidate, model: str, backlog: int) -> float:
+        """Until so many who come first in the model's line have been served, and those who wait for other models that the holder has."""
+        places = holder.state.slots * max(1, self._fleet.copies(model))
+        return backlog * self.estimates.own_service_s(holder, model) / places + self.lines_s(holder, model)
+
     def lines_s(self, candidate: Candidate, model: str) -> float:
         """Seconds for which its slots are taken by those who wait in this decider for other models that are there, or are being loaded."""
         lines, uses = self.demand.lines, self.rooms.use

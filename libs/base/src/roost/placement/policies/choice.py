@@ -12,6 +12,8 @@ from roost.placement.cost import Cost
 from roost.placement.costs import Priced
 from roost.placement.decision import Move
 
+Best = tuple[Candidate, Cost]
+Considered = dict[Candidate, Priced]  # what has been priced for one question
 NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
 
 

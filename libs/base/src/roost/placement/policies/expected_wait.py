@@ -20,10 +20,10 @@ from dataclasses import replace
 from typing import ClassVar
 
 from roost.placement.candidate import Candidate
-from roost.placement.cost import Cost
-from roost.placement.costs import Costs, Priced
+from roost.placement.costs import Costs
 from roost.placement.fleet import Fleet
 from roost.placement.load_index import lightest
+from roost.placement.policies.choice import Best, Considered
 from roost.placement.policies.coming import Coming
 from roost.placement.policies.holders import holders_by_wait
 from roost.placement.policies.homes import Homes
@@ -47,9 +47,6 @@ BY_CHANCE = 2.0  # standard deviations of a count of requests; at 3 the first se
 # a decision costs a fifth more.
 NEAREST = 2
 ALONE = Waiting()
-
-Best = tuple[Candidate, Cost]
-Considered = dict[Candidate, Priced]  # what has been priced for one question
 
 
 class ExpectedWait(Policy):
@@ -108,7 +105,7 @@ class ExpectedWait(Policy):
         queue_s, load_s, first_token_s = cost.queue_s, cost.load_s, cost.first_token_s
         waits_s = queue_s + load_s + late_s
         if waiting.backlog:
-            waits_s += self._backlog_s(holder[0], request, waiting.backlog)
+            waits_s += self._costs.backlog_s(holder[0], request.model, waiting.backlog)
         if not queue_s and not load_s and holder[0].loading and (others_wait_s := self._costs.overtaken_s(holder[0], request.model)):
             holder = (holder[0], replace(cost, crowding_s=others_wait_s))
             waits_s += others_wait_s
@@ -123,7 +120,7 @@ class ExpectedWait(Policy):
             return holder
         overrun_s = queue_s - OVERRUN_LOADS * copy_s
         spared_s = self._costs.demand.rate(request.model, self._costs.now) * copy_s * overrun_s if overrun_s > 0 else 0.0
-        copy = self._best_without(request, considered, worth_s - load_s, spared_s=spared_s)
+        copy = self._homes.cheapest(request, considered, worth_s - load_s, spared_s=spared_s)
         if copy is None or self._is_rash(holder[0], copy[0], request.model):
             return holder
         if not self._costs.rooms.has_room(copy[0], request.model):
@@ -154,7 +151,7 @@ class ExpectedWait(Policy):
         spared_s = cost.queue_s * math.exp(-load_s / cost.queue_s)
         if spared_s <= HEDGE_LOADS * load_s or self._coming.is_any(model) or not self._fleet.may_copy(model):
             return None
-        copy = self._best_without(request, considered, load_s + spared_s + cost.first_token_s)
+        copy = self._homes.cheapest(request, considered, load_s + spared_s + cost.first_token_s)
         if copy is None or copy[1].queue_s or copy[1].memory_s:
             return None
         price_s = (HEDGE_LOADS_IF_MISSED if copy[1].eviction_s else HEDGE_LOADS) * load_s + copy[1].eviction_s + copy[1].crowding_s
@@ -205,53 +202,14 @@ class ExpectedWait(Policy):
                 best, best_s = (other, cost), own_s
         return best
 
-    def _backlog_s(self, holder: Candidate, request: PlacementRequest, backlog: int) -> float:
-        """Until those who come before it have been served, and those who wait for other models that the holder has."""
-        model = request.model
-        places = holder.state.slots * max(1, len(self._fleet.ready_on(model)) + len(self._fleet.loading_on(model)))
-        return backlog * self._costs.estimates.own_service_s(holder, model) / places + self._costs.lines_s(holder, model)
-
     # --- those that would have to load it -------------------------------------------------------------
 
     def _best_home(self, request: PlacementRequest, considered: Considered, weight: float) -> Best | None:
         """Where nobody has it. Until somebody has measured how long answers take, how crowded a worker will be is a guess, times all who
         ask in a cluster's first moments: it chooses between those with room, and nobody waits for memory because of it.
         """
-        roomy = None if self._costs.estimates.is_service_known else self._best_without(request, considered, weight=weight, has_room=True)
-        return roomy or self._best_without(request, considered, weight=weight) or self._anyone(request, considered)
-
-    def _best_without(
-        self,
-        request: PlacementRequest,
-        considered: Considered,
-        at_most: float = math.inf,
-        *,
-        weight: float = 1.0,
-        has_room: bool = False,
-        spared_s: float = 0.0,
-    ) -> Best | None:
-        """The cheapest of those that neither have the model nor are loading it, as far as they are looked at, if it is below `at_most`.
-        `has_room`: of those that need not put anything out for it.
-
-        A whole line of that `weight` waits for the load: what its first would wait itself, each of them does. `spared_s`: what those who
-        would find it crowded there are spared where they would be else.
-        """
-        model = request.model
-        best: Best | None = None
-        seen: list[Candidate] = []
-        for candidate in self._homes.worth_a_look(request):
-            if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.rooms.has_room(candidate, model)):
-                continue
-            seen.append(candidate)
-            cost, estimate = self._costs.of(candidate, request, at_most)
-            if spared_s:
-                cost = replace(cost, crowding_s=max(0.0, cost.crowding_s - spared_s))
-            considered[candidate] = cost, estimate
-            total_s = cost.total_s + (weight - 1.0) * cost.own_s if weight > 1.0 else cost.total_s
-            if total_s < at_most:
-                best = (candidate, cost)
-                at_most = total_s
-        return best
+        roomy = None if self._costs.estimates.is_service_known else self._homes.cheapest(request, considered, weight=weight, has_room=True)
+        return roomy or self._homes.cheapest(request, considered, weight=weight) or self._anyone(request, considered)
 
     def _anyone(self, request: PlacementRequest, considered: Considered) -> Best | None:
         candidate = self._homes.least_loaded(request)
