@@ -456,3 +456,21 @@ def test_who_waits_alone_is_bound_to_a_busy_slot_only_where_slots_are_scarce(oth
     case.placer.demand.waits("llama-7b")
     found = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(is_one_tenant=True), 0.0)
     assert isinstance(found, Patience) is not is_bound
+
+
+@pytest.mark.parametrize(
+    ("workers", "waiting", "waits"),
+    [
+        pytest.param(20, Waiting(), True, id="one of twenty is soon free"),
+        pytest.param(2, Waiting(), False, id="one of two is hardly sooner"),
+        pytest.param(20, Waiting(waited_s=3.0), False, id="it has waited for as long as for one"),
+        pytest.param(20, Waiting(is_for_load=True), False, id="a sidecar hears of slots too late"),
+        pytest.param(20, Waiting(is_due=True), False, id="its turn has come"),
+    ],
+)
+def test_where_all_slots_are_taken_a_short_load_waits_for_whichever_worker_is_free_first(
+    workers: int, waiting: Waiting, *, waits: bool
+) -> None:
+    measured = {"timings": timings(llama_7b=(3.0, 0.3), phi_2=(3.0, 0.3)), "slots": 1, "busy_slots": 1}
+    case = Case("expected-wait", [worker(f"w{number}", "phi-2", **measured) for number in range(workers)])
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), waiting), Patience) == waits

@@ -46,6 +46,7 @@ class Demand:
         self._told: dict[str, Mapping[str, float]] = {}  # by other deciders
         self._elsewhere: dict[str, float] = {}  # their sums
         self._waiting: dict[str, int] = {}
+        self.all_waiting = 0  # the sum of `lines`; not to be written
         self._since: float | None = None
         self._divisor: tuple[float, float] = (-math.inf, 1.0)  # as of then: the window, as far as it was lived through
 
@@ -113,6 +114,7 @@ class Demand:
 
     def waits(self, model: str, by: int = 1) -> None:
         """So many more wait for it, or fewer. The dispatcher says so; no snapshot keeps it, for lines are kept themselves."""
+        self.all_waiting += by
         waiting = self._waiting.get(model, 0) + by
         if waiting:
             self._waiting[model] = waiting

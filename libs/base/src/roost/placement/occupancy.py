@@ -44,3 +44,8 @@ def untold_queue(candidate: Candidate) -> int:
 def has_slots_to_spare(candidate: Candidate, more: int = 0) -> bool:
     """Whether the workers of its group have little to do, with so many `more` requests, if they have as many slots as it has."""
     return candidate.group.outstanding + more < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)
+
+
+def idle_slots(candidate: Candidate) -> int:
+    """Of the workers of its group, if they have as many slots as it has; less than none where more requests than slots are there."""
+    return candidate.state.slots * len(candidate.group.members) - candidate.group.outstanding

@@ -8,7 +8,7 @@ from roost.placement.candidate import Candidate
 from roost.placement.cost import Cost
 from roost.placement.costs import Costs
 from roost.placement.fleet import Fleet
-from roost.placement.occupancy import ahead_and_free, has_slots_to_spare
+from roost.placement.occupancy import ahead_and_free, has_slots_to_spare, idle_slots
 from roost.placement.policies.policy import Patience, Waiting
 from roost.placement.request import PlacementRequest
 
@@ -31,6 +31,8 @@ NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
 # Where others lose less than so many loads, and fewer requests than so many are expected during the delay, it would double a cold start's
 # wait and spare hardly a load.
 CHEAP_LOADS, COMPANY = 2.0, 2.0
+# A cold start waits for the first slot that frees anywhere if that is expected so many times sooner than one of the best worker's.
+SOONER = 2.0
 
 
 class LateBinding:
@@ -88,12 +90,14 @@ class LateBinding:
         return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready])
 
     def _patience_to_load(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
-        """Until there is memory, and until those who wait have waited as long as others will because of it; or until there is a copy."""
+        """Until there are memory and a slot, and until those who wait have waited as long as others will because of it; or for a copy."""
         is_copy = self._is_ready_for(request)
         lacks_memory = cost.memory_s > LOOKAHEAD_S
         # A copy is loaded while the request waits, for this one or another; not behind another load, which it would put out unused.
         if is_copy and waiting.can_tell and not waiting.is_for_load and not (lacks_memory and candidate.loading):
             return Patience(LOOKAHEAD_S, cost, candidate.node_id)
+        if cost.queue_s > LOOKAHEAD_S and not is_copy and (patience := self._patience_for_any_slot(request, waiting, candidate, cost)):
+            return patience
         if lacks_memory:
             return Patience(cost.memory_s - LOOKAHEAD_S, cost)
         loses_s = PATIENCE * cost.eviction_s - self._waited_elsewhere_s(request.model, waiting)
@@ -102,6 +106,18 @@ class LateBinding:
         if loses_s < CHEAP_LOADS * cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
             return None
         return Patience((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
+
+    def _patience_for_any_slot(self, request: PlacementRequest, waiting: Waiting, candidate: Candidate, cost: Cost) -> Patience | None:
+        """Where a load is over long before a slot is free, it is better begun on whichever worker has one first.
+
+        Others may take those slots, or memory be in use there: it waits for no longer than it would for this worker's.
+        """
+        estimates = self._costs.estimates
+        if waiting.is_for_load or not estimates.is_service_known or waiting.waited_s >= waiting.weight * cost.queue_s:
+            return None
+        turns = max(0, -idle_slots(candidate)) + self._costs.demand.all_waiting + 1
+        any_s = turns * estimates.mixed_service_s(candidate, request.model) / (candidate.state.slots * len(candidate.group.members))
+        return Patience(any_s / 2, cost) if SOONER * any_s + LOOKAHEAD_S < cost.queue_s else None
 
     def _waited_elsewhere_s(self, model: str, waiting: Waiting) -> float:
         """What those who have asked other deciders meanwhile are expected to have waited together: they wait for the same load."""
