@@ -130,3 +130,10 @@ def test_slots_of_short_answers_do_not_stand_idle_while_requests_wait_in_the_dec
     regime = Regime(workers=3, slots=1, spaces=4, models=2, skew=0.0, service_s=0.2, load_s=3.0, busy=0.85)
     ours, at_once = (mean_of([play(Game(regime, policy, seed)) for seed in (2, 3, 4)]) for policy in ("expected-wait", "least-loaded"))
     assert ours.mean <= 1.1 * at_once.mean
+
+
+def test_in_a_quiet_cluster_hardly_anybody_waits_for_longer_than_a_load_and_far_fewer_load_than_by_least_loaded() -> None:
+    regime = Regime(workers=20, slots=1, spaces=3, models=48, skew=0.0, service_s=3.0, load_s=3.0, busy=0.3)
+    ours, anywhere = (play(Game(regime, policy, 3)) for policy in ("expected-wait", "least-loaded"))
+    assert ours.p99 <= 1.1 * regime.load_s
+    assert ours.loads <= 0.6 * anywhere.loads

@@ -5,7 +5,8 @@ where workers take long to report what they load: after TOLD_FOR_S it asks for a
 for then those who wait wait for nothing, until their model's turn has come.
 
 A model's next copy is not asked for sooner even if the last one's worker has reported its load by then: those who wait have gained nothing
-by it yet, and would have more copies loaded than they need. Once it is ready they may: then others had its slots before them.
+by it yet, and would have more copies loaded than they need. Once it is ready they may: then others had its slots before them. A hedge is
+not held back: it is for a request that no load under way has a slot for.
 """
 
 from __future__ import annotations
@@ -29,12 +30,13 @@ class Copies(Plan):
 
     def waits(self, request: PlacementRequest, patience: Patience, now: float) -> Wish | None:
         model = request.model
-        if not patience.copy_to or self._is_coming(model, now):
+        if not patience.copy_to or (not patience.is_hedge and self._is_coming(model, now)):
             return None
         if len(self._asked) >= MAX_ASKED:
             self._asked = {name: asked for name, asked in self._asked.items() if asked[0] + TOLD_FOR_S > now}
         self._asked[model] = now, patience.copy_to
-        return Wish(patience.copy_to, model, "waiting costs its requests more than a load")
+        why = "a slot may come later than a load ends" if patience.is_hedge else "waiting costs its requests more than a load"
+        return Wish(patience.copy_to, model, why)
 
     def _is_coming(self, model: str, now: float) -> bool:
         """Whether the last copy may still be on its way."""

@@ -63,9 +63,11 @@ def the(candidate: Candidate) -> Choice:
 class Patience:
     """It is better to wait: `retry_in_s` is when that may have changed if no report comes before; `cost` is what binding now would cost.
 
-    `copy_to` names a worker that should load the model meanwhile, "" for none.
+    `copy_to` names a worker that should load the model meanwhile, "" for none. `is_hedge`: the loads that are under way have been
+    counted, and are too few.
     """
 
     retry_in_s: float
     cost: Cost
     copy_to: str = ""
+    is_hedge: bool = False

@@ -1,7 +1,8 @@
 """The smallest expected time to the first token over all workers, with what others are expected to lose by it counted in.
 
 Prefers a worker that has the model ready until waiting there costs more than a copy: then another worker loads it, the one where load,
-memory and the models that must leave cost least. A load under way is joined, and not doubled until its queue would outlast another load.
+memory and the models that must leave cost least. A load under way is joined, and not doubled until its queue would outlast another load,
+or may well (`Hedging`).
 Model affinity comes of what was measured: load times are those of the worker and the model, service times those of the model, and of the
 worker where they are far from the others'. So does that of prompts: where engines keep what they have read, a worker that has read how a
 prompt begins is preferred by what that saves, and no more. Behaves badly where nothing was measured and nothing is stated, for then it
@@ -25,9 +26,10 @@ from roost.placement.fleet import Fleet
 from roost.placement.load_index import lightest
 from roost.placement.policies.choice import Best, Considered
 from roost.placement.policies.coming import Coming
+from roost.placement.policies.hedging import Hedging
 from roost.placement.policies.holders import holders_by_wait
 from roost.placement.policies.homes import Homes
-from roost.placement.policies.late_binding import LOOKAHEAD_S, LateBinding
+from roost.placement.policies.late_binding import LateBinding
 from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
 from roost.placement.policies.readers import Readers
 from roost.placement.request import PlacementRequest
@@ -37,8 +39,6 @@ from roost.placement.spare import Spare
 # Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
 # tell little of its last.
 COPY_HASTE = 1.1
-# What a copy that may not be needed must spare, in loads; more if what it puts out will have to be loaded again some day.
-HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
 # A queue of more than so many loads is no chance: whoever asks next had better be crowded at a copy than wait there. At 0 copies take
 # each other's place in turn, and drawn clusters load a fifth more.
 OVERRUN_LOADS = 4.0
@@ -63,6 +63,7 @@ class ExpectedWait(Policy):
         self._ready = holders_by_wait(fleet, costs.estimates)
         self._homes = Homes(fleet, rng, costs, self._ready)
         self._coming = Coming(fleet)
+        self._hedging = Hedging(fleet, costs, self._homes, self._coming)
         self._readers = Readers(fleet, costs)
         self._patience = LateBinding(fleet, costs).patience
         self._spare = Spare(fleet, costs.rooms)
@@ -71,7 +72,14 @@ class ExpectedWait(Policy):
         considered: Considered = {}
         best = self._best_ready(request, considered)
         if best is None or best[1].queue_s or best[0].loading or (waiting is not None and waiting.backlog):  # else none can be better
-            best = self._best(request, considered, ALONE if waiting is None else waiting, best)
+            ready, best = best, self._best(request, considered, ALONE if waiting is None else waiting, best)
+            if best is not None and waiting is not None and waiting.can_tell and not (waiting.is_for_load or waiting.is_due):
+                if ready is None:
+                    best = self._hedging.of_load(request, considered, best) or best
+                elif isinstance(surer := self._hedging.of_wait(request, considered, waiting, ready), Patience):
+                    return surer
+                else:
+                    best = surer or best
         if best is None:
             return None
         if request.prefix and (waiting is None or not waiting.backlog):
@@ -111,8 +119,6 @@ class ExpectedWait(Policy):
             waits_s += others_wait_s
         if not waits_s:
             return holder
-        if waiting.can_tell and (hedge := self._hedge(request, considered, waiting, holder)) is not None:
-            return hedge
         # A load costs at least what it takes, as far as this holder knows: nothing is looked for that cannot be cheaper.
         worth_s = COPY_HASTE * waits_s + first_token_s
         copy_s = self._costs.estimates.whole_load_s(holder[0], request.model)
@@ -138,24 +144,6 @@ class ExpectedWait(Policy):
         if holder.outstanding > usual + BY_CHANCE * math.sqrt(max(1.0, usual)):
             return False
         return not self._spare.allows(there, estimates.size_bytes(there, model), self._costs.now) and fleet.has_room_for_all()
-
-    def _hedge(self, request: PlacementRequest, considered: Considered, waiting: Waiting, holder: Best) -> Best | None:
-        """A copy that is loaded while the request waits for a slot, which may come far later than expected: it takes what is first.
-
-        Of an exponential wait W a load L spares W · exp(−L / W). That must pay for the loader's time and for what others lose.
-        """
-        model, (candidate, cost) = request.model, holder
-        if cost.load_s or cost.queue_s <= LOOKAHEAD_S or waiting.backlog or waiting.is_for_load or waiting.is_due:
-            return None
-        load_s = self._costs.estimates.whole_load_s(candidate, model)
-        spared_s = cost.queue_s * math.exp(-load_s / cost.queue_s)
-        if spared_s <= HEDGE_LOADS * load_s or self._coming.is_any(model) or not self._fleet.may_copy(model):
-            return None
-        copy = self._homes.cheapest(request, considered, load_s + spared_s + cost.first_token_s)
-        if copy is None or copy[1].queue_s or copy[1].memory_s:
-            return None
-        price_s = (HEDGE_LOADS_IF_MISSED if copy[1].eviction_s else HEDGE_LOADS) * load_s + copy[1].eviction_s + copy[1].crowding_s
-        return copy if price_s < spared_s else None
 
     def _late_s(self, ready: Best, request: PlacementRequest, waiting: Waiting) -> float:
         """By how much a slot is expected later than the estimate says, which may have passed.

@@ -1,0 +1,125 @@
+"""Loads that spare waiting for a slot. Unless a test says otherwise: one slot each, answers of 2 s, loads of 3 s."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from placement_cases import GB, Case, timings, worker
+
+from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
+from roost.placement.plans.copies import Copies
+from roost.placement.policies.policy import Choice, Patience, Waiting
+from roost.placement.request import PlacementRequest
+
+MODEL, OTHER = "llama-7b", "phi-2"
+REQUEST = PlacementRequest("r", MODEL)
+NEW = Waiting(can_tell=True, is_new=True)
+MEASURED = timings(llama_7b=(2.0, 3.0), phi_2=(2.0, 3.0))
+
+
+def machine(node_id: str, *ready: str, **fields: object) -> WorkerState:
+    return worker(node_id, *ready, **{"slots": 1, "timings": MEASURED} | fields)
+
+
+def idle(count: int, **fields: object) -> list[WorkerState]:
+    return [machine(f"idle-{number}", **fields) for number in range(count)]
+
+
+def loading(node_id: str, model: str, *ready: str, left_s: float, queued: int = 0, **fields: object) -> WorkerState:
+    """It has so many requests for the model that it is loading."""
+    status = ModelStatus(model, Phase.LOADING, 5 * GB, ready_in_s=left_s, queued=queued)
+    state = machine(node_id, *ready, queue_depth=queued, **fields)
+    return replace(state, models={**state.models, model: status})
+
+
+def answer(states: list[WorkerState], waiting: Waiting = NEW, **lines: int) -> str:
+    """What becomes of a request, in words; idle workers are not told apart."""
+    placer = Case("expected-wait", states).placer
+    for model, count in lines.items():
+        placer.demand.waits(model.replace("_", "-"), count)
+    found = placer.choose(REQUEST, waiting)
+    if isinstance(found, Choice):
+        return f"goes to {found.candidate.node_id.split('-')[0]}"
+    assert found is not None
+    return f"waits beside a copy on {found.copy_to.split('-')[0]}" if found.copy_to else "waits"
+
+
+def test_who_would_queue_behind_the_request_of_a_load_has_a_load_of_its_own() -> None:
+    assert answer([loading("loads", MODEL, left_s=1.0, queued=1), *idle(5)]) == "goes to idle"
+
+
+def test_a_load_that_has_a_slot_left_is_joined() -> None:
+    assert answer([loading("loads", MODEL, left_s=1.0, queued=1, slots=2), *idle(5, slots=2)]) == "goes to loads"
+
+
+@pytest.mark.parametrize(
+    ("fields", "others"),
+    [
+        pytest.param({}, 1, id="few slots are idle"),
+        pytest.param({"timings": timings(llama_7b=(1.0, 3.0))}, 5, id="a load takes three answers"),
+        pytest.param({"timings": {}}, 5, id="no answer was measured"),
+        pytest.param({"slots": 2, "memory_capacity_bytes": 20 * GB}, 5, id="memory for fewer models than slots"),
+    ],
+)
+def test_where_the_cluster_is_not_quiet_a_load_is_joined_behind_others(fields: dict[str, object], others: int) -> None:
+    first = loading("loads", MODEL, left_s=1.0, queued=2 if "slots" in fields else 1, **fields)  # type: ignore[arg-type]
+    assert answer([first, *idle(others, **fields)]) == "goes to loads"
+
+
+@pytest.mark.parametrize(("slots", "expected"), [(1, "waits beside a copy on idle"), (2, "waits")])
+def test_the_second_of_a_line_has_a_copy_of_its_own_unless_the_first_ones_has_a_slot_for_it(slots: int, expected: str) -> None:
+    states = [machine("holder", MODEL, busy_slots=1), loading("loads", MODEL, left_s=1.0, slots=slots), *idle(5)]
+    assert answer(states, replace(NEW, backlog=1), llama_7b=1) == expected
+
+
+def test_who_has_a_copy_coming_has_no_second_one_made() -> None:
+    states = [machine("holder", MODEL, busy_slots=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
+    assert answer(states, Waiting(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+
+
+def test_nor_before_the_worker_has_reported_that_it_loads() -> None:
+    placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
+    first = placer.choose(REQUEST, NEW)
+    assert isinstance(first, Patience)
+    placer.told_to_load(first.copy_to, MODEL, 0.0)
+    placer.demand.waits(MODEL)
+    again = placer.choose(REQUEST, Waiting(can_tell=True))
+    assert isinstance(again, Patience)
+    assert (first.is_hedge, again.is_hedge) == (True, False)
+
+
+def test_no_hedge_goes_to_a_slot_that_another_model_is_being_loaded_for() -> None:
+    promised = [loading(f"promised-{number}", OTHER, left_s=0.1) for number in range(4)]
+    states = [machine("holder", MODEL, busy_slots=1), *promised]
+    assert answer(states) == "waits beside a copy on promised"
+    assert answer(states, phi_2=4) == "waits"
+
+
+def test_of_two_idle_holders_the_one_is_taken_whose_slot_nobody_has_waited_for() -> None:
+    states = [loading("promised", OTHER, MODEL, left_s=2.5), machine("free", MODEL)]
+    for seed in range(8):
+        placer = Case("expected-wait", states, seed).placer
+        placer.demand.waits(OTHER)
+        found = placer.choose(REQUEST, NEW)
+        assert isinstance(found, Choice)
+        assert found.candidate.node_id == "free"
+
+
+@pytest.mark.parametrize(("left_s", "expected"), [(1.0, "waits beside a copy on idle"), (9.0, "goes to promised")])
+def test_the_slot_of_a_load_that_ends_before_the_answer_would_is_left_to_who_waits_for_it(left_s: float, expected: str) -> None:
+    assert answer([loading("promised", OTHER, MODEL, left_s=left_s, queued=1), *idle(5)]) == expected
+
+
+def test_who_has_left_such_a_slot_waits_for_its_copy_and_asks_for_no_other() -> None:
+    states = [loading("promised", OTHER, MODEL, left_s=0.2, queued=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
+    assert answer(states, Waiting(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+
+
+@pytest.mark.parametrize("is_hedge", [True, False])
+def test_a_hedge_is_begun_though_a_copy_was_asked_for_a_moment_ago(*, is_hedge: bool) -> None:
+    placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
+    patience, copies = placer.choose(REQUEST, NEW), Copies(placer.ground)
+    assert isinstance(patience, Patience)
+    assert copies.waits(REQUEST, patience, 0.0) is not None
+    assert (copies.waits(REQUEST, replace(patience, is_hedge=is_hedge), 0.1) is not None) == is_hedge
