@@ -9,6 +9,7 @@ import pytest
 from worker_world import World, generate, world
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.leaving import Leaving
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.service.operating.codec import command_to_wire
 from roost.service.operating.commands import Command, LoadModel
@@ -54,14 +55,33 @@ async def test_a_request_cannot_have_a_model_in_use_put_out() -> None:
 async def test_an_order_says_what_leaves_for_it_unless_that_is_pinned(is_pinned: bool, left: str) -> None:  # noqa: FBT001
     async with world() as here:
         await fill(here, pins_b=is_pinned)
-        order = command_to_wire(Command("c-1", LoadModel("c", in_place_of=("b",))))
+        order = command_to_wire(Command("c-1", LoadModel("c", leaving=Leaving(("b",)))))
         assert not (await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).code
         assert resident(here) == left
 
 
+@pytest.mark.parametrize(
+    ("is_used", "evicts_no_other", "reason", "left"),
+    [
+        pytest.param(False, False, "", "ac", id="an idle one leaves"),
+        pytest.param(True, False, "", "bc", id="another that is idle leaves"),
+        pytest.param(True, True, "NO_CAPACITY", "ab", id="no other may"),
+    ],
+)
+async def test_an_order_does_not_wait_for_a_spare_copy_that_has_come_into_use(
+    *, is_used: bool, evicts_no_other: bool, reason: str, left: str
+) -> None:
+    async with world() as here:
+        await fill(here)
+        if is_used:
+            here.runtime.core.cache.acquire("b", 0, time.monotonic())
+        order = command_to_wire(Command("c-1", LoadModel("c", leaving=Leaving(spare_copies=("b",), evicts_no_other=evicts_no_other))))
+        assert ((await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).reason, resident(here)) == (reason, left)
+
+
 async def obeyed(here: World, model: str, *in_place_of: str) -> str:
     """Why an order that may put out no others was refused."""
-    order = command_to_wire(Command(f"c-{model}", LoadModel(model, in_place_of=in_place_of, evicts_no_other=True)))
+    order = command_to_wire(Command(f"c-{model}", LoadModel(model, leaving=Leaving(in_place_of, evicts_no_other=True))))
     return (await Obedience(here.runtime, clock=time.monotonic).carry_out(order)).reason
 
 

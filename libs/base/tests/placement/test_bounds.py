@@ -9,6 +9,7 @@ import pytest
 from placement_cases import GB, MODELS, timings, worker
 
 from roost.cluster.known_models import KnownModels
+from roost.cluster.leaving import Leaving
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.decider import Decider
@@ -56,7 +57,7 @@ def test_what_leaves_for_it_is_not_in_use_and_not_to_be_kept_itself() -> None:
     busy = replace(busy, models={"phi-2": status})
     assert begun(decider(busy, least=1), 1.0) == []
     spare = room("w2", "phi-2", memory_capacity_bytes=13 * GB)
-    assert begun(decider(busy, spare, least=1), 1.0) == [Load("w2", "llama-7b", in_place_of=("phi-2",))]
+    assert begun(decider(busy, spare, least=1), 1.0) == [Load("w2", "llama-7b", leaving=Leaving(spare_copies=("phi-2",)))]
 
 
 def test_of_too_many_copies_the_one_that_does_least_goes() -> None:

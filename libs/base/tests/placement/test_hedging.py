@@ -63,7 +63,7 @@ def test_a_load_that_has_a_slot_left_is_joined() -> None:
     ],
 )
 def test_where_the_cluster_is_not_quiet_a_load_is_joined_behind_others(fields: dict[str, object], others: int) -> None:
-    first = loading("loads", MODEL, left_s=1.0, queued=2 if "slots" in fields else 1, **fields)  # type: ignore[arg-type]
+    first = loading("loads", MODEL, left_s=1.0, queued=2 if "slots" in fields else 1, **fields)
     assert answer([first, *idle(others, **fields)]) == "goes to loads"
 
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from structlog.testing import capture_logs
 
 from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
+from roost.cluster.leaving import Leaving
 from roost.placement.effects import Load
 from roost.service.logs import get_logger
 from roost.service.operating.commands import Action, CommandResult, LoadModel
@@ -82,8 +83,8 @@ async def test_room_that_another_decider_took_first_is_no_warning() -> None:
     errands, workers = Errands(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
         async with making(errands, workers):
-            errands.begin(Load("worker-1", "m", evicts_no_other=True))
-            assert (await workers.asked.get())[1] == LoadModel("m", evicts_no_other=True)
+            errands.begin(Load("worker-1", "m", leaving=Leaving(evicts_no_other=True)))
+            assert (await workers.asked.get())[1] == LoadModel("m", leaving=Leaving(evicts_no_other=True))
             workers.answers.put_nowait(CommandResult("c", code=8, message="it was taken", reason=NoCapacity.reason))
             await settled(errands)
     assert [(log["event"], log["log_level"]) for log in logs] == [("load_wanted", "info"), ("load_refused", "info")]

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, RoostError
+from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, Failing, WorkerState
 from roost.placement.effects import Errand, HandOn, Load
 from roost.sim.agenda import Agenda
@@ -187,19 +188,19 @@ class Machine:
     def obey(self, errand: Errand) -> None:
         """What a decider has it do."""
         if isinstance(errand, Load):
-            self.preload(errand.model, errand.in_place_of, evicts_no_other=errand.evicts_no_other)
+            self.preload(errand.model, errand.leaving)
         elif isinstance(errand, HandOn):
             self.hand_on(errand.model, errand.requests)
         else:
             self.hand_over(errand.model)
 
-    def preload(self, model: str, in_place_of: tuple[str, ...] = (), *, evicts_no_other: bool = False) -> None:
+    def preload(self, model: str, leaving: Leaving = BY_ITS_OWN_ORDER) -> None:
         """The decider says to load it, with no request for it. Nothing where it cannot."""
         if not self.is_up:
             return
         self.count_busy()
         try:
-            self.core.preload(model, self._agenda.now, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
+            self.core.preload(model, self._agenda.now, leaving=leaving)
         except RoostError:
             return
         self._carry_out()

@@ -6,6 +6,7 @@ import enum
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
+from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
 from roost.placement.decision import Decision
 from roost.placement.waiting_line import Ticket
 
@@ -20,15 +21,13 @@ class Answered(NamedTuple):
 class Load(NamedTuple):
     """Have the worker load the model, with no request that goes there. Nothing is lost if it cannot: requests go where there is room.
 
-    `why` is for an operator, as it reads after what is loaded where. `in_place_of` leave first if memory is short; `evicts_no_other`: it is
-    not to be loaded where more would have to leave.
+    `why` is for an operator, as it reads after what is loaded where.
     """
 
     node_id: str
     model: str
     why: str = ""
-    in_place_of: tuple[str, ...] = ()
-    evicts_no_other: bool = False
+    leaving: Leaving = BY_ITS_OWN_ORDER
 
 
 class MakeWay(NamedTuple):

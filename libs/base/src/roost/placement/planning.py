@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 
+from roost.cluster.leaving import Leaving
 from roost.placement.decision import Decision
 from roost.placement.effects import Errand, Load, MakeWay
 from roost.placement.failures import without
@@ -104,11 +105,11 @@ class Planning:
                 self._tell(MakeWay(*step))
 
     def _load(self, wish: Wish, now: float) -> None:
-        fleet, costs, _ = self._placer.ground
-        if not wish.in_place_of and (home := fleet.get(wish.node_id)) is not None:
-            wish = wish._replace(in_place_of=costs.rooms.spare_copies(home, wish.model))
+        ground = self._placer.ground
+        home = ground.fleet.get(wish.node_id)
+        spare_copies = () if wish.in_place_of or home is None else ground.rooms.spare_copies(home, wish.model)
         self._placer.told_to_load(wish.node_id, wish.model, now)
-        self._tell(Load(*wish))
+        self._tell(Load(wish.node_id, wish.model, wish.why, Leaving(wish.in_place_of, spare_copies, wish.evicts_no_other)))
 
     def __repr__(self) -> str:
         return f"<Planning {len(self._plans)} plans, {self.initiative!r}>"

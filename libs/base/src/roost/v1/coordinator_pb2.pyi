@@ -222,17 +222,22 @@ class LoadModelCommand(_message.Message):
     PIN_FIELD_NUMBER: _builtins.int
     IN_PLACE_OF_FIELD_NUMBER: _builtins.int
     EVICTS_NO_OTHER_FIELD_NUMBER: _builtins.int
+    SPARE_COPIES_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Catalogue name, 1-128 characters."""
     pin: _builtins.bool
     """True if the model is not to be evicted to make room."""
     evicts_no_other: _builtins.bool
-    """True if no model but those of in_place_of may leave for it. Where that is too little memory, beside what other loads wait for, it is
+    """True if no model but those that it names may leave for it. Where that is too little memory, beside what other loads wait for, it is
     refused with NO_CAPACITY and nothing changes: another decider may have taken the room since the sender saw it.
     """
     @_builtins.property
     def in_place_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 16 models that leave first if memory is short, each when its requests have ended. Empty: the worker's own order alone decides."""
+
+    @_builtins.property
+    def spare_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 16 models that leave next if they are idle when the order comes: copies of which other workers have enough."""
 
     def __init__(
         self,
@@ -241,10 +246,11 @@ class LoadModelCommand(_message.Message):
         pin: _builtins.bool = ...,
         in_place_of: _abc.Iterable[_builtins.str] | None = ...,
         evicts_no_other: _builtins.bool = ...,
+        spare_copies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "pin", b"pin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_no_other", b"evicts_no_other", "in_place_of", b"in_place_of", "model", b"model", "pin", b"pin", "spare_copies", b"spare_copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,8 +74,8 @@ class Obedience:
     async def _do(self, action: Action) -> int | None:
         """After a drain, the requests still to finish."""
         match action:
-            case LoadModel(model, is_pinned, in_place_of, evicts_no_other):
-                await self._runtime.load(model, is_pinned=is_pinned, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
+            case LoadModel(model, is_pinned, leaving):
+                await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving)
             case UnloadModel(model, when_free, hands_over):
                 await self._runtime.unload(model, when_free=when_free, hands_over=hands_over)
             case HandOnRequests(model, requests):

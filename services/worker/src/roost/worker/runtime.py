@@ -13,6 +13,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, RoostError
+from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
 from roost.cluster.worker_state import CacheResult
 from roost.service.logs import get_logger
 from roost.worker.checks import Checks
@@ -134,13 +135,11 @@ class Runtime:
         now = self._clock()
         return progress.running(now) or waiting(self.core, progress.job, now)
 
-    async def load(
-        self, name: str, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = (), evicts_no_other: bool = False
-    ) -> LoadResult:
+    async def load(self, name: str, *, is_pinned: bool = False, leaving: Leaving = BY_ITS_OWN_ORDER) -> LoadResult:
         """Makes a model ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         await self._look(self.core.catalogue.get(name))
-        preload = self.core.preload(name, started, is_pinned=is_pinned, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
+        preload = self.core.preload(name, started, is_pinned=is_pinned, leaving=leaving)
         ready = self._wait(preload)
         try:
             await ready

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.leaving import Leaving
 from roost.cluster.names import check_model_name, check_victims
 from roost.placement.foresight.forecast import Forecast
 from roost.placement.plans.plan import Wish
@@ -58,9 +59,8 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned, in_place_of, evicts_no_other):
-            load = coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
-            wire.load_model.CopyFrom(load)
+        case LoadModel(model, is_pinned, leaving):
+            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, **leaving._asdict()))
         case UnloadModel(model, when_free, hands_over):
             wire.unload_model.CopyFrom(coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=hands_over))
         case HandOnRequests(model, requests):
@@ -83,7 +83,8 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
     match command.WhichOneof("action"):
         case "load_model":
             load = command.load_model
-            return LoadModel(check_model_name(load.model), load.pin, check_victims(load.in_place_of, "in_place_of"), load.evicts_no_other)
+            named, spare = check_victims(load.in_place_of, "in_place_of"), check_victims(load.spare_copies, "spare_copies")
+            return LoadModel(check_model_name(load.model), load.pin, Leaving(named, spare, load.evicts_no_other))
         case "unload_model":
             unload = command.unload_model
             return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, hands_over=unload.hand_over)

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
+
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Make a model ready; a pinned one is not evicted to make room. `in_place_of` leave first if memory is short.
-
-    `evicts_no_other`: it is refused where more would have to leave.
-    """
+    """Make a model ready; a pinned one is not evicted to make room."""
 
     model: str
     is_pinned: bool = False
-    in_place_of: tuple[str, ...] = ()
-    evicts_no_other: bool = False
+    leaving: Leaving = BY_ITS_OWN_ORDER
     kind = "load_model"
 
 

@@ -78,8 +78,8 @@ class Errands:
 
 def _action(errand: Errand) -> Action:
     match errand:
-        case Load(_, model, _, in_place_of, evicts_no_other):
-            return LoadModel(model, in_place_of=in_place_of, evicts_no_other=evicts_no_other)
+        case Load(_, model, _, leaving):
+            return LoadModel(model, leaving=leaving)
         case HandOn(_, model, _, requests):
             return HandOnRequests(model, requests)
         case _:
@@ -88,7 +88,7 @@ def _action(errand: Errand) -> Action:
 
 def _may_be_outrun(errand: Errand) -> bool:
     """Whether it is for room that goes to whichever decider asks first."""
-    return isinstance(errand, Load) and errand.evicts_no_other
+    return isinstance(errand, Load) and errand.leaving.evicts_no_other
 
 
 def _word(errand: Errand) -> str:

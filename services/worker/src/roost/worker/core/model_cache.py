@@ -218,10 +218,14 @@ class ModelCache:
         """What is ready, used by nobody and not pinned, whose `idle_since` says since when."""
         return (each for each in self.resident if each.stage is Stage.READY and not each.is_in_use and not each.is_pinned)
 
+    def idle_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Those of them that are idle, in their order."""
+        idle = {each.name for each in self.idle()}
+        return tuple([name for name in names if name in idle])
+
     def dispensable(self, names: tuple[str, ...]) -> tuple[str, ...]:
         """Those of them that are idle, and not to be kept."""
-        idle = {each.name for each in self.idle()}
-        return tuple([name for name in names if name in idle and not self._keeps(name)])
+        return tuple([name for name in self.idle_of(names) if not self._keeps(name)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:
         """The load left nothing in memory; everyone who waits for it is refused with `error`."""

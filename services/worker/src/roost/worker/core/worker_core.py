@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import HandedOver, ModelLoadFailed, NoCapacity, RoostError, WorkerDraining
+from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome
 from roost.worker.core.effects import SAY, SAY_LOAD, Effect, Grant, Ready, Refuse
 from roost.worker.core.eviction import EVICTIONS
@@ -167,17 +168,16 @@ class WorkerCore:
 
     # --- orders -----------------------------------------------------------------------------------
 
-    def preload(
-        self, name: str, now: float, *, is_pinned: bool = False, in_place_of: tuple[str, ...] = (), evicts_no_other: bool = False
-    ) -> Preload:
+    def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Leaving = BY_ITS_OWN_ORDER) -> Preload:
         """Has a model loaded with no request for it; `Ready` or `Refuse` follows, unless the order leaves before.
 
-        Raises UnknownModel, WorkerDraining, ModelTooLarge; NoCapacity, also if it `evicts_no_other` than `in_place_of` and needs more.
+        Raises UnknownModel, WorkerDraining, ModelTooLarge; NoCapacity, also if more would have to leave than `leaving` allows.
         """
         spec = self.catalogue.get(name)
         if self.is_draining:
             raise WorkerDraining(self.node_id)
-        if evicts_no_other and not self.cache.fits(spec.name, spec.memory_bytes, in_place_of):
+        in_place_of = leaving.in_place_of + self.cache.idle_of(leaving.spare_copies)  # one in use would hold up all loads for its answer
+        if leaving.evicts_no_other and not self.cache.fits(spec.name, spec.memory_bytes, in_place_of):
             raise NoCapacity(f"the room for {spec.name} was taken meanwhile", PRELOADS_RETRY_S)
         if len(self._preloads) >= MAX_PRELOADS:
             raise NoCapacity(f"{MAX_PRELOADS} ordered loads are under way", PRELOADS_RETRY_S)
