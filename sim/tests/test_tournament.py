@@ -137,3 +137,10 @@ def test_in_a_quiet_cluster_hardly_anybody_waits_for_longer_than_a_load_and_far_
     ours, anywhere = (play(Game(regime, policy, 3)) for policy in ("expected-wait", "least-loaded"))
     assert ours.p99 <= 1.1 * regime.load_s
     assert ours.loads <= 0.6 * anywhere.loads
+
+
+@pytest.mark.slow
+def test_sidecars_that_see_the_same_spare_memory_do_not_each_fill_it() -> None:
+    """Where a worker takes every order, these two runs have more than 200 loads."""
+    regime = Regime(workers=20, slots=4, spaces=1, models=16, skew=0.6, service_s=0.2, load_s=0.3, busy=0.7, sizes="unequal")
+    assert sum(regime.simulation("expected-wait", seed, "gossip").run(duration_s=10.0).totals["loads"] for seed in (1, 2)) <= 160
