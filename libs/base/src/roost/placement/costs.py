@@ -46,7 +46,7 @@ class Costs:
         Where that reaches `at_most` the parts that others pay may be left out: the sum of the rest has reached it.
         """
         estimates, model = self.estimates, request.model
-        estimate = estimates.of(candidate, request, self.now)
+        estimate = estimates.of(candidate, request, self.rooms.now)
         first_token_s = FIRST_TOKEN_SHARE * estimates.own_service_s(candidate, model)
         if estimate.load_s is None:
             cost = Cost(estimate.wait_s, 0.0, 0.0, 0.0, first_token_s, 0.0)
@@ -102,7 +102,7 @@ class Costs:
         """
         service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
         busy = max(0.0, self.rooms.busy_share(candidate) - room.freed_slots / slots)
-        requests = self.demand.rate(model, self.now) * load_s
+        requests = self.demand.rate(model, self.rooms.now) * load_s
         late_s = max(0.0, self.lines_s(candidate, model) - load_s) if self.demand.lines else 0.0
         return requests * mean_queue(busy) * service_s / slots + (1.0 + requests) * late_s
 

@@ -117,18 +117,18 @@ class Rooms:
 
     def _leaving(self, candidate: Candidate) -> Iterator[Victim]:
         """Its victims, last those for which requests are on their way; then what the worker was told to load since its last report."""
-        reserved = candidate.reserved.by_model
-        for victim in self.victims(candidate):
+        reserved, victims = candidate.reserved.by_model, self._residents(candidate).victims
+        for victim in victims:
             if victim.is_held or victim.model not in reserved:
                 yield victim
-        for victim in self.victims(candidate):
+        for victim in victims:
             if victim.model in reserved and not victim.is_held:
                 yield victim._replace(leaves_in_s=self.estimates.own_service_s(candidate, victim.model))
         for model in reserved:
             if model not in candidate.state.models:
-                load_s = self.estimates.whole_load_s(candidate, model)
-                size, cost_s = self.estimates.size_bytes(candidate, model), self.absence_s(candidate, model)
-                yield Victim(True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(self.use(candidate, model)))
+                use, load_s = self.use(candidate, model), self.estimates.whole_load_s(candidate, model)
+                size, cost_s = self.estimates.size_bytes(candidate, model), self._absence_s(candidate, model, use)
+                yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(use)))
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Memory that nothing holds and no decision under way will take; infinite where the worker has no bound."""
