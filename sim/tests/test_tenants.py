@@ -71,3 +71,25 @@ def test_a_flood_that_does_not_end_does_not_reach_the_others(own_model: bool) ->
     late = [run.ledger.sojourn_s[number] for number, ask in enumerate(asks) if ask.tenant == HEAVY and ask.at_s > 20.0]
     assert max(late) < 4.0
     assert run.totals["loads"] <= 4
+
+
+@pytest.mark.parametrize(
+    ("workers", "spaces", "quiet_model"),
+    [
+        pytest.param(1, 2, 0, id="one worker"),
+        pytest.param(2, 2, 0, id="memory for both models"),
+        pytest.param(2, 2, 1, id="both want the model that is loaded"),
+        pytest.param(2, 1, 0, id="memory for one model each"),
+    ],
+)
+def test_a_crowd_for_a_model_that_nobody_has_does_not_reach_the_others(workers: int, spaces: int, quiet_model: int) -> None:
+    """It is 25 s of work for four slots, and a load takes 3 s. Neither by the queue of who loads, nor by a copy in the others' place."""
+    quiet = [ask._replace(model=quiet_model * (ask.at_s > 20.5)) for ask in asked(HEAVY, 1.0, seed=5, lasts_s=50.0)]
+    asks = sorted([*quiet, *(Ask(20.0 + 0.002 * number, 1, service_s=0.5, tenant=LIGHT) for number in range(200))])
+    simulation = Simulation(
+        workers=workers, slots=4 // workers, models=2, cache_models=spaces, load=3.0, warm=False, trace=asks, service="trace",
+        may_queue=True, reports=Reports(), timeout_s=200.0,
+    )  # fmt: skip
+    ledger = simulation.run().ledger
+    waits_s = [ledger.sojourn_s[number] - ask.service_s for number, ask in enumerate(asks) if ask.tenant == HEAVY and ask.at_s > 20.0]
+    assert max(waits_s) < 2.5 + 3.0 * quiet_model

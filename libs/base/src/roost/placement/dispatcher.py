@@ -292,24 +292,24 @@ class Dispatcher:
 
     def _waiting_before(self, request: PlacementRequest, now: float) -> Waiting:
         line = self._lines.get((request.model, request.excluded))
-        if line is None:
-            return self._alone[request.priority]
-        ahead = line.ahead_of(request, now)
+        ahead = 0 if line is None else line.ahead_of(request, now)
         if self._has_its_share(request, now):
             return Waiting(min(1, ahead), weight=1.0 + request.priority, can_tell=self._can_tell, is_new=True)
+        if line is None:
+            return self._alone[request.priority]
         return Waiting(ahead, line.waited_s(now), line.weight + 1 + request.priority, can_tell=self._can_tell, is_new=True)
 
     def _has_had_more(self, tenant: Tenant, now: float) -> bool:
         return self._shares.are_several and self._shares.would_be_ahead(tenant, 0.0, since=now - PRESENT_S)
 
     def _has_its_share(self, request: PlacementRequest, now: float) -> bool:
-        """Whether its tenant has a worker for the model, and would have had more than others who are there if it paid for another one:
-        then a crowd of its requests is no reason to put out what those others use.
+        """Whether its tenant has a worker for the model, or one loads it, and would have had more than others who are there if it paid for
+        another one: then a crowd of its requests is no reason to put out what those others use.
         """
         tenant = request.tenant
         if tenant is None or not self._shares.are_several:
             return False
-        load_s = self._placer.load_of_copy_s(request.model)
+        load_s = self._placer.load_of_copy_s(request)
         return load_s is not None and self._shares.would_be_ahead(tenant, load_s, since=now - PRESENT_S)
 
     def __repr__(self) -> str:

@@ -261,10 +261,10 @@ class Placer:
         """What plans decide from."""
         return Ground(self._fleet, self._costs, self.foresight)
 
-    def load_of_copy_s(self, model: str) -> float | None:
-        """What loading one more takes, as a holder knows it; None where nobody has the model ready."""
-        holder = next(iter(self._fleet.ready_on(model).values()), None)
-        return None if holder is None else self._estimates.whole_load_s(holder, model)
+    def load_of_copy_s(self, request: PlacementRequest) -> float | None:
+        """What loading one more of its model takes, as a holder knows it; None where nobody has the model or is getting it."""
+        holder = next(iter(self._fleet.ready_on(request.model).values()), None) or self._policy.loader(request)
+        return None if holder is None else self._estimates.whole_load_s(holder, request.model)
 
     def may_take(self, node_id: str, model: str, excluded: AbstractSet[str]) -> bool:
         """True if the worker takes requests now and could run one for the model."""

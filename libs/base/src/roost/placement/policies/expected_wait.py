@@ -97,6 +97,9 @@ class ExpectedWait(Policy):
         if request.prefix:
             self._readers.sending(choice.candidate, request)
 
+    def loader(self, request: PlacementRequest) -> Candidate | None:
+        return next(self._coming.to(request), None)
+
     def told_to_load(self, candidate: Candidate, model: str) -> None:
         self._coming.sending(candidate, model)
         self._spare.taken()

@@ -33,6 +33,9 @@ NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
 CHEAP_LOADS, COMPANY = 2.0, 2.0
 # A cold start waits for the first slot that frees anywhere if that is expected so many times sooner than one of the best worker's.
 SOONER = 2.0
+# Workers do not tell tenants apart: where there are some, what is sent to wait for a load is no more work than so many loads take. At 0.25
+# drawn clusters wait a twentieth longer, at 0 an eighth, and some put out what they have loaded before its line has come.
+TENANTS_BATCH_LOADS = 0.5
 
 
 class LateBinding:
@@ -61,11 +64,19 @@ class LateBinding:
             return Patience(max(LOOKAHEAD_S, cost.queue_s), cost)
         if cost.load_s and self._is_ready_for(request):  # whoever is free first, the copy or another, can have it then
             return Patience(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
-        # The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
-        waits_there_s = math.inf if cost.load_s else LOOKAHEAD_S
-        if cost.queue_s > waits_there_s:
-            waits_there_s = self._waits_there_s(candidate, request, waiting)
+        if cost.queue_s <= LOOKAHEAD_S:
+            return None
+        waits_there_s = self._batch_s(candidate, request) if cost.load_s else self._waits_there_s(candidate, request, waiting)
         return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
+
+    def _batch_s(self, candidate: Candidate, request: PlacementRequest) -> float:
+        """How long a request may wait at the worker after the load that it joins has ended.
+
+        The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
+        """
+        if request.tenant is None:
+            return math.inf
+        return TENANTS_BATCH_LOADS * self._costs.estimates.whole_load_s(candidate, request.model)
 
     def _waits_there_s(self, candidate: Candidate, request: PlacementRequest, waiting: Waiting) -> float:
         """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance.

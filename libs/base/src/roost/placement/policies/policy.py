@@ -34,6 +34,11 @@ class Policy(Protocol):
         """The request goes where `choose` said just now. Most policies have nothing to keep in mind."""
         del request, choice
 
+    def loader(self, request: PlacementRequest) -> Candidate | None:
+        """A worker on which the request could join a load, reported or only decided. None also of a policy that joins none."""
+        del request
+        return None
+
     def told_to_load(self, candidate: Candidate, model: str) -> None:
         """The worker will load the model for whoever comes. No report shows it yet."""
         del candidate, model
