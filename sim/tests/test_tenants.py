@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from random import Random
+from statistics import median
+from typing import NamedTuple
 
 import pytest
 
@@ -93,3 +95,59 @@ def test_a_crowd_for_a_model_that_nobody_has_does_not_reach_the_others(workers: 
     ledger = simulation.run().ledger
     waits_s = [ledger.sojourn_s[number] - ask.service_s for number, ask in enumerate(asks) if ask.tenant == HEAVY and ask.at_s > 20.0]
     assert max(waits_s) < 2.5 + 3.0 * quiet_model
+
+
+class Neighbours(NamedTuple):
+    """A quiet tenant that asks for 0.15 of the slots' time; from 30 s on a loud one that asks for 30 s of it, `at_once` or by and by."""
+
+    workers: int
+    slots: int
+    spaces: int
+    service_s: float
+    load_s: float
+    quiet_models: int
+    loud_models: int
+    at_once: bool = True
+
+    def longest_wait(self, seed: int) -> float:
+        """Of the quiet one beside the other, in times of a load and two answers."""
+        rng, capacity, at_s = Random(seed), self.workers * self.slots / self.service_s, 30.0
+        asks = [ask._replace(model=rng.randrange(self.quiet_models)) for ask in asked(Tenant("quiet"), 0.15 * capacity, seed, lasts_s=80.0)]
+        for _ in range(min(900, int(30.0 * capacity))):
+            at_s += 0.002 if self.at_once else rng.expovariate(1.3 * capacity)
+            asks.append(Ask(at_s, self.quiet_models + rng.randrange(self.loud_models), tenant=LIGHT))
+        asks = sorted(ask._replace(service_s=self.service_s * rng.lognormvariate(-0.125, 0.5)) for ask in asks)
+        simulation = Simulation(
+            workers=self.workers, slots=self.slots, models=self.quiet_models + self.loud_models, cache_models=self.spaces, load=self.load_s,
+            warm=False, trace=asks, service="trace", may_queue=True, reports=Reports(), timeout_s=300.0, seed=seed,
+        )  # fmt: skip
+        ledger = simulation.run().ledger
+        assert all(code <= 2 for code in ledger.result), "nobody is refused"
+        waits_s = [ledger.sojourn_s[at] - ask.service_s for at, ask in enumerate(asks) if ask.tenant != LIGHT and ask.at_s >= 30.0]
+        return max(waits_s) / (self.load_s + 2 * self.service_s)
+
+
+@pytest.mark.parametrize(
+    "neighbours",
+    [
+        pytest.param(Neighbours(2, 4, 1, 0.2, 0.5, 1, 12), id="each of twelve lines is due"),
+        pytest.param(Neighbours(3, 2, 2, 0.2, 0.5, 2, 12), id="their batches keep the queues long"),
+        pytest.param(Neighbours(3, 2, 3, 0.2, 0.5, 3, 1), id="all workers have the loud one's model"),
+    ],
+)
+def test_a_quiet_tenant_waits_for_a_few_loads_and_not_for_anothers_crowd(neighbours: Neighbours) -> None:
+    assert neighbours.longest_wait(seed=1) < 5.0
+
+
+@pytest.mark.slow
+@pytest.mark.theory
+def test_nor_does_it_in_drawn_clusters() -> None:
+    pick, longest = Random(2612).choice, []
+    for seed in range(60):
+        workers, spaces = pick([2, 3, 5, 8]), pick([1, 2, 3])
+        models = max(1, workers * spaces // pick([3, 4, 8])), pick([1, 1, 3, 12])
+        neighbours = Neighbours(workers, pick([1, 2, 4]), spaces, pick([0.2, 1.0]), pick([0.5, 2.0, 6.0]), *models, pick([True, False]))
+        longest.append(neighbours.longest_wait(seed))
+    print(f"median {median(longest):.2f}, longest {max(longest):.2f}, beyond 4: {sum(each > 4.0 for each in longest)}")
+    assert median(longest) < 1.25
+    assert max(longest) < 10.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -72,6 +73,16 @@ def test_a_replay_shares_between_tenants_as_the_recorded_decider_did() -> None:
     for text in history.files:
         result = verify(happened(text), random.Random)
         assert (result.difference, result.identical) == (None, result.decisions)
+
+
+def test_when_a_line_of_tenants_was_served_last_is_read_as_it_was_written() -> None:
+    history = History("expected-wait", 111, file_events=7)
+    history.go_on(300)
+    text = next(each for each in history.files if '"is_stuck":' in each)
+    text = re.sub(r'"is_stuck":\w+', r'\g<0>,"served_at":1.5', text)
+    beginning = next(iter(happened(text)))
+    assert isinstance(beginning, Beginning)
+    assert text.startswith(Writer().first_lines(beginning))
 
 
 def test_what_was_recorded_in_format_1_goes_the_same_way_today() -> None:

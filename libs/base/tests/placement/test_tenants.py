@@ -94,6 +94,17 @@ def test_who_comes_to_a_crowd_of_anothers_is_next() -> None:
     assert "shop" in whose(room.bound(2, began_at=0.7))
 
 
+def test_who_goes_on_from_a_snapshot_knows_when_a_line_had_its_turn() -> None:
+    room = Room()
+    for _ in range(5):
+        room.ask(SHOP)
+    room.bound(1, began_at=0.7)
+    (line,) = lines = room.dispatcher.snapshot()
+    assert line.served_at >= 0.7
+    room.dispatcher.go_on(lines, room.dispatcher.given)
+    assert room.dispatcher.snapshot() == lines
+
+
 def test_a_higher_priority_is_served_first_whoever_has_had_more() -> None:
     room = Room()
     for _ in range(20):

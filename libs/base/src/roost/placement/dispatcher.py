@@ -210,17 +210,17 @@ class Dispatcher:
 
     def snapshot(self) -> tuple[LineSnapshot, ...]:
         """Everyone who waits, line by line, and when each line is tried again."""
-        return tuple(LineSnapshot(tuple(line.tickets), line.retry_at, line.is_stuck) for line in self._lines.values())
+        return tuple(LineSnapshot(tuple(line.tickets), line.retry_at, line.is_stuck, line.served_at) for line in self._lines.values())
 
     def go_on(self, lines: Iterable[LineSnapshot], given: int) -> None:
         """From a snapshot: the tickets in it are those that wait from now on, and `given` is the number of the last one."""
         self._given = given
         self._turns = Turns(self._placer.fleet, self._placer.estimates)
         self._lines = {}
-        for tickets, retry_at, is_stuck in lines:
+        for tickets, retry_at, is_stuck, served_at in lines:
             request = tickets[0].request
             line = self._lines[request.model, request.excluded] = Line(MOST_WAITING, self._aging_s, self._shares)
-            line.retry_at, line.is_stuck = retry_at, is_stuck
+            line.retry_at, line.is_stuck, line.served_at = retry_at, is_stuck, served_at
             for ticket in tickets:
                 line.add(ticket)
             self._placer.demand.waits(request.model, len(tickets))
@@ -243,14 +243,15 @@ class Dispatcher:
         if result is None:
             return False
         line.remove(ticket)
+        if ticket.request.tenant is not None:
+            line.served_at = now
         self._placer.demand.waits(ticket.request.model, -1)
         bound.append(Bound(ticket, result))
         return True
 
     def _try(self, line: Line, ticket: Ticket, now: float) -> Decision | RoostError | None:
         request = self._placer.named(ticket.request)  # which nobody may have known when it came
-        oldest_s = now - line.oldest_since()
-        turn_s = self.turn_s(request.model, now)
+        due_in_s = self._due_in_s(line, request, now)
         try:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
@@ -258,7 +259,7 @@ class Dispatcher:
                 state = Waiting(weight=1.0 + request.priority, can_tell=self._can_tell)
             else:
                 is_one_tenant = not self._shares.are_several
-                state = Waiting(0, line.waited_s(now), line.weight, oldest_s >= turn_s, self._can_tell, is_one_tenant=is_one_tenant)
+                state = Waiting(0, line.waited_s(now), line.weight, due_in_s <= 0, self._can_tell, is_one_tenant=is_one_tenant)
             result = self._placer.decide_or_wait(request, state, now)
         except NoWorkers as refusal:
             more_come = isinstance(refusal, MoreAreComing)
@@ -274,13 +275,22 @@ class Dispatcher:
         if isinstance(result, Patience):
             if self._waits is not None:
                 self._waits(request, result, now)
-            until_turn_s = turn_s - oldest_s if oldest_s < turn_s else RETRY_S  # whose turn has come waits for a slot, as others do
+            until_turn_s = due_in_s if due_in_s > 0 else RETRY_S  # whose turn has come waits for a slot, as others do
             line.retry_at = now + max(SOONEST_RETRY_S, min(RETRY_S, result.retry_in_s, until_turn_s))
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
             self._placer.statistics.waited_for_load(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
+
+    def _due_in_s(self, line: Line, request: PlacementRequest, now: float) -> float:
+        """Until the line's turn. Where there are tenants a load takes only part of its line along, and the rest has had that turn. One who
+        asks for a model that nobody has need not wait until another's crowd has had a turn for each of its models.
+        """
+        tenant = request.tenant
+        if tenant is not None and not self._placer.fleet.has_ready(request.model) and self._shares.is_outnumbered(tenant):
+            return 0.0
+        return self.turn_s(request.model, now) - (now - max(line.oldest_since(), line.served_at))
 
     def _is_too_late(self, request: PlacementRequest, barred_s: float, waited_s: float = 0.0) -> bool:
         """Whether those who could take it are barred for longer than it will wait. Where there is nobody, somebody may come any moment."""

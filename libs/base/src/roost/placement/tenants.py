@@ -14,6 +14,7 @@ from roost.cluster.names import PRIORITIES
 
 MOST_REMEMBERED: Final = 1_000  # beyond it those who are owed nothing are forgotten, which changes nothing for them
 RETRY_S: Final = 1.0  # requests that wait are served, or refused, one after the other
+OUTNUMBERS, BY_AT_LEAST = 4, 8  # so many times as many requests, and so many more: tenants that ask alike seldom differ by that
 
 
 class Tenant(NamedTuple):
@@ -87,6 +88,10 @@ class Shares:
         """Whether a full room is full of others' requests, and so has to have some more for theirs."""
         tenants = len(self._waiting) + (tenant.name not in self._waiting)
         return tenants > 1 and self._waiting[tenant.name] * tenants < room
+
+    def is_outnumbered(self, tenant: Tenant) -> bool:
+        """Whether far more requests of another one wait than of theirs."""
+        return max(self._waiting.values(), default=0) >= OUTNUMBERS * self._waiting[tenant.name] + BY_AT_LEAST
 
     def charge(self, tenant: Tenant, seconds: float, now: float) -> None:
         """A request of theirs was placed, or something done because of it, that takes so long."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -30,6 +31,7 @@ class LineSnapshot(NamedTuple):
     tickets: tuple[Ticket, ...]
     retry_at: float
     is_stuck: bool
+    served_at: float = -math.inf
 
 
 class Line:
@@ -44,6 +46,7 @@ class Line:
         self.weight = 0.0
         self.weighted_arrivals = 0.0
         self.retry_at = 0.0
+        self.served_at = -math.inf  # when a request of a tenant was bound from it last
         self.is_stuck = False  # no worker can take them: only one that opens can change that
 
     def add(self, ticket: Ticket) -> None:

@@ -50,7 +50,9 @@ class LateBinding:
         if candidate.queue_depth >= DEEPEST_QUEUE:
             return Patience(LOOKAHEAD_S, cost)
         if not candidate.has_or_loads(request.model):
-            return None if waiting.is_due else self._patience_to_load(request, waiting, candidate, cost)
+            # Loads, too, are begun there in the order in which they came: between tenants, who is next is decided here.
+            is_due = waiting.is_due and (request.tenant is None or not _has_loads(candidate))
+            return None if is_due else self._patience_to_load(request, waiting, candidate, cost)
         begins_at_once = not (cost.queue_s or cost.load_s or waiting.backlog)
         if waiting.is_for_load or (begins_at_once and candidate.reserved.by_model.keys() <= candidate.state.models.keys()):
             return None
@@ -66,11 +68,13 @@ class LateBinding:
             return Patience(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
         if cost.queue_s <= LOOKAHEAD_S:
             return None
-        waits_there_s = self._batch_s(candidate, request) if cost.load_s else self._waits_there_s(candidate, request, waiting)
+        # Else one tenant's batches would keep a queue too long for another's model that is ready there.
+        is_batch = cost.load_s or (request.tenant is not None and candidate.loading)
+        waits_there_s = self._batch_s(candidate, request) if is_batch else self._waits_there_s(candidate, request, waiting)
         return None if cost.queue_s <= waits_there_s else Patience(cost.queue_s - waits_there_s, cost)
 
     def _batch_s(self, candidate: Candidate, request: PlacementRequest) -> float:
-        """How long a request may wait at the worker after the load that it joins has ended.
+        """How long a request may wait for a slot at a worker that is loading, beyond what its own load takes.
 
         The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
         """
@@ -89,7 +93,7 @@ class LateBinding:
         long_line = ahead + (2 if has_slots_to_spare(candidate) else 1)  # then the last of a line keeps its choice of workers and of a copy
         if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= long_line:
             stock = STOCK_FROM_A_LINE
-        elif turn_s < LOOKAHEAD_S and len(self._fleet.ready_on(model)) == len(self._fleet):
+        elif turn_s < LOOKAHEAD_S and any(len(self._fleet.ready_on(each)) == len(self._fleet) for each in candidate.ready):
             stock = STOCK_IF_ALL_HAVE_IT
         else:
             return LOOKAHEAD_S
@@ -138,3 +142,8 @@ class LateBinding:
         """Whether a worker that the request may go to has its model ready."""
         holders = self._fleet.ready_on(request.model)
         return not holders.keys() <= request.excluded if request.excluded else bool(holders)
+
+
+def _has_loads(candidate: Candidate) -> bool:
+    """Reported, or only decided."""
+    return bool(candidate.loading) or not candidate.reserved.by_model.keys() <= candidate.state.models.keys()

@@ -103,6 +103,7 @@ def _line(fields: Fields) -> LineSnapshot:
         tuple(Ticket(its, request_from_json(request), since, found_ready) for its, request, since, found_ready in rows),
         math.inf if retry_at is None else number(retry_at),
         bool(fields["is_stuck"]),
+        number(fields["served_at"]) if "served_at" in fields else -math.inf,
     )
 
 

@@ -170,10 +170,12 @@ def _answer(answer: events.Answer) -> Json:
 
 
 def _line(line: LineSnapshot) -> Fields:
+    served: Fields = {"served_at": line.served_at} if math.isfinite(line.served_at) else {}
     return {
         "tickets": [(each.number, request_to_json(each.request), each.since, each.found_ready) for each in line.tickets],
         "retry_at": line.retry_at if math.isfinite(line.retry_at) else None,
         "is_stuck": line.is_stuck,
+        **served,
     }
 
 
