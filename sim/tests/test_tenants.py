@@ -97,6 +97,16 @@ def test_a_crowd_for_a_model_that_nobody_has_does_not_reach_the_others(workers: 
     assert max(waits_s) < 2.5 + 3.0 * quiet_model
 
 
+def test_such_a_crowd_has_the_memory_that_is_free() -> None:
+    """It comes all at once, and before the decider knows which other models of the catalogue will be asked for."""
+    asks = sorted([*asked(HEAVY, 1.0, seed=5), *(Ask(10.0, 1, service_s=0.25, tenant=LIGHT) for _ in range(200))])
+    simulation = Simulation(
+        workers=2, slots=2, models=13, cache_models=2, load=2.0, warm=False, trace=asks, service="trace", may_queue=True, reports=Reports(),
+    )  # fmt: skip
+    ledger = simulation.run().ledger
+    assert max(ledger.sojourn_s[number] for number, ask in enumerate(asks) if ask.tenant == LIGHT) < 20.0, "one worker needs 27 s"
+
+
 class Neighbours(NamedTuple):
     """A quiet tenant that asks for 0.15 of the slots' time; from 30 s on a loud one that asks for 30 s of it, `at_once` or by and by."""
 

@@ -256,7 +256,7 @@ class Dispatcher:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
             if self._has_its_share(request, now):
-                state = Waiting(weight=1.0 + request.priority, can_tell=self._can_tell)
+                state = Waiting(weight=1.0 + request.priority, can_tell=self._can_tell, crowd=len(line.tickets) - 1)
             else:
                 is_one_tenant = not self._shares.are_several
                 state = Waiting(0, line.waited_s(now), line.weight, due_in_s <= 0, self._can_tell, is_one_tenant=is_one_tenant)

@@ -25,7 +25,8 @@ class Waiting:
     once and once more for each priority. `is_due`: its model's turn to be loaded has come, whatever that costs others. `can_tell`: workers
     can be told to load a model without a request that goes there. `is_new`: the request has not waited yet. `is_for_load`: it may wait
     for what a load costs others, and not for a slot: news of slots come too late for that. `is_one_tenant`: it is the first of a line, and
-    no other tenant is there who would have to wait behind it in a worker's queue.
+    no other tenant is there who would have to wait behind it in a worker's queue. `crowd`: so many more wait behind it whose tenant has
+    had its share; they count for a copy into free memory, and for nothing else.
     """
 
     backlog: int = 0
@@ -36,6 +37,7 @@ class Waiting:
     is_new: bool = False
     is_for_load: bool = False
     is_one_tenant: bool = False
+    crowd: int = 0
 
     def for_load(self) -> Waiting:
         """The same, of those who may wait for nothing else."""

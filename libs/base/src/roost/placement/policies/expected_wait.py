@@ -112,6 +112,8 @@ class ExpectedWait(Policy):
             late_s = late_s if holder is ready else 0.0
         if holder is None:
             return self._best_home(request, considered, waiting.weight)
+        if waiting.crowd and (roomy := self._room_for_crowd(request, considered, waiting.crowd, holder)) is not None:
+            return roomy
         cost = holder[1]
         queue_s, load_s, first_token_s = cost.queue_s, cost.load_s, cost.first_token_s
         waits_s = queue_s + load_s + late_s
@@ -135,6 +137,14 @@ class ExpectedWait(Policy):
         if not self._costs.rooms.has_room(copy[0], request.model):
             worth_s = waits_s + first_token_s
         return copy if copy[1].total_s + load_s < worth_s else holder
+
+    def _room_for_crowd(self, request: PlacementRequest, considered: Considered, crowd: int, holder: Best) -> Best | None:
+        """A worker with free memory where the last of the crowd would be served sooner: what other tenants leave is anybody's."""
+        there, cost = holder
+        if not cost.queue_s or not self._fleet.may_copy(request.model):
+            return None
+        last_s = cost.own_s + self._costs.backlog_s(there, request.model, crowd)
+        return self._homes.cheapest(request, considered, last_s, has_room=True)
 
     def _is_rash(self, holder: Candidate, there: Candidate, model: str) -> bool:
         """Whether a copy `there` would take another model's home for a guess: all just fit, nobody knows yet how long answers take, and the
