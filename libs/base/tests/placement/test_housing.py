@@ -56,6 +56,19 @@ def test_while_models_wait_for_memory_only_a_worker_that_cannot_keep_up_is_relie
     assert len(begun(rates, holding("quiet", "cd"), waited_s=1000.0, line_for="homeless")) == changes
 
 
+@pytest.mark.parametrize(
+    ("rates", "changes"),
+    [
+        pytest.param({"a": 15, "c": 3}, ["quiet: a for c"], id="the other's line grows without end"),
+        pytest.param({"a": 9, "c": 3}, [], id="the other's worker keeps up"),
+        pytest.param({"a": 15, "c": 7}, [], id="it is too busy to take turns"),
+    ],
+)
+def test_a_model_gives_up_a_worker_of_its_own_only_to_one_that_has_too_few(rates: Mapping[str, int], changes: list[str]) -> None:
+    lone = holding("quiet", "c", memory_capacity_bytes=5 * GB, memory_used_bytes=5 * GB)
+    assert begun(rates, lone, waited_s=1000.0, line_for="a") == changes
+
+
 def test_nothing_moves_before_the_waits_have_paid_for_it() -> None:
     assert begun(UNEVEN, holding("quiet", "cd"), waited_s=10.0) == []
 

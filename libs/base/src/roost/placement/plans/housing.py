@@ -33,6 +33,7 @@ LEAST_BUSY = 0.3  # share of slots: with one or two of them, about as many of it
 LEAST_GAP = 0.2  # share of slots by which the home of a copy is less busy
 QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
 OVERRUN = 1.2  # share of slots; beyond 1 by what rates and service times are wrong
+TAKES_TURNS = 0.6  # share of slots up to which a model gives up a worker of its own; drawn clusters that have one wait 4 % less
 LEAST_GAIN = 0.05  # share of slots; rates that are counted over 30 s are wrong by about as much where answers take a second
 EXCHANGE_CAUTION = 2.0  # times its price: both models are away meanwhile. At 1 drawn clusters waited 1 % longer than without any
 LOOKED_AT = 12  # workers with least to do, and models of each that are cheapest to put out
@@ -118,12 +119,14 @@ class Housing(Plan):
         return _Change((load_s + sum(rooms.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
 
     def _may_yield(self, resident: str, model: str, there: Candidate) -> bool:
-        """An only copy may where less than one request comes within its load, or the other's line would grow without end; and models
-        share workers: else it would find no home.
+        """An only copy may where the other's line would grow without end. So it may where less than one request comes within its load,
+        unless it has the worker to itself: it would have to take turns with a third.
         """
         rooms, copies = self._rooms, len(self._fleet.ready_on(resident))
         is_rare = rooms.demand.rate(resident, rooms.now) * rooms.estimates.whole_load_s(there, resident) <= 1.0
-        if copies == 1 and not ((is_rare or self._is_overrun(model, there)) and len(there.ready) > 1):
+        is_overrun = self._is_overrun(model, there)
+        may_go = (is_rare or is_overrun) if len(there.ready) > 1 else (is_overrun and rooms.share_of(there, resident) < TAKES_TURNS)
+        if copies == 1 and not may_go:
             return False
         return rooms.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * rooms.share_of(there, model)
 
