@@ -303,7 +303,7 @@ class Dispatcher:
     def _waiting_before(self, request: PlacementRequest, now: float) -> Waiting:
         line = self._lines.get((request.model, request.excluded))
         ahead = 0 if line is None else line.ahead_of(request, now)
-        if self._has_its_share(request, now):
+        if request.tenant is not None and self._has_its_share(request, now):
             return Waiting(min(1, ahead), weight=1.0 + request.priority, can_tell=self._can_tell, is_new=True)
         if line is None:
             return self._alone[request.priority]
