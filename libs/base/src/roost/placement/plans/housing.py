@@ -83,7 +83,7 @@ class Housing(Plan):
             if other.state.queue_depth:  # shares take copies for equally used; who has a queue is helping out already
                 continue
             gap = busy - self._rooms.busy_share(other)
-            if gap >= LEAST_GAP and (copy := self._copy(request.model, other, gap / busy)) is not None:
+            if gap >= LEAST_GAP and (copy := self._copy(request, other, gap / busy)) is not None:
                 yield copy
             if may_exchange and gap >= 2 * LEAST_GAIN:
                 yield from self._exchanges(home, other)
@@ -103,29 +103,30 @@ class Housing(Plan):
         """Whether its own demand is more than its copies could serve if they had their workers to themselves."""
         return self._rooms.share_of(there, model) > OVERRUN and self._rooms.demand.waiting(model) > 0
 
-    def _copy(self, model: str, there: Candidate, spared: float) -> _Change | None:
+    def _copy(self, request: PlacementRequest, there: Candidate, spared: float) -> _Change | None:
         """`spared`: the share of the waits that it is expected to spare."""
-        rooms = self._rooms
+        rooms, model = self._rooms, request.model
         if not self._may_load(there, model) or not self._fleet.may_copy(model):
             return None
         load_s, leaving = rooms.estimates.whole_load_s(there, model), []
         short = rooms.estimates.size_bytes(there, model) - rooms.free_bytes(there)
         for victim in self._movable(there):
-            if short > 0 and self._may_yield(victim.model, model, there):
+            if short > 0 and self._may_yield(victim.model, request, there):
                 short -= victim.size_bytes
                 leaving.append(victim.model)
         if short > 0:
             return None
         return _Change((load_s + sum(rooms.room(there, model))) / spared, (Wish(there.node_id, model, in_place_of=tuple(leaving)),))
 
-    def _may_yield(self, resident: str, model: str, there: Candidate) -> bool:
-        """An only copy may where the other's line would grow without end. So it may where less than one request comes within its load,
-        unless it has the worker to itself: it would have to take turns with a third.
+    def _may_yield(self, resident: str, request: PlacementRequest, there: Candidate) -> bool:
+        """An only copy may where the other's line would grow without end, or less than one request comes within its load. One that has
+        the worker to itself must take turns with a third then: only for the first reason, and not for a tenant, as it may be another's.
         """
-        rooms, copies = self._rooms, len(self._fleet.ready_on(resident))
+        rooms, model, copies = self._rooms, request.model, len(self._fleet.ready_on(resident))
         is_rare = rooms.demand.rate(resident, rooms.now) * rooms.estimates.whole_load_s(there, resident) <= 1.0
         is_overrun = self._is_overrun(model, there)
-        may_go = (is_rare or is_overrun) if len(there.ready) > 1 else (is_overrun and rooms.share_of(there, resident) < TAKES_TURNS)
+        may_take_turns = is_overrun and request.tenant is None and rooms.share_of(there, resident) < TAKES_TURNS
+        may_go = (is_rare or is_overrun) if len(there.ready) > 1 else may_take_turns
         if copies == 1 and not may_go:
             return False
         return rooms.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * rooms.share_of(there, model)
