@@ -130,9 +130,6 @@ def test_tokens_are_read_again_when_their_file_changes(tmp_path: Path) -> None:
     now += LOOK_AGAIN_S
     assert tokens.caller(f"Bearer {one}") is None
     assert tokens.caller(f"bearer {two}") == Caller(Role.CLIENT, "shop")
-    file.write_text("nonsense")  # half written: what was known holds
-    now += LOOK_AGAIN_S
-    assert tokens.caller(f"bearer {two}") == Caller(Role.CLIENT, "shop")
 
 
 class Shown(grpc.AuthMetadataPluginCallback):

@@ -1,50 +1,104 @@
-"""A small file that counts as it is now: who may call, what tenants may have."""
+"""Reload a small config file (tokens, tenant limits) within 1 s of a change, and track which files are broken."""
 
 from __future__ import annotations
 
+import threading
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from roost.service.files import Version, version_of
 from roost.service.logs import get_logger
 from roost.service.startup import CannotStart
 
 LOOK_AGAIN_S: Final = 1.0
+SETTLE_S: Final = 0.05  # until the next check after a change: the file may have been read half written
 
 T = TypeVar("T")
 
 
-class Reread(Generic[T]):
-    """State: what the file said when it was last read. A file that changes counts within LOOK_AGAIN_S; one that makes no sense changes
-    nothing.
-    """
+class FileStatus(NamedTuple):
+    """The result of a file's last reload. `kind` is "tokens" or "tenants"; `error` is empty if the file is valid."""
 
-    def __init__(self, path: Path, what: str, read: Callable[[Path], T], clock: Callable[[], float] = time.monotonic) -> None:
-        """`what` names it in the log; `read` raises CannotStart, and so does this."""
+    kind: str
+    path: Path
+    error: str
+
+
+_statuses: Final[list[weakref.WeakMethod[Callable[[], FileStatus]]]] = []
+
+
+class Reread(Generic[T]):
+    """The parsed content of a file, at most LOOK_AGAIN_S old. Thread-safe."""
+
+    def __init__(
+        self,
+        path: Path,
+        what: str,
+        read: Callable[[Path], T],
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        recover: Callable[[Path, T], T] = lambda _, previous: previous,
+    ) -> None:
+        """Read the file, or raise the CannotStart that `read` raises. `what` names the file in logs and metrics.
+
+        When a reload fails, `recover(path, previous content)` gives the content to use. The default keeps the previous content.
+        """
         self.path = path
         self._what = what
         self._read = read
-        self._version: Version | None = version_of(path)
-        self._said = read(path)
+        self._recover = recover
+        self._version = _fingerprint(path)
+        self._content = read(path)
+        self._error = ""
         self._clock = clock
-        self._looks_at = clock() + LOOK_AGAIN_S
+        self._check_at = clock() + LOOK_AGAIN_S
+        self._lock = threading.Lock()
+        _statuses[:] = [*(status for status in _statuses if status() is not None), weakref.WeakMethod(self.status)]
 
     def now(self) -> T:
-        """What it says."""
-        if (now := self._clock()) >= self._looks_at:
-            self._looks_at = now + LOOK_AGAIN_S
-            self._look_again()
-        return self._said
+        """Return the current content."""
+        if (now := self._clock()) >= self._check_at:
+            with self._lock:
+                self._check_at = now + (SETTLE_S if self._reload() else LOOK_AGAIN_S)
+        return self._content
 
-    def _look_again(self) -> None:
-        version = version_of(self.path)
-        if version == self._version:
-            return
+    def status(self) -> FileStatus:
+        """Reload the file if that is due, and return the result."""
+        self.now()
+        return FileStatus(self._what, self.path, self._error)
+
+    def _reload(self) -> bool:
+        """Return whether the file has changed. A broken file is retried even if it has not: a read error may be transient."""
+        version = _fingerprint(self.path)
+        has_changed = version != self._version
+        if not (has_changed or self._error):
+            return False
+        self._version = version
         try:
-            self._said = self._read(self.path)
-            self._version = version
-            get_logger().info(f"{self._what}_reloaded", file=str(self.path))
+            self._content = self._read(self.path)
         except CannotStart as error:
-            get_logger().error(f"{self._what}_not_reloaded", why=str(error))
+            self._content = self._recover(self.path, self._content)
+            if str(error) != self._error:
+                get_logger().error(f"{self._what}_not_reloaded", why=str(error))
+            self._error = str(error)
+        else:
+            self._error = ""
+            get_logger().info(f"{self._what}_reloaded", file=str(self.path))
+        return has_changed
+
+
+def file_statuses() -> list[FileStatus]:
+    """Return the status of every file that this process reloads, once for each reader of the file."""
+    return [status() for reference in _statuses.copy() if (status := reference()) is not None]
+
+
+def _fingerprint(path: Path) -> tuple[Version, int] | None:
+    """Include the inode's change time, which also reveals a chmod and a copy that preserves the modification time."""
+    version = version_of(path)
+    try:
+        return None if version is None else (version, path.stat().st_ctime_ns)
+    except OSError:
+        return None

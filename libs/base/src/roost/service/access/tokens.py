@@ -44,11 +44,11 @@ class _File(NamedTuple):
 
 
 class KnownTokens:
-    """State: the file. One that makes no sense changes nothing."""
+    """The tokens that the file lists now. A file that breaks after startup keeps only its valid lines; a deleted one has no tokens."""
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
         """Raises CannotStart."""
-        self._file = Reread(path, "tokens", _read, clock)
+        self._file = Reread(path, "tokens", _read, clock, recover=_recover)
 
     def caller(self, authorization: str | bytes) -> Caller | None:
         """Whose token such a header shows, None if nobody's. A server that has it as bytes need not read it in each call."""
@@ -67,22 +67,62 @@ def _hash(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
+def check_tokens_file(path: Path) -> None:
+    """Raise CannotStart, naming the cause, if a server would not start with this file."""
+    _read(path)
+
+
 def _read(path: Path) -> _File:
     try:
-        if path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        if _is_writable_by_others(path):
             raise CannotStart(f"tokens file {path} may be written by others, who could make themselves operators: chmod 600 {path}")
-        lines = decoded(path.read_bytes()).splitlines()
+        text = decoded(path.read_bytes())
     except (OSError, UnicodeDecodeError) as error:
         raise CannotStart(f"tokens file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
-    callers: dict[str, Caller] = {}
-    for number, line in enumerate(lines, 1):
-        fields = line.partition("#")[0].split()
-        if fields:
-            who = _caller(fields, f"{path}:{number}")
-            callers[fields[2].lower()] = who
+    callers, errors = _parse(text, path)
+    if errors:
+        raise errors[0]
     if len(callers) > MAX_TOKENS:
         raise CannotStart(f"tokens file {path} has {len(callers)} tokens; {MAX_TOKENS} are read")
     return _File(callers, {})
+
+
+def _recover(path: Path, previous: _File) -> _File:
+    """Return the tokens of a broken file. A token is never valid unless the file lists it now.
+
+    Bad lines are skipped. An unreadable file has no tokens. A file that others can write, or an oversized one, can only remove tokens.
+    """
+    try:
+        is_untrusted, content = _is_writable_by_others(path), path.read_bytes()
+    except OSError:
+        return _File({}, {})
+    try:
+        text = decoded(content)
+    except UnicodeDecodeError as error:
+        text = content.decode("utf-16" if error.encoding.startswith("utf-16") else "utf-8-sig", "replace")
+    callers, _ = _parse(text, path)
+    if is_untrusted or len(callers) > MAX_TOKENS:
+        callers = {digest: caller for digest, caller in callers.items() if previous.by_hash.get(digest) == caller}
+    return _File(callers, {})
+
+
+def _is_writable_by_others(path: Path) -> bool:
+    return bool(path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+def _parse(text: str, path: Path) -> tuple[dict[str, Caller], list[CannotStart]]:
+    """Return the callers of the valid lines by token hash, and an error for each bad line."""
+    callers: dict[str, Caller] = {}
+    errors: list[CannotStart] = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if fields := line.partition("#")[0].split():
+            try:
+                caller = _caller(fields, f"{path}:{number}")
+            except CannotStart as error:
+                errors.append(error)
+            else:
+                callers[fields[2].lower()] = caller
+    return callers, errors
 
 
 def _caller(fields: list[str], where: str) -> Caller:
