@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import fields as fields_of
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from roost.cluster.known_models import SharedCatalogue
 from roost.cluster.view_snapshot import ViewSnapshot
 from roost.cluster.worker_entry import WorkerEntry
-from roost.cluster.worker_state import Failing, Liveness
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.demand import DemandSnapshot
 from roost.placement.estimates import LearnedSnapshot
 from roost.placement.failures import Bar
 from roost.placement.placer import PlacerSnapshot
 from roost.placement.recording import earlier, events
+from roost.placement.recording.enums import LIVENESS
 from roost.placement.recording.lines import number, rates_from_json
 from roost.placement.recording.worker_json import (
     Fields,
     Json,
+    Rows,
     catalogue_from_json,
     counters_from_json,
+    failing_from_json,
     request_from_json,
     state_from_json,
 )
@@ -31,19 +32,26 @@ from roost.placement.tenants import NOTHING_SHARED, SharesSnapshot
 from roost.placement.terms import Terms
 from roost.placement.waiting_line import LineSnapshot, Ticket
 
-_TERMS: Final = tuple(each.name for each in fields_of(Terms))
-
 
 def terms_of(head: Fields, file_format: int) -> Terms:
     """In format 1 sidecars let nobody wait who could be placed, and no setting reached the aging and the longest wait."""
-    if file_format == earlier.FORMAT:
-        told = {name: head[name] for name in _TERMS if name in head}
-        told["lets_wait"] = not head["is_view_shared"]
-    else:
-        told = {name: head[name] for name in _TERMS if name in head}
-        told["plans"] = tuple(cast("Sequence[str]", told["plans"]))
-    told.setdefault("waiting_per_slot", 0)  # before there was one
-    return Terms(**told)  # type: ignore[arg-type]  # it checks what it is given
+    given: dict[str, Any] = head
+    is_first_format = file_format == earlier.FORMAT
+    default = Terms(decider=given["decider"])
+    return Terms(
+        decider=given["decider"],
+        policy=given.get("policy", default.policy),
+        is_view_shared=given.get("is_view_shared", default.is_view_shared),
+        can_tell=given.get("can_tell", default.can_tell),
+        reservation_bound_s=given.get("reservation_bound_s", default.reservation_bound_s),
+        aging_s=given.get("aging_s", default.aging_s),
+        longest_wait_s=given.get("longest_wait_s", default.longest_wait_s),
+        beside=given.get("beside", default.beside),
+        capacity=given.get("capacity", default.capacity),
+        lets_wait=not given["is_view_shared"] if is_first_format else given.get("lets_wait", default.lets_wait),
+        waiting_per_slot=given.get("waiting_per_slot", 0),  # before there was one
+        plans=tuple(given.get("plans", default.plans) if is_first_format else given["plans"]),
+    )
 
 
 def origin_of(head: Fields) -> events.Origin:
@@ -87,7 +95,7 @@ def _entry(fields: Fields, shared: Sequence[SharedCatalogue]) -> WorkerEntry:
         catalogue.users += 1
     return WorkerEntry(
         state_from_json(cast("Fields", fields["state"]), None, None),
-        Liveness(fields["liveness"]),
+        LIVENESS.read(fields["liveness"]),
         number(fields["received_at"]),
         bool(fields["is_streamed"]),
         cast("int", fields["stream"]),
@@ -114,7 +122,10 @@ def _placer(fields: Fields) -> PlacerSnapshot:
     return PlacerSnapshot(
         cast("int", fields["decisions"]),
         number(fields["now"]),
-        tuple((name, Reservation(*row)) for name, *row in cast("Sequence[tuple[str, str, str, int, float]]", fields["reservations"])),  # type: ignore[arg-type]  # as they were written
+        tuple(
+            (name, Reservation(node_id=node_id, model=model, priority=priority, made_at=made_at))
+            for name, node_id, model, priority, made_at in cast("Rows", fields["reservations"])
+        ),
         LearnedSnapshot(
             _pairs(fields["service_time_s"]),
             _pairs(fields["load_time_s"]),
@@ -125,7 +136,7 @@ def _placer(fields: Fields) -> PlacerSnapshot:
             ),
         ),
         tuple((name, _pairs(rows)) for name, rows in cast("Sequence[tuple[str, object]]", fields["ready_since"])),
-        tuple(map(_bar, cast("Sequence[Sequence[Any]]", fields.get("bars", ())))),
+        tuple(map(_bar, cast("Rows", fields.get("bars", ())))),
         _shares(fields["shares"]) if "shares" in fields else NOTHING_SHARED,
     )
 
@@ -137,7 +148,7 @@ def _shares(row: object) -> SharesSnapshot:
 
 def _bar(row: Sequence[Any]) -> tuple[str, str, Bar]:
     model, node_id, *failing, until = row
-    return model, node_id, Bar(Failing(*failing), number(until))
+    return model, node_id, Bar(failing_from_json(failing), number(until))
 
 
 def _pairs(rows: object) -> tuple[tuple[str, float], ...]:

@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TypeVar, cast
+from typing import Any, cast
 
 from roost.cluster.worker_entry import WorkerEntry
-from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, Liveness, WorkerState
+from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, WorkerState
 from roost.placement import facts
-from roost.placement.decision import Action, Decision, Move
+from roost.placement.decision import Decision, Move
 from roost.placement.demand import Rates
 from roost.placement.recording import earlier, events
+from roost.placement.recording.enums import ACTION, LIVENESS
 from roost.placement.recording.worker_json import Fields, catalogue_from_json, outcomes_from_json, request_from_json, state_from_json
 from roost.placement.waiting_line import LineSnapshot
 
-K = TypeVar("K")
-Kinds = Mapping[str, Callable[[Fields], events.Event | earlier.Event]]
+Kinds = Mapping[str, Callable[[dict[str, Any]], events.Event | earlier.Event]]
 
 
 class Lines:
@@ -50,17 +50,17 @@ class Lines:
                     lambda fields: facts.Reported(self._state(fields), "stream" in fields, cast("int", fields.get("stream", 0)))
                 ),
                 "told": self._heard(self._told),
-                "stream_lost": self._heard(_plain(facts.StreamLost)),
-                "stream_ended": self._heard(_plain(facts.StreamEnded)),
-                "judge": self._heard(lambda fields: facts.Judged(str(fields["node_id"]), Liveness(fields["liveness"]))),
-                "forget": self._heard(_plain(facts.Forgotten)),
+                "stream_lost": self._heard(lambda fields: facts.StreamLost(fields["node_id"], fields["epoch"], fields.get("stream", 0))),
+                "stream_ended": self._heard(lambda fields: facts.StreamEnded(fields["node_id"], fields["epoch"], fields["stream"])),
+                "judge": self._heard(lambda fields: facts.Judged(str(fields["node_id"]), LIVENESS.read(fields["liveness"]))),
+                "forget": self._heard(lambda fields: facts.Forgotten(fields["node_id"])),
                 "asked_elsewhere": self._heard(
                     lambda fields: facts.AskedElsewhere(str(fields["node_id"]), rates_from_json(fields["rates"]))
                 ),
-                "time": self._heard(_plain(facts.TimePassed)),
-                "silence": self._heard(_plain(facts.SilenceJudged)),
+                "time": self._heard(lambda _fields: facts.TimePassed()),
+                "silence": self._heard(lambda fields: facts.SilenceJudged(fields.get("expected_interval_s"))),
                 "catalogue": self._heard(lambda fields: facts.Catalogued(catalogue_from_json(fields["catalogue"]))),
-                "stop": self._heard(_plain(facts.Stopping)),
+                "stop": self._heard(lambda fields: facts.Stopping(fields["name"])),
                 "ask": self._asked,
                 "preview": self._previewed,
                 "give_up": lambda fields: events.GaveUp(cast("int", fields["ticket"]), number(fields["now"])),
@@ -68,7 +68,7 @@ class Lines:
             }
         )
 
-    def _heard(self, fact_of: Callable[[Fields], facts.Fact]) -> Callable[[Fields], events.Heard]:
+    def _heard(self, fact_of: Callable[[dict[str, Any]], facts.Fact]) -> Callable[[Fields], events.Heard]:
         def heard(fields: Fields) -> events.Heard:
             now, answers = number(fields.pop("now")), self._answers(fields)
             fields.pop("answers", None)
@@ -77,7 +77,7 @@ class Lines:
         return heard
 
     def _told(self, fields: Fields) -> facts.Told:
-        liveness = Liveness(fields["liveness"])
+        liveness = LIVENESS.read(fields["liveness"])
         return facts.Told(self._state(fields), liveness, number(fields["written_at"]), number(fields["arrived_before"]))
 
     def _asked(self, fields: Fields) -> events.Asked:
@@ -102,14 +102,14 @@ class Lines:
         return MappingProxyType(
             {
                 "report": self._reported,
-                "stream_lost": _plain(earlier.StreamLost),
-                "judge": lambda fields: earlier.Judged(str(fields["node_id"]), Liveness(fields["liveness"]), number(fields["now"])),
-                "forget": _plain(earlier.Forgotten),
-                "leave": _plain(earlier.LeftByItself),
-                "silence": _plain(earlier.SilenceJudged),
+                "stream_lost": lambda fields: earlier.StreamLost(fields["node_id"], fields["epoch"], fields["now"], fields["stream"]),
+                "judge": lambda fields: earlier.Judged(str(fields["node_id"]), LIVENESS.read(fields["liveness"]), number(fields["now"])),
+                "forget": lambda fields: earlier.Forgotten(fields["node_id"]),
+                "leave": lambda fields: earlier.LeftByItself(fields["node_id"], fields["epoch"], fields["stream"]),
+                "silence": lambda fields: earlier.SilenceJudged(fields["now"], fields["expected_interval_s"]),
                 "settle": self._settled,
-                "seen": _plain(earlier.Seen),
-                "time": _plain(earlier.TimePassed),
+                "seen": lambda fields: earlier.Seen(fields["node_id"], fields["made_before"]),
+                "time": lambda fields: earlier.TimePassed(fields["now"]),
                 "place": self._placed,
                 "wait": self._began_to_wait,
                 "give_up": lambda fields: earlier.GaveUp(cast("int", fields["waiter"])),
@@ -158,18 +158,19 @@ class Lines:
         fields = cast("Mapping[str, str]", told)
         if "refused" in fields:
             return events.Refusal(fields["refused"], fields["message"])
+        moves = cast("Iterable[tuple[str, int, str]]", fields.get("moves", ()))
         return Decision(
             fields["id"],
             request_id,
             fields["worker"],
             fields["address"],
-            Action(fields["action"]),
+            ACTION.read(fields["action"]),
             number(fields["wait_s"]),
             fields["reason"],
             number(fields["age_s"]),
             self._policy,
             bool(fields.get("waited_for_load")),
-            tuple(Move(*move) for move in cast("Iterable[tuple[str, int, str]]", fields.get("moves", ()))),
+            tuple(Move(model=model, requests=requests, to=to) for model, requests, to in moves),
             tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
         )
 
@@ -183,8 +184,3 @@ def number(value: object) -> float:
     if not isinstance(value, int | float):
         raise TypeError(f"{value!r} is no number")
     return value
-
-
-def _plain(kind: Callable[..., K]) -> Callable[[Fields], K]:
-    """One whose fields are written as they are."""
-    return lambda fields: kind(**fields)

@@ -1,13 +1,13 @@
 """What happens to a decider, as lines of a recording.
 
 State: of the file under way, each worker's last report and the catalogues, so that what repeats is not written again.
+Every key and column is spelled out, here and in the readers: the file format does not follow Python names.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, astuple
 from json import JSONEncoder
 from types import MappingProxyType
 from typing import Final, cast
@@ -19,11 +19,13 @@ from roost.placement import facts
 from roost.placement.decision import Decision
 from roost.placement.placer import PlacerSnapshot
 from roost.placement.recording import events
+from roost.placement.recording.enums import ACTION, LIVENESS
 from roost.placement.recording.worker_json import (
     Fields,
     Json,
     catalogue_to_json,
     counters_to_json,
+    failing_to_json,
     request_to_json,
     state_to_json,
 )
@@ -44,15 +46,15 @@ class Writer:
             {
                 facts.Reported: self._reported,
                 facts.Told: self._told,
-                facts.StreamLost: lambda fact: {"op": "stream_lost", **fact._asdict()},
-                facts.StreamEnded: lambda fact: {"op": "stream_ended", **fact._asdict()},
-                facts.Judged: lambda fact: {"op": "judge", **fact._asdict(), "liveness": fact.liveness.value},
-                facts.Forgotten: lambda fact: {"op": "forget", **fact._asdict()},
-                facts.AskedElsewhere: lambda fact: {"op": "asked_elsewhere", **fact._asdict()},
+                facts.StreamLost: lambda fact: {"op": "stream_lost", "node_id": fact.node_id, "epoch": fact.epoch, "stream": fact.stream},
+                facts.StreamEnded: lambda fact: {"op": "stream_ended", "node_id": fact.node_id, "epoch": fact.epoch, "stream": fact.stream},
+                facts.Judged: lambda fact: {"op": "judge", "node_id": fact.node_id, "liveness": LIVENESS.write(fact.liveness)},
+                facts.Forgotten: lambda fact: {"op": "forget", "node_id": fact.node_id},
+                facts.AskedElsewhere: lambda fact: {"op": "asked_elsewhere", "node_id": fact.node_id, "rates": fact.rates},
                 facts.TimePassed: lambda _fact: {"op": "time"},
-                facts.SilenceJudged: lambda fact: {"op": "silence", **fact._asdict()},
+                facts.SilenceJudged: lambda fact: {"op": "silence", "expected_interval_s": fact.expected_interval_s},
                 facts.Catalogued: lambda fact: {"op": "catalogue", "catalogue": catalogue_to_json(fact.catalogue)},
-                facts.Stopping: lambda fact: {"op": "stop", **fact._asdict()},
+                facts.Stopping: lambda fact: {"op": "stop", "name": fact.name},
             }
         )
 
@@ -76,7 +78,6 @@ class Writer:
         known = beginning.state
         self._reports = {entry.node_id: entry.state for entry in known.view.entries}
         self._catalogues = {catalogue.source: number for number, catalogue in enumerate(known.view.shared)}
-        head: Fields = {MARK: FORMAT, **asdict(beginning.terms), **beginning.origin._asdict(), "seed": beginning.seed}
         state: Fields = {
             "op": "state",
             "view": self._view(known.view),
@@ -84,7 +85,7 @@ class Writer:
             "lines": [_line(line) for line in known.lines],
             "given": known.given,
         }
-        return f"{_to_text(head)}\n{_to_text(state)}\n"
+        return f"{_to_text(_head(beginning))}\n{_to_text(state)}\n"
 
     def _view(self, view: ViewSnapshot) -> Fields:
         return {
@@ -108,7 +109,7 @@ class Writer:
     def _entry(self, entry: WorkerEntry) -> Fields:
         return {
             "state": state_to_json(entry.state, None),
-            "liveness": entry.liveness.value,
+            "liveness": LIVENESS.write(entry.liveness),
             "received_at": entry.received_at,
             "is_streamed": entry.is_streamed,
             "stream": entry.stream,
@@ -124,7 +125,7 @@ class Writer:
 
     def _told(self, fact: facts.Told) -> Fields:
         times: Fields = {"written_at": fact.written_at, "arrived_before": fact.arrived_before}
-        return {"op": "told", **self._state(fact.state), "liveness": fact.liveness.value, **times}
+        return {"op": "told", **self._state(fact.state), "liveness": LIVENESS.write(fact.liveness), **times}
 
     def _state(self, state: WorkerState) -> Fields:
         fields = state_to_json(state, self._reports.get(state.node_id))
@@ -137,6 +138,29 @@ class Writer:
                 fields["catalogue"] = known
         self._reports[state.node_id] = state
         return fields
+
+
+def _head(beginning: events.Beginning) -> Fields:
+    terms, origin = beginning.terms, beginning.origin
+    return {
+        MARK: FORMAT,
+        "decider": terms.decider,
+        "policy": terms.policy,
+        "is_view_shared": terms.is_view_shared,
+        "can_tell": terms.can_tell,
+        "lets_wait": terms.lets_wait,
+        "reservation_bound_s": terms.reservation_bound_s,
+        "aging_s": terms.aging_s,
+        "longest_wait_s": terms.longest_wait_s,
+        "beside": terms.beside,
+        "capacity": terms.capacity,
+        "waiting_per_slot": terms.waiting_per_slot,
+        "plans": terms.plans,
+        "plane": origin.plane,
+        "remember": origin.remember,
+        "wall_offset_s": origin.wall_offset_s,
+        "seed": beginning.seed,
+    }
 
 
 def _asked(answer: events.Answer | int) -> Fields:
@@ -152,7 +176,7 @@ def _answer(answer: events.Answer) -> Json:
     if isinstance(answer, Decision):
         fields: Fields = {
             "worker": answer.worker_id,
-            "action": answer.action.value,
+            "action": ACTION.write(answer.action),
             "wait_s": answer.estimated_wait_s,
             "reason": answer.reason,
             "id": answer.decision_id,
@@ -162,7 +186,7 @@ def _answer(answer: events.Answer) -> Json:
         if answer.waited_for_load:
             fields["waited_for_load"] = True
         if answer.moves:
-            fields["moves"] = [tuple(move) for move in answer.moves]
+            fields["moves"] = [(move.model, move.requests, move.to) for move in answer.moves]
         if answer.spare_copies:
             fields["spare_copies"] = answer.spare_copies
         return fields
@@ -191,6 +215,6 @@ def _placer(placer: PlacerSnapshot) -> Fields:
         "demand": cast("Sequence[Json]", learned.demand.recent),
         "demand_told": cast("Sequence[Json]", learned.demand.told),
         "ready_since": cast("Sequence[Json]", placer.ready_since),
-        **({"shares": placer.shares} if placer.shares.accounts else {}),
-        "bars": [(model, name, *astuple(bar.failing), bar.until) for model, name, bar in placer.bars],
+        **({"shares": (placer.shares.level_s, placer.shares.accounts)} if placer.shares.accounts else {}),
+        "bars": [(model, name, *failing_to_json(bar.failing), bar.until) for model, name, bar in placer.bars],
     }
