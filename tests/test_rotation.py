@@ -137,9 +137,9 @@ def write(path: Path, secret: str) -> None:
     new.replace(path)
 
 
-async def under_load(made: Encrypted, renew: Callable[[], None]) -> None:
+async def under_load(made: Encrypted, renew: Callable[[], None], *, may_resume: bool = False) -> None:
     """While `renew` runs, callers of the coordinator and of the sidecars ask one thing after the other, and others listen to one answer all
-    the while. Fails if any request does, or if another worker has to go on with an answer.
+    the while. Fails if any request does, or if another worker has to go on with an answer (unless it `may_resume`).
     """
     shown = TlsFiles(*(made.folder / name for name in ("client.pem", "client.key", "authority.pem", "load.token")))
     targets = (f"localhost:{made.coordinator}", ",".join(f"localhost:{port}" for port in made.sidecars))
@@ -148,7 +148,8 @@ async def under_load(made: Encrypted, renew: Callable[[], None]) -> None:
     async def ask(client: RoostClient) -> None:
         while not over.is_set():
             answer = await client.generate_text("small", "Once upon a time", max_tokens=SHORT)
-            assert (answer.usage.completion_tokens, answer.resumes) == (SHORT, 0)
+            assert answer.usage.completion_tokens == SHORT
+            assert may_resume or not answer.resumes
             begun.release()
             await asyncio.sleep(PAUSE_S)
 
@@ -157,7 +158,7 @@ async def under_load(made: Encrypted, renew: Callable[[], None]) -> None:
         while left:
             async with aclosing(client.generate("small", "Once upon a time", max_tokens=LONG)) as events:
                 async for event in events:
-                    assert not isinstance(event, Resumed), event
+                    assert may_resume or not isinstance(event, Resumed), event
                     if isinstance(event, Token):
                         begun.release()
                         left -= over.is_set()
@@ -201,7 +202,7 @@ async def test_a_token_is_renewed_under_load(encrypted: Encrypted) -> None:
         write(known, "\n".join([*of_others, known.read_text().splitlines()[-1], ""]))
         encrypted.await_known(old, is_known=False)
 
-    await under_load(encrypted, renew)
+    await under_load(encrypted, renew, may_resume=True)  # streams that the old token opened end, and resume with the new one
 
 
 async def test_the_keys_of_gossip_are_renewed_under_load(encrypted: Encrypted) -> None:

@@ -154,6 +154,14 @@ groups:
           summary: "{{ $labels.instance }} receives reports it cannot use."
           description: A worker of another version, or something else that speaks to ReportLoad. The coordinator's log names the field.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+      - alert: RoostConfigFileBroken
+        expr: max by (instance, file) (roost_config_file_broken) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
+          description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
+          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostLogsLost
         expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0
         labels: {severity: warning}

@@ -41,6 +41,23 @@ tests:
       - {eval_time: 9m, alertname: RoostReportsStale}
       - {eval_time: 9m, alertname: RoostReportsInvalid}
       - {eval_time: 9m, alertname: RoostLogsLost}
+      - {eval_time: 9m, alertname: RoostConfigFileBroken}
+
+  - name: a tokens file that stays broken fires after 30 s, and a valid tenants file does not
+    interval: 5s
+    input_series:
+      - {series: 'roost_config_file_broken{instance="coordinator",file="tokens"}', values: 1x20}
+      - {series: 'roost_config_file_broken{instance="coordinator",file="tenants"}', values: 0x20}
+    alert_rule_test:
+      - {eval_time: 20s, alertname: RoostConfigFileBroken}
+      - eval_time: 40s
+        alertname: RoostConfigFileBroken
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: coordinator, file: tokens}
+            exp_annotations:
+              summary: The tokens file of coordinator is missing or has an error.
+              description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
+              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
 
   - name: a coordinator that stops answering is told after 15 s, not before, whatever its job is called; others' targets are not
     interval: 5s

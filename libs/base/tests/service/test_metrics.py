@@ -14,6 +14,7 @@ def test_the_exposition_holds_what_every_service_has(registry: CollectorRegistry
     names = {line.split()[2] for line in generate_latest(registry).decode().splitlines() if line.startswith("# TYPE")}
     assert {name for name in names if name.startswith("roost_")} == {
         "roost_build_info",
+        "roost_config_file_broken",
         "roost_event_loop_lag_seconds",
         "roost_gc_pause_seconds",
         "roost_grpc_handled_total",

@@ -18,9 +18,11 @@ import grpc
 from cryptography import x509
 
 from roost.cli.connection import Connection
+from roost.cli.doctor.config_files import check_gateways, check_servers
 from roost.cli.doctor.findings import Finding, Weight, of_disagreement, of_engines, of_keys, of_promised_memory, of_state
 from roost.cli.doctor.monitoring import LOGIN, of_grafana, of_prometheus
 from roost.client.results import ClusterState, WorkerSnapshot
+from roost.client.targets import parse_deciders, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.worker_state import Liveness
 from roost.service.catalogue_file import read_catalogue
@@ -38,9 +40,12 @@ LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
 async def examined(
-    connection: Connection, catalogue: Path | None, *, prometheus: str, grafana: str, timeout_s: float
+    connection: Connection, catalogue: Path | None, *, prometheus: str, grafana: str, timeout_s: float, gateways: Sequence[str] = ()
 ) -> AsyncGenerator[Finding]:
-    """Every finding, as it is made. `prometheus` and `grafana` are the URLs of those that watch the cluster, empty for none."""
+    """Every finding, as it is made. `prometheus` and `grafana` are the URLs of those that watch the cluster, empty for none.
+
+    `gateways` are gRPC addresses: the cluster does not know its gateways.
+    """
     for finding in (*_of_certificates(connection.tls), *_of_catalogue(catalogue)):
         yield finding
     views: dict[str, ClusterState] = {}
@@ -52,12 +57,13 @@ async def examined(
             raise
         except RoostError as error:
             yield Finding(Weight.BROKEN, f"{target}: {error}", "see that it runs, and that this address is its gRPC port")
+    for finding in await _of_config_files(connection, views, gateways, timeout_s):
+        yield finding
     if not views:
         return
     fullest = max(views.values(), key=lambda view: view.active_workers)
-    for finding in (*of_state(fullest, time.time()), *of_disagreement(views)):
-        yield finding
-    for finding in of_promised_memory(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes()):
+    overcommitted = of_promised_memory(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes())
+    for finding in (*of_state(fullest, time.time()), *of_disagreement(views), *overcommitted):
         yield finding
     live = sum(worker.liveness is Liveness.LIVE for worker in fullest.workers)
     called = await of_calls(fullest.workers, connection.tls, timeout_s)
@@ -67,6 +73,17 @@ async def examined(
         yield finding
     async for finding in _of_keys(connection, timeout_s):
         yield finding
+
+
+async def _of_config_files(
+    connection: Connection, views: Mapping[str, ClusterState], gateways: Sequence[str], timeout_s: float
+) -> list[Finding]:
+    """Check the schedulers, even those that rejected our token, their live workers, and the gateways."""
+    schedulers = [str(target) for target in parse_deciders(connection.targets).order()]
+    workers = [worker.state.address for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
+    servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
+    addresses = [str(parse_target(gateway, "gateway")) for gateway in gateways]
+    return [*await check_servers(servers, connection.tls, timeout_s), *await check_gateways(addresses, connection.tls, timeout_s)]
 
 
 async def of_calls(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:

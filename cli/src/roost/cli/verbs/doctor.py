@@ -11,6 +11,7 @@ from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.doctor.asking import examined
+from roost.cli.doctor.config_files import check_local_files
 from roost.cli.doctor.findings import Weight
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
@@ -39,6 +40,12 @@ def doctor(
     models: Annotated[
         Path | None, typer.Option("--models", metavar="FILE", help="A catalogue to look at as well.", show_default=False)
     ] = None,
+    tokens: Annotated[Path | None, typer.Option("--tokens", metavar="FILE", help="A tokens file to check.", show_default=False)] = None,
+    tenants: Annotated[Path | None, typer.Option("--tenants", metavar="FILE", help="A tenants file to check.", show_default=False)] = None,
+    gateway: Annotated[
+        list[str] | None,
+        typer.Option("--gateway", metavar="HOST:PORT", help="gRPC address of a gateway to check; repeatable.", show_default=False),
+    ] = None,
     prometheus: Annotated[
         str, typer.Option("--prometheus", metavar="URL", help="A Prometheus that should know this cluster.", show_default=False)
     ] = "",
@@ -51,13 +58,16 @@ def doctor(
     """Look for what is wrong with a cluster, from where you are, and say what to do about it. Ends with 1 if something is broken.
 
     Asks every decider that is named, calls every worker as clients do, and looks at clocks, addresses, memory, models, certificates, keys.
+    Reports servers whose tokens or tenants file is broken.
     A Prometheus tells whether it hears of all workers, whether versions differ, and what fires; a Grafana, whether its boards do.
     One that wants a login is shown the service account's token in GRAFANA_SERVICE_ACCOUNT_TOKEN.
     """
 
     async def main() -> ExitCode:
-        async with aclosing(examined(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout)) as found:
-            findings = [finding async for finding in found]
+        findings = list(check_local_files(tokens=tokens, tenants=tenants))
+        checks = examined(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout, gateways=gateway or ())
+        async with aclosing(checks) as found:
+            findings += [finding async for finding in found]
         findings.sort(key=lambda finding: finding.weight is not Weight.BROKEN)
         if as_json:
             print_json({"findings": [{"weight": each.weight.value, "what": each.what, "do": each.do} for each in findings]})

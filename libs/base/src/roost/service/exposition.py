@@ -1,7 +1,8 @@
 """The metrics port: /metrics, and the console beside it, answered by threads off the event loop; over TLS where that is asked for.
 
 Over TLS whoever reads has to say who they are, if the process asks its callers: by a token or a certificate. In plain text a token would
-travel for all to read, so /metrics is open there to whoever reaches the port.
+travel for all to read, so /metrics is open there to whoever reaches the port. If the process authenticates its callers, only
+operators and monitors see the series of other tenants, with or without TLS.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.access.browsers import CERTIFICATE, BrowserGuard, browser_of
+from roost.service.access.callers import Caller
 from roost.service.access.guard import AccessTerms
+from roost.service.access.tenant_metrics import visible_metrics
 from roost.service.addresses import check_free, family_of, join
 from roost.service.server_tls import server_context
 from roost.service.startup import PortTaken
@@ -71,17 +74,20 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsDoor, *, console: WSGI
 
     Raises PortTaken, and CannotStart for files that cannot be read.
     """
-    metrics: WSGIApplication = make_wsgi_app(registry)
-    guard = None if at.tls is None else BrowserGuard(at.access)
+    guard = BrowserGuard(at.access) if at.access.has_certificates or at.access.tokens is not None else None
     context = None if at.tls is None else server_context(at.tls, speaks="http/1.1", insists=False)
 
     def answer(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path = environ["PATH_INFO"]
         if console is not None and (path == "/" or path.startswith("/console")):
             return console(environ, start_response)
-        if guard is not None and (refused := _refusal(guard, environ)):
-            start_response(refused, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
+        try:
+            visible = registry if guard is None else visible_metrics(registry, _reader(guard, environ, is_required=at.tls is not None))
+        except (NotIdentified, NotAllowed) as error:
+            status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
+            start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
             return []
+        metrics: WSGIApplication = make_wsgi_app(visible)
         return _head(metrics, environ, start_response) if environ["REQUEST_METHOD"] == "HEAD" else metrics(environ, start_response)
 
     class Server(ThreadingMixIn, WSGIServer):
@@ -130,15 +136,16 @@ def _secured(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSocke
     return context.wrap_socket(connection, server_side=True)
 
 
-def _refusal(guard: BrowserGuard, environ: WSGIEnvironment) -> str:
-    """The status, empty for who may look."""
+def _reader(guard: BrowserGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
+    """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None."""
     try:
-        guard.check(guard.who(browser_of(environ)), READING)
-    except NotIdentified:
-        return "401 Unauthorized"
-    except NotAllowed:
-        return "403 Forbidden"
-    return ""
+        reader = guard.who(browser_of(environ))
+        guard.check(reader, READING)
+    except (NotIdentified, NotAllowed):
+        if is_required:
+            raise
+        return None
+    return reader
 
 
 def _head(application: WSGIApplication, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:

@@ -10,13 +10,14 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import Final, NoReturn
 
 from prometheus_client import CollectorRegistry, Gauge, Histogram, disable_created_metrics
-from prometheus_client.core import CounterMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.gc_collector import GCCollector
 from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from roost.service import logs
+from roost.service.reread import broken_files
 from roost.service.series import CounterSeries, HistogramSeries
 from roost.service.tallies import CounterTally, HistogramTally
 
@@ -81,6 +82,7 @@ class ServiceMetrics:
         )
         self._pauses = _CollectorPauses(registry)
         registry.register(_LogErrors())
+        registry.register(_ConfigFiles())
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
         GCCollector(registry=registry)
@@ -116,6 +118,16 @@ class _CollectorPauses:
 class _LogErrors(Collector):
     def collect(self) -> Iterable[Metric]:
         yield CounterMetricFamily("roost_log_write_errors", "Log lines that their file or pipe did not take.", value=logs.write_errors())
+
+
+class _ConfigFiles(Collector):
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(
+            "roost_config_file_broken", "1 while the tokens or tenants file is missing or has an error, else 0.", labels=["file"]
+        )
+        for kind, is_broken in sorted(broken_files().items()):
+            family.add_metric([kind], int(is_broken))
+        yield family
 
 
 def _version() -> str:

@@ -7,7 +7,7 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, TypeVar
 
 from roost.service.files import Version, version_of
 from roost.service.logs import get_logger
@@ -18,16 +18,7 @@ SETTLE_S: Final = 0.05  # until the next check after a change: the file may have
 
 T = TypeVar("T")
 
-
-class FileStatus(NamedTuple):
-    """The result of a file's last reload. `kind` is "tokens" or "tenants"; `error` is empty if the file is valid."""
-
-    kind: str
-    path: Path
-    error: str
-
-
-_statuses: Final[list[weakref.WeakMethod[Callable[[], FileStatus]]]] = []
+_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live Reread
 
 
 class Reread(Generic[T]):
@@ -56,7 +47,7 @@ class Reread(Generic[T]):
         self._clock = clock
         self._check_at = clock() + LOOK_AGAIN_S
         self._lock = threading.Lock()
-        _statuses[:] = [*(status for status in _statuses if status() is not None), weakref.WeakMethod(self.status)]
+        _readers[:] = [*(status for status in _readers if status() is not None), weakref.WeakMethod(self.status)]
 
     def now(self) -> T:
         """Return the current content."""
@@ -65,10 +56,10 @@ class Reread(Generic[T]):
                 self._check_at = now + (SETTLE_S if self._reload() else LOOK_AGAIN_S)
         return self._content
 
-    def status(self) -> FileStatus:
-        """Reload the file if that is due, and return the result."""
+    def status(self) -> tuple[str, bool]:
+        """Reload the file if that is due. Return its name in logs and metrics, and whether it is broken."""
         self.now()
-        return FileStatus(self._what, self.path, self._error)
+        return self._what, bool(self._error)
 
     def _reload(self) -> bool:
         """Return whether the file has changed. A broken file is retried even if it has not: a read error may be transient."""
@@ -90,9 +81,10 @@ class Reread(Generic[T]):
         return has_changed
 
 
-def file_statuses() -> list[FileStatus]:
-    """Return the status of every file that this process reloads, once for each reader of the file."""
-    return [status() for reference in _statuses.copy() if (status := reference()) is not None]
+def broken_files() -> dict[str, bool]:
+    """Return whether each file that this process reloads ("tokens", "tenants") is broken. One file may have several readers."""
+    statuses = [status() for reference in _readers.copy() if (status := reference()) is not None]
+    return {what: (what, True) in statuses for what, _ in statuses}
 
 
 def _fingerprint(path: Path) -> tuple[Version, int] | None:

@@ -84,6 +84,11 @@ class ServiceSettings(BaseSettings):
         pattern=r"^[^/\s]+$",
         description="first part of the names in this cluster's certificates, spiffe://TRUST_DOMAIN/ROLE/NAME; others' name nobody here",
     )
+    allow_roleless_certificates: bool = Field(
+        False,
+        description="for upgrades: give operator rights to certificates from tls_authority that have no spiffe://TRUST_DOMAIN/ROLE/NAME "
+        "URI, as before roles existed; off, they have client rights",
+    )
     tokens: Path | None = Field(None, description="file of the tokens that callers may show instead, as `roost token` writes it; needs TLS")
     audit_log: Path | None = Field(
         None, description="file that gets a line for each call that only operators may make, refused ones too; empty: they are in the log"
@@ -142,6 +147,7 @@ class ServiceSettings(BaseSettings):
             tokens=self.tokens,
             is_insecure=self.insecure,
             audit_log=self.audit_log,
+            allows_roleless_certificates=self.allow_roleless_certificates,
         )
 
     @property

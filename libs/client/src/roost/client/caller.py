@@ -18,6 +18,7 @@ from roost.cluster.errors import NotLeading, ServerStopping
 from roost.cluster.worker_state import MAX_WHY
 from roost.flow.deciders import Deciders
 from roost.flow.terms import REACH_TIMEOUT_S
+from roost.service.access.delegation import delegation_metadata
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 
 ANOTHER_ANSWERS = (ServerStopping, NotLeading)  # a refusal of the one that was asked, not of the question
@@ -46,6 +47,15 @@ def is_transport_failure(error: grpc.aio.AioRpcError) -> bool:
     return error.code() in _TRANSPORT_CODES and not has_details(error)
 
 
+def is_token_rejected(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether the server rejected the caller's token.
+
+    On a stream that has already had a response, the token was revoked after the stream opened. A new stream is worth one attempt: it
+    presents the token file's current token, which may have been rotated.
+    """
+    return error.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
 def why(error: grpc.aio.AioRpcError) -> str:
     """The transport's own words, short: the last of several chained causes."""
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -71,6 +81,18 @@ async def why_not_connected(target: Target, failed: CannotConnect) -> str:
         "something listens there that does not speak gRPC as we do "
         "(another service, TLS on one side only, or a certificate that is not trusted)"
     )
+
+
+async def accepts_connections(address: str) -> bool:
+    """Whether a process listens at HOST:PORT. The kernel accepts connections for it even while it gets no CPU."""
+    host, _, port = address.rpartition(":")
+    try:
+        async with asyncio.timeout(DIAGNOSIS_S):
+            _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+    except (OSError, ValueError, OverflowError):
+        return False
+    writer.close()
+    return True
 
 
 def failure_of(target: Target, error: grpc.aio.AioRpcError) -> Failure:
@@ -110,6 +132,7 @@ class ClusterCaller:
         timeout_s: float,
         is_repeatable: bool = True,
         patience_s: float = LOOK_PATIENCE_S,
+        on_behalf_of: str = "",
     ) -> Response:
         """The first answer. Raises what the server refused with, ClusterUnreachable, or CallTimedOut.
 
@@ -117,8 +140,10 @@ class ClusterCaller:
 
         `is_repeatable` is False for what takes long and should not be started again elsewhere: such a call is not repeated when
         its time is up, and the whole time belongs to the first target that can be reached.
+        `on_behalf_of` names the operator that a gateway makes the call for.
         """
         failures: list[Failure] = []
+        metadata = delegation_metadata(on_behalf_of)
         deadline = self._now() + timeout_s
         order = self._deciders.order()
         for position, target in enumerate(order):
@@ -126,7 +151,7 @@ class ClusterCaller:
             others = len(order) - position - 1
             share_s = min(patience_s, left_s / (others + 1)) if others and is_repeatable else left_s
             try:
-                return await self._ask(target, rpc, request, timeout_s=share_s, is_repeatable=is_repeatable)
+                return await self._ask(target, rpc, request, timeout_s=share_s, is_repeatable=is_repeatable, metadata=metadata)
             except NotAnswered as error:
                 failures.append(error.failure)
                 self._deciders.failed(target, self._now())
@@ -138,12 +163,19 @@ class ClusterCaller:
         return asyncio.get_running_loop().time()
 
     async def _ask(
-        self, target: Target, rpc: Unary[Request, Response], request: Request, *, timeout_s: float, is_repeatable: bool
+        self,
+        target: Target,
+        rpc: Unary[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float,
+        is_repeatable: bool,
+        metadata: tuple[tuple[str, str], ...],
     ) -> Response:
         """The answer of that target. Raises what it refused with, NotAnswered, CallTimedOut."""
         try:
             async with self._connected(target, timeout_s) as channel:
-                answer = await rpc(channel)(request, timeout=timeout_s)
+                answer = await rpc(channel)(request, timeout=timeout_s, metadata=metadata or None)
         except CannotConnect as error:
             raise NotAnswered(Failure(str(target), await why_not_connected(target, error))) from error
         except grpc.aio.AioRpcError as error:
@@ -164,7 +196,7 @@ class ClusterCaller:
             except CannotConnect as error:
                 failures.append(Failure(str(target), await why_not_connected(target, error)))
             except grpc.aio.AioRpcError as error:
-                if is_answering and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                if is_answering and (error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or is_token_rejected(error)):
                     return
                 failures.append(self._failure(target, error, timeout_s=timeout_s, is_repeatable=True))
                 if is_answering:

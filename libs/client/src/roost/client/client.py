@@ -253,8 +253,8 @@ class RoostClient:
         """
         return tuple(map(explained_from_wire, await self.decision_records(request_id)))
 
-    async def decision_records(self, request_id: str) -> Sequence[scheduler_pb2.DecisionRecord]:
-        """As `explain`, as it stands on the wire."""
+    async def decision_records(self, request_id: str, *, on_behalf_of: str = "") -> Sequence[scheduler_pb2.DecisionRecord]:
+        """As `explain`, as it stands on the wire. `on_behalf_of` is as in `load_model`."""
         found: list[scheduler_pb2.DecisionRecord] = []
         unknown: UnknownRequest | None = None
         failures: list[Failure] = []
@@ -266,6 +266,7 @@ class RoostClient:
                     lambda channel: SchedulerStub(channel).ExplainDecision,
                     scheduler_pb2.ExplainDecisionRequest(request_id=request_id),
                     timeout_s=self._timeout_s,
+                    on_behalf_of=on_behalf_of,
                 )
             except UnknownRequest as error:
                 unknown = error
@@ -278,10 +279,13 @@ class RoostClient:
             raise unknown or ClusterUnreachable(failures)
         return sorted(found, key=lambda record: record.decided_at)
 
-    async def load_model(self, model: str, *, replicas: int = 0, worker_id: str = "", pin: bool = False) -> tuple[WorkerOutcome, ...]:
+    async def load_model(
+        self, model: str, *, replicas: int = 0, worker_id: str = "", pin: bool = False, on_behalf_of: str = ""
+    ) -> tuple[WorkerOutcome, ...]:
         """Makes `model` ready on `worker_id`, or on `replicas` workers (0: 1), and returns when it is: every worker that has it.
 
         A load that is cancelled, or not ready in time, is called off, unless somebody else waits for the model.
+        `on_behalf_of` is for callers with the role `gateway`: the name of the operator that the gateway has authenticated.
 
         Raises InvalidField, UnknownModel, UnknownWorker, NoWorkers, ModelTooLarge, CommandFailed, WorkerUnreachable, CallTimedOut.
         """
@@ -289,18 +293,29 @@ class RoostClient:
             raise InvalidField("replicas", f"must be 1-1000, or 0 for 1 (got {replicas})")
         request = coordinator_pb2.LoadModelRequest(model=model, replicas=replicas, worker_id=worker_id, pin=pin)
         wire = await self._caller.call(
-            lambda channel: CoordinatorStub(channel).LoadModel, request, timeout_s=self._long_timeout_s, is_repeatable=False
+            lambda channel: CoordinatorStub(channel).LoadModel,
+            request,
+            timeout_s=self._long_timeout_s,
+            is_repeatable=False,
+            on_behalf_of=on_behalf_of,
         )
         return tuple(outcome_from_wire(outcome) for outcome in wire.outcomes)
 
-    async def unload_model(self, model: str, *, worker_id: str = "", when_free: bool = False) -> tuple[WorkerOutcome, ...]:
+    async def unload_model(
+        self, model: str, *, worker_id: str = "", when_free: bool = False, on_behalf_of: str = ""
+    ) -> tuple[WorkerOutcome, ...]:
         """Puts `model` out on `worker_id`, or everywhere. Raises as `load_model`, and ModelInUse.
 
         With `when_free` it is waited until no request uses the model; if that is not in time, CallTimedOut, and nothing is put out later.
+        `on_behalf_of` is as in `load_model`.
         """
         request = coordinator_pb2.UnloadModelRequest(model=model, worker_id=worker_id, when_free=when_free)
         wire = await self._caller.call(
-            lambda channel: CoordinatorStub(channel).UnloadModel, request, timeout_s=self._long_timeout_s, is_repeatable=False
+            lambda channel: CoordinatorStub(channel).UnloadModel,
+            request,
+            timeout_s=self._long_timeout_s,
+            is_repeatable=False,
+            on_behalf_of=on_behalf_of,
         )
         return tuple(outcome_from_wire(outcome) for outcome in wire.outcomes)
 

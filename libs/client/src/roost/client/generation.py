@@ -10,9 +10,10 @@ from typing import Final, Protocol
 import grpc
 
 from roost.client.alarm import Alarm
-from roost.client.caller import has_details, is_transport_failure, why
+from roost.client.caller import accepts_connections, has_details, is_token_rejected, is_transport_failure, why
 from roost.client.channels import CannotConnect, ChannelCache, connect
 from roost.client.codec import accepted_from_wire, completed_from_wire, progress_from_wire, started_from_wire, token_from_wire, told_to_wire
+from roost.client.failover_check import FailoverCheck
 from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
 from roost.client.scheduling import Question
 from roost.client.targets import Target
@@ -28,6 +29,8 @@ from roost.v1.worker_pb2_grpc import WorkerStub
 
 GRACE_S = 0.5  # beyond what a flow grants: its own timer strikes first, and it alone says what that means
 LAG_S: Final = 0.1  # a timer that rings so late says that this process stood still, not that the other one was silent
+SLOW_HANDSHAKE_S: Final = 1.0  # a connection that fails sooner was refused, not slow
+CONNECT_POLL_S: Final = 0.05
 END_TIMEOUT_S = 1.0  # after its completion a worker has this long to end the call; nothing more is expected of it
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
@@ -75,11 +78,11 @@ class WorkerCall:
             return
         async with self._channels.lease(self._address) as channel:
             call: GenerateCall | None = None
+            answer: object = None
             try:
-                await connect(channel, min(REACH_TIMEOUT_S, self._call.timeout_s + GRACE_S))
+                await self._connect(channel)
                 call = WorkerStub(channel).Generate(self._request, timeout=self._call.timeout_s + GRACE_S)
-                async with asyncio.timeout(self._call.answer_s):
-                    answer = await call.read()
+                answer = await call.read()
                 while isinstance(answer, worker_pb2.GenerateResponse):
                     step = _step_of(answer)
                     if type(step) is Completed:
@@ -90,19 +93,37 @@ class WorkerCall:
                         yield step
                     answer = await call.read()
                 yield Lost("it ended the call without a completion")
-            except TimeoutError:  # a connected worker that is frozen shows soon by nothing else
-                self._channels.forget(self._address)
-                yield Lost(f"it took the call and did not answer within {self._call.answer_s:g} s")
             except CannotConnect as error:
                 self._channels.forget(self._address)
                 yield Lost(f"{self._address} {error}")
             except grpc.aio.AioRpcError as error:
                 if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._channels.forget(self._address)
-                yield heard_of(error)
+                may_be_rotated = answer is not None and is_token_rejected(error)
+                yield Lost("the token that opened the call was revoked") if may_be_rotated else heard_of(error)
             finally:
                 if call is not None:
                     call.cancel()
+
+    async def _connect(self, channel: grpc.aio.Channel) -> None:
+        """Connect, and keep trying while the worker listens but is too slow for the handshake. The flow's silence limit ends that wait.
+
+        Raises CannotConnect.
+        """
+        clock = asyncio.get_running_loop().time
+        began_at = clock()
+        try:
+            await connect(channel, REACH_TIMEOUT_S)
+        except CannotConnect:
+            if clock() - began_at < SLOW_HANDSHAKE_S:
+                raise
+            while await accepts_connections(self._address):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(REACH_TIMEOUT_S):
+                        while channel.get_state(try_to_connect=True) is not grpc.ChannelConnectivity.READY:  # noqa: ASYNC110 - no event
+                            await asyncio.sleep(CONNECT_POLL_S)
+                        return
+            raise
 
 
 def _step_of(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | Completed | None:
@@ -137,11 +158,12 @@ class GenerationRun:
         self._on_pause = on_pause
         self._doing: _Doing | None = None
         self.decision: Decision | None = None  # the last
-        self._alarm = Alarm()
+        self._failover = FailoverCheck(flow, channels)
+        self._alarm = Alarm(self._failover.start)
 
     async def events(self, request: worker_pb2.GenerateRequest, ended: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
         """Scheduled (once an attempt) and what the flow hands on; `ended` hears of the last. Raises as `RoostClient.generate` says."""
-        flow, clock = self._flow, asyncio.get_running_loop().time
+        flow, failover, clock = self._flow, self._failover, asyncio.get_running_loop().time
         effect = flow.begin()
         try:
             while True:
@@ -157,6 +179,7 @@ class GenerationRun:
                     await self._end_doing()
                     if isinstance(effect, Call):
                         yield Scheduled(effect.decision, effect.attempt, effect.previous)
+                        flow.listens(clock())
                     self._doing = self._begun(effect, request)
                 at = flow.next_timer()
                 if self._doing is None:
@@ -170,8 +193,12 @@ class GenerationRun:
                     effect = self._silent(at, clock())
                 else:
                     effect = flow.hear(heard, clock())
+                if failover.task is not None:
+                    await failover.stop()
         finally:
             self._alarm.close()
+            if failover.task is not None:
+                await failover.stop()
             await self._end_doing()
 
     async def _end_doing(self) -> None:
@@ -183,7 +210,8 @@ class GenerationRun:
         """Raises what the flow fails with."""
         match effect:
             case Ask():
-                return self._ask(effect)
+                question = self._failover.question = self._ask(effect)
+                return question
             case Call(decision):
                 self.decision = decision
                 _write_attempt(request, effect)
@@ -202,10 +230,7 @@ class GenerationRun:
                 return GoOn()
             self._doing.was_silent()
             return self._flow.handle_timer(now)
-        effect = self._flow.handle_timer(now)
-        if not self._flow.is_over and self.decision is not None:  # the worker fell silent: its connection may be what is dead
-            self._channels.forget(self.decision.worker_address)
-        return effect
+        return self._flow.handle_timer(now)
 
 
 def _write_attempt(request: worker_pb2.GenerateRequest, call: Call[Decision]) -> None:

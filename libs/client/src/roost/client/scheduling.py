@@ -14,7 +14,7 @@ from typing import Final
 
 import grpc
 
-from roost.client.caller import ANOTHER_ANSWERS, failure_of, why_not_connected
+from roost.client.caller import ANOTHER_ANSWERS, failure_of, is_token_rejected, why_not_connected
 from roost.client.channels import CannotConnect, ChannelCache, connect
 from roost.client.codec import decision_from_wire
 from roost.client.errors import Failure
@@ -40,14 +40,23 @@ class Question:
     A pause of this process may look like silence of the other; `forgive` is true once, for a question that such a pause fell upon.
     """
 
-    def __init__(self, stream: _Stream, number: int, request_id: str) -> None:
-        self.request_id = request_id
+    def __init__(self, stream: _Stream, number: int, request: scheduler_pb2.ScheduleRequest) -> None:
+        self.request_id = request.request_id
+        self._request = request
         self._stream = stream
         self._number = number
         self._words: deque[Word] = deque()
         self._news: asyncio.Future[None] | None = None
         self._is_forgiven = False
         self._heard_before = stream.heard
+
+    def dry_run(self, target: Target, excluded: frozenset[str]) -> Question:
+        """Ask `target` where the same request would go without the `excluded` workers. Nothing is reserved or queued."""
+        request = scheduler_pb2.ScheduleRequest()
+        request.CopyFrom(self._request)
+        request.dry_run, request.allow_queueing = True, False
+        request.excluded_workers[:] = sorted(excluded)
+        return self._stream.pool.ask(target, request)
 
     def forgive(self) -> bool:
         was_forgiven, self._is_forgiven = self._is_forgiven, True
@@ -79,7 +88,8 @@ class Question:
 class _Stream:
     """One stream to a decider, from the first question on. State: the questions under way by number, and what is to be sent."""
 
-    def __init__(self, target: Target, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
+    def __init__(self, pool: Questions, target: Target, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
+        self.pool = pool
         self._target = target
         self._channels = channels
         self._learn = learn
@@ -97,7 +107,7 @@ class _Stream:
 
     def ask(self, request: scheduler_pb2.ScheduleRequest) -> Question:
         number = next(self._numbers)
-        question = self._questions[number] = Question(self, number, request.request_id)
+        question = self._questions[number] = Question(self, number, request)
         self._send(scheduler_pb2.ScheduleStreamRequest(request=request, number=number))
         return question
 
@@ -135,7 +145,8 @@ class _Stream:
             try:
                 last = Unreachable(failure_of(self._target, error))
             except RoostError as refusal:
-                last = Refused(refusal)
+                may_be_rotated = self.heard > 0 and is_token_rejected(error)
+                last = Unreachable(Failure(str(self._target), str(refusal))) if may_be_rotated else Refused(refusal)
         finally:
             questions, self._questions = self._questions, {}
             for question in questions.values():
@@ -198,7 +209,7 @@ class Questions:
         stream = next((stream for stream in streams if stream.has_room), None)
         if stream is None:
             streams[:] = [stream for stream in streams if not stream.life.done()]
-            stream = _Stream(target, self._channels, self._learn)
+            stream = _Stream(self, target, self._channels, self._learn)
             streams.append(stream)
         return stream.ask(request)
 

@@ -9,6 +9,7 @@ from roost.client import RoostClient
 from roost.client.results import ClusterState
 from roost.cluster.worker_state import CacheCounters
 from roost.gateway.generations import Generations, ServedRequest
+from roost.service.access.delegation import authenticated_operator
 from roost.service.console.looks import LatestRequest, Look, SeenWorker
 from roost.v1 import scheduler_pb2
 
@@ -31,7 +32,7 @@ class ShownGateway:
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
         """Every decision on that request that deciders remember. Raises UnknownRequest, NotAllowed, ClusterUnreachable."""
-        records = await self._client.decision_records(request_id)
+        records = await self._client.decision_records(request_id, on_behalf_of=authenticated_operator())
         return lambda: records
 
 

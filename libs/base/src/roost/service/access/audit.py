@@ -22,10 +22,17 @@ class Audit:
     def __init__(self, path: Path | None, log: Logger) -> None:
         self._log = log if path is None else audit_logger(path)
 
-    def tell(self, method: str, who: Caller, request: object, result: str) -> None:
-        """`result` is done, failed, or refused."""
+    def tell(self, method: str, who: Caller, request: object, result: str, *, via: Caller | None = None) -> None:
+        """`result` is done, failed, or refused. `via` is the gateway that made the call on the operator's behalf."""
         self._log.info(
-            "operator_called", method=method, role=who.role.value, caller=who.name, peer=who.where, on=_subject(request), result=result
+            "operator_called",
+            method=method,
+            role=who.role.value,
+            caller=who.name,
+            **({} if via is None else {"via": str(via)}),
+            peer=who.where,
+            on=_subject(request),
+            result=result,
         )
 
 

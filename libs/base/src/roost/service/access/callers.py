@@ -55,6 +55,16 @@ def of_certificate(names: tuple[bytes, ...], trust_domain: str) -> Caller | None
     return None
 
 
+@lru_cache(maxsize=4096)
+def is_roleless(names: tuple[bytes, ...], trust_domain: str) -> bool:
+    """Return whether a certificate claims no Roost identity at all, like those issued before roles existed.
+
+    A certificate with a role in another trust domain, or with a malformed identity in this one, is not role-less.
+    """
+    texts = (name.decode("utf-8", "replace") for name in names)
+    return not any(_IDENTITY.fullmatch(text) or text.startswith(f"spiffe://{trust_domain}/") for text in texts)
+
+
 def names_in(certificate: Mapping[str, object]) -> tuple[bytes, ...]:
     """What a verified certificate calls its holder, as Python's TLS tells it."""
     names = cast("tuple[tuple[str, str], ...]", certificate.get("subjectAltName", ()))

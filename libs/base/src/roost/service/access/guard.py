@@ -14,16 +14,28 @@ from typing import Final, NamedTuple
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.access import callers
 from roost.service.access.audit import Audit
-from roost.service.access.callers import SAN_KEY, Caller, authorization_in, is_from_here, of_certificate, token_in
+from roost.service.access.callers import SAN_KEY, Caller, authorization_in, is_from_here, is_roleless, of_certificate, token_in
+from roost.service.access.delegation import DELEGABLE_METHODS, delegating_operator
+from roost.service.access.revocation import RevocationWatcher, TokenRevoked
 from roost.service.access.roles import OPEN_TO_ALL, WITH_SECRETS, Role, roles_for
 from roost.service.access.tokens import KnownTokens
-from roost.service.interceptors import Behaviour, Context, WrappingInterceptor, handing_on
+from roost.service.config_health import HEALTH_CHECK, with_config_health
+from roost.service.interceptors import Behaviour, Context, Handler, WrappingInterceptor, handing_on
 from roost.service.logs import Logger
 
 _UNNAMED_ELSEWHERE = "call it from another machine without a certificate or token; see --tls-authority and --tokens, or --insecure"
 
 _OVERHEARD = "send a key in plain text from another machine: give this process a certificate, or call it from its own"
 _CLIENT, _OPERATOR = Caller(Role.CLIENT), Caller(Role.OPERATOR)
+_ROLELESS_OPERATOR: Final = Caller(Role.OPERATOR, "role-less certificate")
+_ROLELESS_HINT: Final = (
+    "its certificate has no role (a URI spiffe://{domain}/ROLE/NAME). Issue a new one with `roost certs add`, or start the server with "
+    "--allow-roleless-certificates until all certificates are replaced"
+)
+_ROLELESS_WARNING: Final = (
+    "--allow-roleless-certificates is on: every certificate without a role has operator rights. Replace them (`roost certs add`), then "
+    "remove the flag"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +43,7 @@ class AccessTerms:
     """`trust_domain` is the first part of the names that certificates must have; `has_certificates`: clients must show one.
 
     `has_tenants`: it matters who calls even where everybody may. `audit_log`: where operators' calls are told of, None: in the log.
+    `allows_roleless_certificates`: a certificate without a role may make every call, as it could before roles existed.
     """
 
     trust_domain: str = "roost"
@@ -39,6 +52,7 @@ class AccessTerms:
     is_insecure: bool = False
     has_tenants: bool = False
     audit_log: Path | None = None
+    allows_roleless_certificates: bool = False
 
 
 class Shown(NamedTuple):
@@ -76,12 +90,27 @@ class Guard(WrappingInterceptor):
         self._audit = Audit(terms.audit_log, log)
         self._tokens = None if terms.tokens is None else KnownTokens(terms.tokens)
         self._names_callers = terms.has_certificates or self._tokens is not None
+        self._revocations = None if self._tokens is None else RevocationWatcher(self._tokens)
+        self._streaming_methods: set[str] = set()
+        if terms.allows_roleless_certificates:
+            log.warning("roleless_certificates_allowed", why=_ROLELESS_WARNING)
+
+    def wrapped(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
+        """Note which methods stream their responses: those calls can outlive their token."""
+        if handler.response_streaming:
+            self._streaming_methods.add(method)
+        return super().wrapped(method, handler)
 
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
+        if method == HEALTH_CHECK:
+            files = {"tokens": self._tokens is not None, "tenants": self._terms.has_tenants}
+            return with_config_health(behaviour, [kind for kind, is_used in files.items() if is_used])
         allowed = roles_for(method)
         is_anybodys = Role.CLIENT in allowed and not self._names_callers and not self._terms.has_tenants
         if method in OPEN_TO_ALL or is_anybodys:
             return behaviour
+        if self._revocations is not None and method in self._streaming_methods:
+            behaviour = self._until_revoked(method, behaviour, self._revocations)
         if allowed <= {Role.OPERATOR, Role.COORDINATOR, Role.SIDECAR}:
             return self._audited(method, allowed, behaviour)
         who_is, header_of = self._who, self._header_of
@@ -91,11 +120,26 @@ class Guard(WrappingInterceptor):
         def guarded(request: object, context: Context) -> Awaitable[object]:
             who = (known and known(header_of(context))) or who_is(method, context)  # most who have a token have a known one
             if who.role not in allowed:
-                raise self._refusal(method, who, context.peer())
+                raise self._refusal(method, who, context)
             callers.caller.set(who)  # for as long as the call's own task lasts
             return behaviour(request, context)
 
         return guarded
+
+    def _until_revoked(self, method: str, behaviour: Behaviour, revocations: RevocationWatcher) -> Behaviour:
+        """End a stream with NotIdentified when the token that opened it is revoked."""
+
+        async def watched(request: object, context: Context) -> object:
+            authorization, identity = self._header_of(context), callers.caller.get()
+            if identity is None or not token_in(authorization):  # identified by its certificate
+                return await behaviour(request, context)
+            try:
+                return await revocations.run(authorization, identity._replace(where=""), lambda: behaviour(request, context))
+            except TokenRevoked:
+                self._log.warning("stream_revoked", method=method, caller=str(identity), peer=context.peer())
+                raise NotIdentified from None
+
+        return watched
 
     def _audited(self, method: str, allowed: frozenset[Role], behaviour: Behaviour) -> Behaviour:
         """What an operator did is one line: who, from where, what, and whether it came to an end."""
@@ -103,24 +147,32 @@ class Guard(WrappingInterceptor):
 
         async def guarded(request: object, context: Context) -> object:
             who, result = Caller(Role.CLIENT, "unknown", context.peer()), "refused"
+            gateway = None
             try:
                 who = self._who(method, context)._replace(where=who.where)
+                may_delegate = who.role is Role.GATEWAY and method in DELEGABLE_METHODS
+                if may_delegate and (operator := delegating_operator(context.invocation_metadata() or ())):
+                    gateway, who = who, Caller(Role.OPERATOR, operator, who.where)
                 if who.role not in allowed:
-                    raise self._refusal(method, who, who.where)
+                    raise self._refusal(method, who, context)
                 if is_exposed and not is_from_here(who.where):
-                    raise self._refusal(method, who, who.where, _OVERHEARD)
+                    raise self._refusal(method, who, context, _OVERHEARD)
                 callers.caller.set(who)
                 result = "failed"
                 answer = await behaviour(request, context)
                 result = "done"
                 return answer
             finally:
-                self._audit.tell(method, who, request, result)
+                self._audit.tell(method, who, request, result, via=gateway)
 
         return guarded
 
-    def _refusal(self, method: str, who: Caller, where: str, what: str = "") -> NotAllowed:
-        self._log.warning("call_refused", method=method, caller=str(who), peer=where)
+    def _refusal(self, method: str, who: Caller, context: Context, what: str = "") -> NotAllowed:
+        if self._terms.has_certificates and not who.name and is_roleless(self._names_of(context), self._terms.trust_domain):
+            hint = _ROLELESS_HINT.format(domain=self._terms.trust_domain)
+            self._log.warning("call_refused", method=method, caller=str(who), peer=context.peer(), why=hint)
+            return NotAllowed(str(who), f"call {method.removeprefix('/')}: {hint}")
+        self._log.warning("call_refused", method=method, caller=str(who), peer=context.peer())
         return NotAllowed(str(who), what or (f"call {method.removeprefix('/')}" if self._names_callers else _UNNAMED_ELSEWHERE))
 
     def _who(self, method: str, context: Context) -> Caller:
@@ -135,8 +187,11 @@ class Guard(WrappingInterceptor):
                 raise self._unknown(method, "unknown token", context)
         if not self._terms.has_certificates:
             raise self._unknown(method, "nobody", context)
+        names = self._names_of(context)
+        if self._terms.allows_roleless_certificates and is_roleless(names, self._terms.trust_domain):
+            return _ROLELESS_OPERATOR
         # A certificate that the authority signed without such a name opens the door for requests, and for nothing else.
-        return of_certificate(self._names_of(context), self._terms.trust_domain) or _CLIENT
+        return of_certificate(names, self._terms.trust_domain) or _CLIENT
 
     def _unknown(self, method: str, who: str, context: Context) -> NotIdentified:
         self._log.warning("call_refused", method=method, caller=who, peer=context.peer())

@@ -17,6 +17,7 @@ class Role(enum.Enum):
     SIDECAR = "sidecar"  # hands an operator's commands on to another sidecar, and a request's where that one decides
     COORDINATOR = "coordinator"
     OPERATOR = "operator"  # may do everything
+    MONITOR = "monitor"  # read-only: cluster state, and the metrics of all tenants
 
     __hash__ = object.__hash__  # it is looked up in each call, and Enum's own would hash its name anew
 

@@ -15,8 +15,9 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, RoostError
 from roost.cluster.names import check_request_id, check_worker_name
+from roost.service.access import callers
 from roost.service.access.audit import Audit
-from roost.service.access.browsers import BrowserGuard, browser_of
+from roost.service.access.browsers import Browser, BrowserGuard, browser_of
 from roost.service.access.callers import Caller
 from roost.service.access.guard import AccessTerms
 from roost.service.access.roles import roles_for
@@ -73,11 +74,12 @@ class Console:
 
     def _answer(self, name: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """What depends on who asks. Raises RoostError."""
-        caller = self._guard.who(browser_of(environ))
+        browser = browser_of(environ)
+        caller = self._guard.who(browser)
         self._guard.check(caller, SEEING)
         asked = parse_qs(environ.get("QUERY_STRING", ""))
         if name == "events":
-            return self._stream(start_response, _scope(asked), caller)
+            return self._stream(start_response, _scope(asked), caller, browser)
         if name == "explain":
             return self._say(
                 start_response, "200 OK", "application/json", self._explain(caller, check_request_id(_one(asked, "request_id")))
@@ -87,6 +89,7 @@ class Console:
     def _explain(self, caller: Caller, request_id: str) -> bytes:
         """The audit hears of it, as of the call that it stands for. Raises RoostError."""
         result = "refused"
+        previous = callers.caller.set(caller)  # the event loop inherits it: a gateway names the operator to the cluster
         try:
             self._guard.check(caller, EXPLAINING)
             result = "failed"
@@ -94,24 +97,33 @@ class Console:
             result = "done"
             return told
         finally:
+            callers.caller.reset(previous)
             self._audit.tell(EXPLAINING, caller, scheduler_pb2.ExplainDecisionRequest(request_id=request_id), result)
 
     def _say(self, start_response: StartResponse, status: str, kind: str, body: bytes) -> list[bytes]:
         start_response(status, [*self._headers, ("Content-Type", kind), ("Content-Length", str(len(body)))])
         return [body]
 
-    def _stream(self, start_response: StartResponse, scope: Scope, caller: Caller) -> Iterable[bytes]:
-        """Server-sent events until either side leaves. Raises NoCapacity before the first."""
+    def _stream(self, start_response: StartResponse, scope: Scope, caller: Caller, browser: Browser) -> Iterable[bytes]:
+        """Server-sent events until either side leaves or the caller's token is revoked. Raises NoCapacity before the first."""
         with closing(self._hub.watch(scope, with_requests=caller.role in roles_for(EXPLAINING))) as pictures:
             first = next(pictures, b"{}")
             write = start_response("200 OK", [*self._headers, ("Content-Type", "text/event-stream")])
             try:
                 write(b"data: " + first + b"\n\n")
                 for picture in pictures:
+                    if not self._still_identifies(browser, caller):
+                        break  # the page reconnects, gets 401 and asks for a token
                     write(b"data: " + picture + b"\n\n")
             except OSError:  # who watched has left, or does not read any more
                 pass
         return []
+
+    def _still_identifies(self, browser: Browser, caller: Caller) -> bool:
+        try:
+            return self._guard.who(browser) == caller
+        except NotIdentified:
+            return False
 
 
 @contextmanager

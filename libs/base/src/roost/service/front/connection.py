@@ -19,7 +19,7 @@ from ngh2 import DataReceived, RequestReceived, StreamClosed
 from roost.service.channels import MAX_HEADERS_BYTES
 from roost.service.front.batching import Batching
 from roost.service.front.call import NativeCall
-from roost.service.front.headers import ANSWER, DONE, Metadata, metadata_to_wire, status_to_wire
+from roost.service.front.headers import ANSWER, DONE, Header, Metadata, http_rejection, metadata_to_wire, status_to_wire
 from roost.service.front.identity import names_of, peer_of
 from roost.service.front.messages import framed
 from roost.service.front.watch import PeerWatch
@@ -41,6 +41,7 @@ _CONFIGURATION: Final = ngh2.Configuration(
     auto_window_update=False, stream_reset_rate_limit=RESETS, max_inbound_header_list_size=MAX_HEADERS_BYTES, max_inbound_header_count=256
 )
 _unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # a stream or the connection may be, without our having heard of it yet
+_UNKNOWN_METHOD: Final = (*ANSWER, *status_to_wire(grpc.StatusCode.UNIMPLEMENTED.value[0], "Method not found!"))
 STOPPING: Final = "the server is stopping"
 _LAST_CALLS: Final = b"lastcall"  # the ping after whose answer no call can be under way that has not come
 
@@ -142,18 +143,18 @@ class NativeConnection(asyncio.Protocol):
         stream_id, headers = event.stream_id, event.headers
         fields = dict(headers[::-1])  # of several with one name the first one counts
         method = self._door.methods.find(fields.get(b":path", b""))
-        if method is None or not fields.get(b"content-type", b"").startswith(b"application/grpc"):
-            self._refuse(stream_id, is_grpc=method is None, is_whole=event.end_stream)
+        rejection = http_rejection(fields)
+        if method is None or rejection:
+            self._refuse(stream_id, rejection or _UNKNOWN_METHOD, is_whole=event.end_stream)
             return
         call = self._calls[stream_id] = NativeCall(self, stream_id, method, headers)
         call.begin(fields)
         if event.end_stream:
             call.hear_out()
 
-    def _refuse(self, stream_id: int, *, is_grpc: bool, is_whole: bool) -> None:
-        unknown = [*ANSWER, *status_to_wire(grpc.StatusCode.UNIMPLEMENTED.value[0], "Method not found!")]
+    def _refuse(self, stream_id: int, response: Sequence[Header], *, is_whole: bool) -> None:
         with _unless_over:
-            self._h2.send_response(stream_id, unknown if is_grpc else [(b":status", b"415")], end_stream=True)
+            self._h2.send_response(stream_id, response, end_stream=True)
         if not is_whole:
             self._unheard.add(stream_id)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import binascii
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
 Header: TypeAlias = tuple[bytes, bytes]
@@ -12,9 +13,23 @@ Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
 BINARY: Final = "-bin"
 ANSWER: Final[tuple[Header, ...]] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 DONE: Final[tuple[Header, ...]] = ((b"grpc-status", b"0"),)
+_GRPC_CONTENT_TYPE: Final = re.compile(rb"application/grpc(\+|\s*;|$)", re.IGNORECASE)  # not application/grpc-web
 _SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _MAX_DIGITS: Final = 8  # the protocol's own bound
 _TRANSPORTS: Final = frozenset({b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"})
+
+
+def http_rejection(fields: Mapping[bytes, bytes]) -> tuple[Header, ...]:
+    """Return the response headers for a request that is not gRPC; none for a gRPC request.
+
+    gRPC reports its errors with HTTP status 200, which a plain HTTP client, such as a health probe, would take for success.
+    """
+    content_type = fields.get(b"content-type", b"")
+    if content_type != b"application/grpc" and not _GRPC_CONTENT_TYPE.match(content_type):
+        return ((b":status", b"415"),)
+    if fields.get(b":method") != b"POST":
+        return ((b":status", b"405"), (b"allow", b"POST"))
+    return ()
 
 
 def seconds_of(timeout: bytes) -> float:

@@ -16,6 +16,7 @@ from roost.cluster.names import nearest_names
 from roost.gateway.generations import Asked, Generations
 from roost.gateway.open_inference.tensors import TextRequest, answer, final, metadata, read_request
 from roost.gateway.passing_on import COPIES, passed_on, passing_on
+from roost.service.access.delegation import authenticated_operator
 from roost.service.tracing import enter_trace
 from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
@@ -66,14 +67,14 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def RepositoryModelLoad(self, request: wire.RepositoryModelLoadRequest, context: Context) -> wire.RepositoryModelLoadResponse:
         with passing_on():
-            await self._client.load_model(request.model_name)
+            await self._client.load_model(request.model_name, on_behalf_of=authenticated_operator())
         return wire.RepositoryModelLoadResponse()
 
     async def RepositoryModelUnload(
         self, request: wire.RepositoryModelUnloadRequest, context: Context
     ) -> wire.RepositoryModelUnloadResponse:
         with passing_on():
-            await self._client.unload_model(request.model_name)
+            await self._client.unload_model(request.model_name, on_behalf_of=authenticated_operator())
         return wire.RepositoryModelUnloadResponse()
 
     async def _models(self) -> dict[str, ModelSnapshot]:
