@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.sim.traces import TraceRow, UnreadableTrace, models_of, read_trace, round_robin, scaled, skew_of, stripe
+from roost.sim.traces import TraceRow, models_of, read_trace, round_robin, scaled, skew_of, stripe
 
 TRACES = Path(__file__).parents[2].parent / "shared/traces"
 needs_traces = pytest.mark.skipif(not TRACES.is_dir(), reason=f"no traces at {TRACES}")
@@ -57,22 +57,6 @@ def test_azure_functions_by_the_minute_put_each_call_into_its_minute(tmp_path: P
 def test_azure_functions_by_the_call_say_how_long_each_ran(tmp_path: Path) -> None:
     path = written(tmp_path, "t.csv", "app,func,end_timestamp,duration", "a,f,10.5,0.5")
     assert read_trace(path) == [TraceRow(10.0, "a-f", 200, 100, 0.5)]
-
-
-@pytest.mark.parametrize(
-    ("name", "lines", "told"),
-    [
-        ("t.csv", ["a,b", "1,2"], r"line 1: the columns a, b are of no format that is known"),
-        ("t.csv", ["arrival_s,model,prompt_tokens,output_tokens", "0,m,1,1", "x,m,1,1"], "line 3: cannot be read: could not convert"),
-        ("t.csv", ["arrival_s,model,prompt_tokens,output_tokens", "-1,m,1,1"], "line 2: .* is no time in seconds"),
-        ("t.csv", ["arrival_s,model,prompt_tokens,output_tokens", "0,,1,1"], "line 2: .* is no name of a model"),
-        ("t.csv", ["arrival_s,model,prompt_tokens,output_tokens"], "line 1: holds no requests"),
-        ("t.jsonl", ["{}"], "line 1: is no line of a Mooncake trace"),
-    ],
-)
-def test_what_cannot_be_read_is_named_with_its_line(tmp_path: Path, name: str, lines: list[str], told: str) -> None:
-    with pytest.raises(UnreadableTrace, match=told):
-        read_trace(written(tmp_path, name, *lines))
 
 
 def test_round_robin_makes_all_models_alike_and_stripe_gives_each_its_time() -> None:

@@ -1,186 +1,42 @@
-"""Recorded requests: the formats that are read, told apart by their columns. Files may be gzipped. docs/simulator.md shows each.
+"""Read request traces, and reshape them for a simulation. docs/simulator.md shows each format.
 
-A trace is a list of `TraceRow`, in order of arrival, the first at 0 s or later. What a format does not say is 0 or "".
+A trace is a list of `TraceRow` in order of arrival, the first at 0 s or later. Fields that a format lacks are 0 or "".
 """
 
 from __future__ import annotations
 
-import csv
-import gzip
-import io
-import json
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
-from datetime import datetime
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from roost.cluster.names import MAX_MODEL_NAME
-from roost.sim.seeds import rng_for
+from roost.sim.trace_files.formats import MINUTE_S, TraceRow, read_requests
+from roost.sim.trace_files.text import UnreadableTrace
 
-MAX_ROWS: Final = 20_000_000  # some 2 GB; a longer trace is better cut by its owner
-MINUTE_S: Final = 60.0
-PROMPT_TOKENS: Final = 200  # where a format tells no tokens
-OUTPUT_TOKENS: Final = 100
+__all__ = ["MAX_ROWS", "Skew", "TraceRow", "UnreadableTrace", "models_of", "read_trace", "round_robin", "scaled", "skew_of", "stripe"]
 
-
-class TraceRow(NamedTuple):
-    """One request. `service_s` is 0.0 where the format does not say how long it ran."""
-
-    arrival_s: float
-    model: str
-    prompt_tokens: int
-    output_tokens: int
-    service_s: float = 0.0
-
-
-class UnreadableTrace(ValueError):
-    """A file is no trace that can be read, or a line of it is not."""
-
-    def __init__(self, path: Path, line: int, problem: str) -> None:
-        super().__init__(f"{path} line {line}: {problem}")
-        self.line = line
-
-
-Row = Mapping[str, str]
-Reads = Callable[[Row], TraceRow]
+MAX_ROWS: Final = 20_000_000  # about 2 GB in memory
 
 
 def read_trace(path: Path, *, limit: int = MAX_ROWS, seed: int = 1) -> list[TraceRow]:
-    """Up to `limit` rows, ordered by arrival. `seed` places the calls of formats that tell only how many there were in a minute.
+    """Return the trace's requests in order of arrival. A file with more than MAX_ROWS requests is rejected.
 
+    Pass `limit` to keep only the earliest requests. `seed` places the requests of formats that give only counts per minute.
     Raises UnreadableTrace, OSError.
     """
-    with closing(_opened(path)) as file:
-        rows = list(_json_rows(path, file)) if ".jsonl" in path.suffixes else list(_csv_rows(path, file, limit, seed))
+    rows: list[TraceRow] = []
+    with closing(read_requests(path, seed)) as requests:
+        for line, row in requests:
+            if len(rows) >= MAX_ROWS:
+                raise UnreadableTrace(path, line, f"the trace has more than {MAX_ROWS:,} requests; split the file")
+            rows.append(row)
     if not rows:
-        raise UnreadableTrace(path, 1, "holds no requests")
+        raise UnreadableTrace(path, 1, "the trace has no requests")
     rows.sort(key=lambda row: row.arrival_s)
     del rows[limit:]
     first_s = rows[0].arrival_s
-    return [row._replace(arrival_s=row.arrival_s - first_s) for row in rows] if first_s > 86_400.0 or first_s < 0 else rows
-
-
-def _opened(path: Path) -> IO[str]:
-    if path.suffix == ".gz":
-        return io.TextIOWrapper(gzip.open(path, "rb"), encoding="utf-8", newline="")
-    return path.open(encoding="utf-8", newline="")
-
-
-# --- one request a line ---------------------------------------------------------------------------
-
-
-def _csv_rows(path: Path, file: IO[str], limit: int, seed: int) -> Iterator[TraceRow]:
-    reader = csv.DictReader(file)
-    columns = tuple(reader.fieldnames or ())
-    if "HashFunction" in columns and "1" in columns:
-        yield from _azure_functions(path, reader, limit, seed)
-        return
-    reads = _reads_of(path, columns)
-    for row in reader:
-        try:
-            parsed = reads(row)
-        except (ValueError, TypeError, KeyError) as error:
-            raise UnreadableTrace(path, reader.line_num, f"cannot be read: {error}") from error
-        if parsed.output_tokens >= 0:
-            yield parsed
-
-
-def _reads_of(path: Path, columns: Sequence[str]) -> Reads:
-    for needed, reads in _FORMATS:
-        if set(needed) <= set(columns):
-            return reads
-    known = "; ".join(", ".join(needed) for needed, _ in _FORMATS)
-    raise UnreadableTrace(
-        path, 1, f"the columns {', '.join(columns) or '(none)'} are of no format that is known: {known}; or Mooncake's .jsonl"
-    )
-
-
-def _roost(row: Row) -> TraceRow:
-    return TraceRow(_seconds(row["arrival_s"]), _model(row["model"]), int(row["prompt_tokens"]), int(row["output_tokens"]))
-
-
-def _azure_llm(row: Row) -> TraceRow:
-    return TraceRow(_moment_s(row["TIMESTAMP"]), "", int(row["ContextTokens"]), int(row["GeneratedTokens"]))
-
-
-def _burst_gpt(row: Row) -> TraceRow:
-    """A response of 0 tokens is a request that failed there, and is left out."""
-    answered = int(float(row["Response tokens"]))
-    return TraceRow(_seconds(row["Timestamp"]), _model(row["Model"]), int(float(row["Request tokens"])), answered or -1)
-
-
-def _azure_functions_2021(row: Row) -> TraceRow:
-    """One invocation a line, told at its end."""
-    service_s = float(row["duration"])
-    name = f"{row['app'][:12]}-{row['func'][:12]}"
-    return TraceRow(max(0.0, float(row["end_timestamp"]) - service_s), name, PROMPT_TOKENS, OUTPUT_TOKENS, service_s)
-
-
-_FORMATS: Final[tuple[tuple[tuple[str, ...], Reads], ...]] = (
-    (("arrival_s", "model", "prompt_tokens", "output_tokens"), _roost),
-    (("TIMESTAMP", "ContextTokens", "GeneratedTokens"), _azure_llm),
-    (("Timestamp", "Model", "Request tokens", "Response tokens"), _burst_gpt),
-    (("app", "func", "end_timestamp", "duration"), _azure_functions_2021),
-)
-
-
-def _json_rows(path: Path, file: IO[str]) -> Iterator[TraceRow]:
-    """Mooncake: {"timestamp": ms, "input_length": n, "output_length": n, "hash_ids": [...]} a line."""
-    for line, text in enumerate(file, 1):
-        if not text.strip():
-            continue
-        try:
-            told = json.loads(text)
-            yield TraceRow(_seconds(told["timestamp"]) / 1000.0, "", int(told["input_length"]), int(told["output_length"]))
-        except (ValueError, TypeError, KeyError) as error:
-            raise UnreadableTrace(path, line, f"is no line of a Mooncake trace: {error}") from error
-
-
-# --- counts by the minute -------------------------------------------------------------------------
-
-
-def _azure_functions(path: Path, reader: csv.DictReader[str], limit: int, seed: int) -> Iterator[TraceRow]:
-    """Azure Functions 2019: a function a line, its invocations in each minute of a day; each falls anywhere within its minute."""
-    rng, told = rng_for(seed, "calls within their minute"), 0
-    minutes = sorted((column for column in reader.fieldnames or () if column.isdecimal()), key=int)
-    for row in reader:
-        name = f"{row['HashApp'][:12]}-{row['HashFunction'][:12]}" if "HashApp" in row else row["HashFunction"][:25]
-        for minute in minutes:
-            try:
-                calls = int(row[minute] or 0)
-            except ValueError as error:
-                raise UnreadableTrace(path, reader.line_num, f"minute {minute}: {error}") from error
-            told += calls
-            if told > MAX_ROWS:
-                raise UnreadableTrace(path, reader.line_num, f"more than {MAX_ROWS} calls; cut the file (limit {limit})")
-            for _ in range(calls):
-                yield TraceRow((int(minute) - 1 + rng.random()) * MINUTE_S, name, PROMPT_TOKENS, OUTPUT_TOKENS)
-
-
-# --- fields ---------------------------------------------------------------------------------------
-
-
-def _seconds(text: str | float) -> float:
-    seconds = float(text)
-    if not 0.0 <= seconds < 1e12:
-        raise ValueError(f"{text!r} is no time in seconds")
-    return seconds
-
-
-def _moment_s(text: str) -> float:
-    """Seconds since 1970 of "2023-11-16 18:15:46.6805900": seven decimals, of which Python reads six."""
-    whole, _, fraction = text.partition(".")
-    moment = datetime.fromisoformat(f"{whole}+00:00")
-    return moment.timestamp() + (float(f"0.{fraction}") if fraction else 0.0)
-
-
-def _model(text: str) -> str:
-    name = text.strip().replace(" ", "-")
-    if not name or len(name) > MAX_MODEL_NAME:
-        raise ValueError(f"{text!r} is no name of a model")
-    return name
+    return [row._replace(arrival_s=row.arrival_s - first_s) for row in rows] if first_s > 86_400.0 else rows
 
 
 # --- one model's trace for many models --------------------------------------------------------------

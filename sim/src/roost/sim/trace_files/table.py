@@ -1,0 +1,91 @@
+"""Split the lines of a CSV file into rows: find the header and the separator, and skip what is not data."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final
+
+from roost.sim.trace_files.text import UnreadableTrace
+
+MAX_TITLE_LINES: Final = 100  # above the header
+MAX_CELL_CHARACTERS: Final = 256 * 1024 * 1024  # a trace may have whole prompts in a column that is ignored
+_SEPARATORS: Final = ",;\t| "
+
+
+def column_key(name: str) -> str:
+    """Return the name without case, spaces and punctuation, so that "Prompt Tokens" matches "prompt_tokens"."""
+    return re.sub(r"[\W_]", "", name).casefold()
+
+
+class Table:
+    """A CSV file whose header has all the columns of one of `formats`. Raises UnreadableTrace."""
+
+    def __init__(self, path: Path, lines: Iterator[str], formats: Iterable[Sequence[str]]) -> None:
+        csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_CHARACTERS))
+        self.path = path
+        head = list(islice(lines, MAX_TITLE_LINES + 1))
+        self.header_line, self.separator, self.names, self.format = _find_header(path, head, list(formats))
+        self._keys = [column_key(name) for name in self.names]
+        self._lines = chain(head[self.header_line :], lines)
+
+    def has(self, name: str) -> bool:
+        """Return whether the header has this column."""
+        return column_key(name) in self._keys
+
+    def index_of(self, name: str) -> int:
+        """Return the position of a column that the header has. Raises UnreadableTrace if it has it twice."""
+        if self._keys.count(column_key(name)) > 1:
+            raise UnreadableTrace(self.path, self.header_line, "appears twice; rename or remove one", name)
+        return self._keys.index(column_key(name))
+
+    def rows(self, least_cells: int) -> Iterator[tuple[int, list[str]]]:
+        """Yield the line number and cells of each data row. Skip blank rows, comments and repeated headers."""
+        # Strict, or an unclosed quote would swallow the rest of the file.
+        reader = csv.reader(_tidied(self._lines, self.separator), delimiter=self.separator, skipinitialspace=True, strict=True)
+        width, next_line = len(self.names), self.header_line + 1
+        try:
+            for cells in reader:
+                line, next_line = next_line, self.header_line + reader.line_num + 1
+                if not any(map(str.strip, cells)) or (cells[0].startswith("#") and len(cells) != width) or self._is_header(cells):
+                    continue
+                if len(cells) < least_cells or any(map(str.strip, cells[width:])):
+                    hint = f"; quote each value that contains {self.separator!r}" if len(cells) > width else ""
+                    raise UnreadableTrace(self.path, line, f"has {len(cells)} cells, but the header has {width}{hint}")
+                yield line, cells
+        except csv.Error as error:
+            raise UnreadableTrace(self.path, next_line, f"has an unbalanced quote ({error})") from error
+
+    def _is_header(self, cells: Sequence[str]) -> bool:
+        return cells[0].strip() == self.names[0] and [cell.strip() for cell in cells[: len(self.names)]] == self.names
+
+
+def _tidied(lines: Iterable[str], separator: str) -> Iterator[str]:
+    """Remove the spaces that people type after a closing quote."""
+    padded_quote = re.compile(rf'" +(?={re.escape(separator)}|\r?$)')
+    return (padded_quote.sub('"', line) if '" ' in line else line for line in lines)
+
+
+def _find_header(path: Path, head: Sequence[str], formats: Sequence[Sequence[str]]) -> tuple[int, str, list[str], Sequence[str]]:
+    """Return the header's line number, separator, column names and format."""
+    closest: tuple[int, int, list[str]] = (0, 1, [])
+    for number, line in enumerate(head, 1):
+        for separator in _SEPARATORS:
+            names = [name.strip() for name in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
+            while names and not names[-1]:
+                names.pop()
+            keys = set(map(column_key, names))
+            for columns in formats:
+                missing = [column for column in columns if column_key(column) not in keys]
+                if not missing:
+                    return number, separator, names, columns
+                if len(columns) - len(missing) > closest[0]:
+                    closest = (len(columns) - len(missing), number, missing)
+    found, number, missing = closest
+    if found >= 2:
+        raise UnreadableTrace(path, number, "is missing from the header", ", ".join(missing))
+    known = "; ".join(", ".join(columns) for columns in formats)
+    raise UnreadableTrace(path, 1, f"no header of a known trace format was found; the formats are: {known}; or Mooncake's JSON lines")
