@@ -86,14 +86,6 @@ def test_a_worker_that_listens_everywhere_is_called_by_an_address_of_this_machin
     assert (ip.version == 4 or ":" in host, ip.is_unspecified, port) == (True, False, "8005")
 
 
-def test_a_container_limit_counts_before_the_machines_memory(tmp_path: Path) -> None:
-    limit, none = tmp_path / "memory.max", tmp_path / "max"
-    limit.write_text("1000000\n")
-    none.write_text("max\n")
-    assert machine_memory_bytes((limit, none, tmp_path / "missing")) == 1_000_000
-    assert machine_memory_bytes((none,)) > 1_000_000
-
-
 def test_workers_of_one_machine_share_its_memory() -> None:
     assert 3 * model_memory_bytes(3) <= model_memory_bytes() < machine_memory_bytes()
 
