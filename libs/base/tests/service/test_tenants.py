@@ -10,7 +10,8 @@ import pytest
 
 from roost.cluster.errors import NotAllowed, TenantLimit
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Tenant
+from roost.placement.tenants import Shares, Tenant
+from roost.placement.waiting_line import Line, Ticket
 from roost.service.access.callers import Caller, caller
 from roost.service.access.roles import Role
 from roost.service.access.tenants import Tenants, TenantTerms
@@ -98,17 +99,57 @@ def test_a_file_that_changes_counts_and_one_with_a_mistake_does_not(tmp_path: Pa
         assert known.terms("shop") == TenantTerms(3)
 
 
+@pytest.mark.parametrize("emptied", ["", "\n# nothing\n"])
+def test_a_file_that_becomes_empty_keeps_the_limits(tmp_path, emptied):
+    clock = Clock()
+    known = tenants(tmp_path, "[shop]\nat_once = 2", clock)
+    for text, at_once in ((emptied, 2), ("[others]", 0)):
+        (tmp_path / "tenants.toml").write_text(text)
+        clock.now += LOOK_AGAIN_S
+        assert known.terms("shop").at_once == at_once
+
+
+def test_a_file_may_be_empty_at_the_start(tmp_path):
+    assert tenants(tmp_path, "").terms("shop") == TenantTerms()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+def test_other_encodings_and_spellings_give_the_same_limits(tmp_path, encoding):
+    (tmp_path / "tenants.toml").write_bytes('["café.com"]\r\nWeight = "2.5"\r\nat-once = 8.0\r\n'.encode(encoding))
+    assert Tenants(tmp_path / "tenants.toml").terms("café.com") == TenantTerms(weight=2.5, at_once=8)
+
+
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "named"),
     [
-        ("[shop", "is no TOML"),
-        ("shop = 3", r"\[shop\]: must be a table"),
-        ("[shop]\nwieght = 3", r"\[shop\]: wieght is none of weight, priority, requests_per_s, at_once, waiting"),
-        ("[shop]\nweight = 0", "weight must be a number from 0.001 to 1000"),
-        ("[shop]\npriority = 1.5", "priority must be a whole number from 0 to 9"),
-        ("[shop]\npriority = true", "priority must be a whole number"),
+        ("[shop", "tenants.toml"),
+        ("shop = 3", "line 1.*shop"),
+        ("[shop]\nwieght = 3", "line 2.*wieght"),
+        ("[shop]\nweight = 0", "line 2.*weight"),
+        ("[shop]\n\npriority = 1.5", "line 3.*priority"),
+        ("[shop]\npriority = true", "line 2.*priority"),
+        ("[shop]\nweight = 1\nWeight = 2", "line 3.*Weight"),
+        ("[mail.acme.com]\nweight = 2", r'line 1.*\["mail.acme.com"\]'),
+        ("[data team]\nweight = 2", r'line 1.*\["data team"\]'),
     ],
 )
-def test_a_file_that_makes_no_sense_is_refused_with_what_is_wrong(tmp_path: Path, text: str, why: str) -> None:
-    with pytest.raises(CannotStart, match=why):
+def test_an_invalid_file_is_rejected_with_the_line_and_key(tmp_path, text, named):
+    with pytest.raises(CannotStart, match=named):
         tenants(tmp_path, text)
+
+
+def test_priority_orders_a_tenants_own_requests_and_passes_other_tenants_only_if_granted(tmp_path):
+    known = tenants(tmp_path, "[flood]\n[quiet]\n[vip]\npriority = 9")
+    shares = Shares()
+    shares.charge(Tenant("quiet"), 0.0, 0.0)
+    for name in ("flood", "vip"):
+        shares.charge(Tenant(name), 5.0, 0.0)
+    line = Line(10, 10.0, shares)
+    for number, (name, priority) in enumerate([("flood", 3), ("flood", 9), ("quiet", 0), ("vip", 9)]):
+        with called_by(Role.CLIENT, name):
+            line.add(Ticket(number, known.admitted(PlacementRequest("r", "m", priority)), 0.0, found_ready=True))
+    served = []
+    while (ticket := line.first(0.0)) is not None:
+        line.remove(ticket)
+        served.append((ticket.number, ticket.request.priority))
+    assert served == [(3, 9), (2, 0), (1, 0), (0, 0)]

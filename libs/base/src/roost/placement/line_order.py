@@ -32,6 +32,6 @@ def in_order(lines: Sequence[Line], services: ServiceTimes, aging_s: float, now:
 
     def place(entry: tuple[Ticket, float | None, Line]) -> tuple[float, float]:
         first, service_s, _ = entry
-        return -urgency(first.request.priority, (now - first.since) / aging_s, longest_s / service_s if service_s else 1.0), first.since
+        return -urgency(first.request.own_priority, (now - first.since) / aging_s, longest_s / service_s if service_s else 1.0), first.since
 
     return [line for _, _, line in sorted(firsts, key=place)]

@@ -48,6 +48,11 @@ class PlacementRequest:
         if len(self.prefix) > MAX_BLOCKS:
             raise InvalidField("prefix_blocks", f"has {len(self.prefix)} entries; at most {MAX_BLOCKS} are allowed")
 
+    @property
+    def own_priority(self) -> int:
+        """The priority among its tenant's own requests. Against other tenants, and on workers, only `priority` counts."""
+        return self.asked_priority or self.priority
+
     def excluding(self, workers: Iterable[str]) -> PlacementRequest:
         """The same, for which none of these may be chosen either. A third of the time of `dataclasses.replace`."""
         return PlacementRequest(

@@ -54,7 +54,7 @@ class Line:
         queue = self._queues.get(tenant)
         if queue is None:
             queue = self._queues[tenant] = PriorityQueue(capacity=self._capacity, aging_s=self._aging_s)
-        self.tickets[ticket] = queue.push(ticket, ticket.request.priority, ticket.since)
+        self.tickets[ticket] = queue.push(ticket, ticket.request.own_priority, ticket.since)
         self._shares.came(tenant)
         self._count(ticket, 1)
 
@@ -81,7 +81,7 @@ class Line:
             return None
         newest = next(reversed(self.tickets))
         depths = next(iter(self._queues.values())).depth_by_priority()
-        return newest if depths[newest.request.priority] == len(self.tickets) else None
+        return newest if depths[newest.request.own_priority] == len(self.tickets) else None
 
     def turn(self, ticket: Ticket, now: float) -> Turn:
         """Of the first of a tenant's, to be compared with other tenants' in any line."""
@@ -92,7 +92,7 @@ class Line:
         """How many would be bound before one that came now."""
         tenant = _tenant_of(request)
         queue = self._queues.get(tenant)
-        return self._with_others(0 if queue is None else queue.ahead_of(request.priority, now), tenant)
+        return self._with_others(0 if queue is None else queue.ahead_of(request.own_priority, now), tenant)
 
     def place(self, ticket: Ticket, now: float) -> int:
         """How many are bound before it, if nobody else comes."""

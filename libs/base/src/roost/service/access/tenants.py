@@ -4,7 +4,7 @@ The file is TOML, a table for each tenant; `[others]` is for those without one, 
 
     [research]
     weight = 3              # of what there is to share, compared with the others'; 1 where it is not said
-    priority = 5            # the highest that its requests may have; 9
+    priority = 5            # the highest priority that counts against other tenants; default 0
     requests_per_s = 20     # where it calls; 0, or not said: no bound, here and below
     at_once = 64            # requests that a gateway serves for it
     waiting = 200           # requests that wait for a worker
@@ -12,6 +12,7 @@ The file is TOML, a table for each tenant; `[others]` is for those without one, 
 
 from __future__ import annotations
 
+import re
 import time
 import tomllib
 from collections import Counter
@@ -19,15 +20,17 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from roost.cluster.errors import NotAllowed, TenantLimit
+from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.names import PRIORITIES
+from roost.cluster.toml_hints import hint
+from roost.cluster.toml_lines import TomlLines
 from roost.placement.request import PlacementRequest
 from roost.placement.tenants import Tenant
 from roost.service.access.callers import caller
 from roost.service.access.roles import Role
-from roost.service.files import decoded
+from roost.service.files import WINDOWS_FALLBACK, decoded
 from roost.service.reread import Reread
 from roost.service.startup import CannotStart
 
@@ -42,7 +45,7 @@ class TenantTerms(NamedTuple):
     """One table of the file. 0 is no bound, but of `priority`."""
 
     weight: float = 1.0
-    priority: int = PRIORITIES - 1
+    priority: int = 0  # anything higher lets the tenant exceed its share, so the operator must grant it
     requests_per_s: float = 0.0
     at_once: int = 0
     waiting: int = 0
@@ -63,10 +66,19 @@ class Tenants:
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
         """Raises CannotStart."""
-        self._file = Reread(path, "tenants", read_tenants, clock)
+        self._has_tables = False
+        self._file = Reread(path, "tenants", self._read, clock)
         self._clock = clock
         self._paid_until: dict[str, float] = {}
         self._running: Counter[str] = Counter()
+
+    def _read(self, path: Path) -> Mapping[str, TenantTerms]:
+        """Reject a file that has become empty: an interrupted write must not lift every limit."""
+        tenants = read_tenants(path)
+        if self._has_tables and not tenants:
+            raise CannotStart(f"tenants file {path} is empty, so the previous limits stay; to lift all limits, write just [{OTHERS}]")
+        self._has_tables = bool(tenants)
+        return tenants
 
     def terms(self, name: str) -> TenantTerms:
         """Of now."""
@@ -130,26 +142,54 @@ def tenant_of_caller(claimed: str = "") -> str:
 
 
 def read_tenants(path: Path) -> Mapping[str, TenantTerms]:
-    """Raises CannotStart, which names the line, the table or the field."""
+    """Parse a tenants file. Raises CannotStart, which names the line and the key."""
     try:
-        tables = tomllib.loads(decoded(path.read_bytes()))
+        text = decoded(path.read_bytes(), WINDOWS_FALLBACK)
     except (OSError, UnicodeDecodeError) as error:
         raise CannotStart(f"tenants file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    try:
+        tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise CannotStart(f"tenants file {path} is no TOML: {error}") from error
+        raise CannotStart(f"tenants file {path} is not valid TOML: {error}{_syntax_hint(text, error)}") from error
     if len(tables) > MAX_TENANTS:
-        raise CannotStart(f"tenants file {path} has {len(tables)} tenants; {MAX_TENANTS} are read")
-    return {name: _terms(table, f"{path}: [{name}]") for name, table in tables.items()}
+        raise CannotStart(f"tenants file {path} has {len(tables)} tenants; the limit is {MAX_TENANTS}")
+    tenants: dict[str, TenantTerms] = {}
+    for name, table in tables.items():
+        try:
+            tenants[name] = _terms(name, table)
+        except InvalidField as error:
+            raise CannotStart(f"{path} line {TomlLines(text).line_of((name, error.field))}: [{name}]: {error}") from error
+    return tenants
 
 
-def _terms(table: object, where: str) -> TenantTerms:
+def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
+    found = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(found[1]) - 1] if found else ""
+    name = re.match(r"""\s*\[([^"'\]]*[^\w"'\]-][^"'\]]*)\]""", line, re.ASCII)
+    advice = f'such a name needs quotes: ["{name[1]}"]' if name else hint(line)
+    return f"; {advice}" if advice else ""
+
+
+def _terms(tenant: str, table: object) -> TenantTerms:
+    """Raises InvalidField. Keys may be in any case, with hyphens; numbers may be quoted."""
     if not isinstance(table, dict):
-        raise CannotStart(f"{where}: must be a table, such as [research] with weight = 3 below it")
-    for name, value in table.items():
-        if name not in _BOUNDS:
-            raise CannotStart(f"{where}: {name} is none of {', '.join(_BOUNDS)}")
+        raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")
+    values: dict[str, Any] = {}
+    for key, value in table.items():
+        name = key.lower().replace("-", "_")
+        if isinstance(value, dict):
+            raise InvalidField(key, f'is a nested table; a name with dots needs quotes: ["{_dotted_name(tenant, table)}"]')
+        if name not in _BOUNDS or name in values:
+            raise InvalidField(key, "is given twice" if name in values else f"is none of {', '.join(_BOUNDS)}")
         least, most = _BOUNDS[name]
-        is_whole = isinstance(TenantTerms._field_defaults[name], int)
-        if isinstance(value, bool) or not isinstance(value, int if is_whole else int | float) or not least <= value <= most:
-            raise CannotStart(f"{where}: {name} must be a {'whole ' if is_whole else ''}number from {least:g} to {most:g} (got {value!r})")
-    return TenantTerms(**table)
+        kind = type(TenantTerms._field_defaults[name])
+        number = float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value
+        if isinstance(number, bool) or not isinstance(number, int | float) or not least <= number <= most or kind(number) != number:
+            raise InvalidField(key, f"must be a {'whole ' if kind is int else ''}number from {least:g} to {most:g} (got {value!r})")
+        values[name] = kind(number)
+    return TenantTerms(**values)
+
+
+def _dotted_name(prefix: str, table: Mapping[str, object]) -> str:
+    """Rebuild a header such as [mail.acme.com] from the nested tables that it parses to."""
+    return next((_dotted_name(f"{prefix}.{key}", value) for key, value in table.items() if isinstance(value, dict)), prefix)
