@@ -256,7 +256,7 @@ def test_a_status_becomes_the_refusal_that_says_who_must_act(status: int, said: 
     [
         ("7", 7.0),
         ("0.5", 0.5),
-        ("-3", 0.0),
+        ("-3", 1.0),
         ("99999999", 3600.0),
         ("nan", 1.0),
         ("inf", 1.0),
@@ -264,7 +264,7 @@ def test_a_status_becomes_the_refusal_that_says_who_must_act(status: int, said: 
         ("soon", 1.0),
         ("", 1.0),
         ("Mon, 30 Nov 2026 10:00:30 GMT", 30.0),
-        ("Mon, 30 Nov 2026 09:00:00 GMT", 0.0),
+        ("Mon, 30 Nov 2026 09:00:00 GMT", 1.0),
         ("Mon, 99 Nov 2026 09:00:00 GMT", 1.0),
     ],
 )
@@ -304,9 +304,9 @@ def test_only_what_was_asked_for_is_sent() -> None:
 
 
 def test_the_models_of_a_server_are_listed_if_it_lists_them() -> None:
-    assert listed_models('{"data": [{"id": "a"}, {"id": "b"}]}') == {"a", "b"}
-    assert listed_models('{"data": [{"id": "a", "aliases": ["a", "c"]}, {"id": "b", "aliases": null}]}') == {"a", "b", "c"}
-    assert listed_models("<html>") == listed_models("{}") == listed_models("[]") == listed_models('{"data": [{"id": null}, {}]}') == set()
+    assert set(listed_models('{"data": [{"id": "a"}, {"id": "b"}]}')) == {"a", "b"}
+    assert set(listed_models('{"data": [{"id": "a", "aliases": ["a", "c"]}, {"id": "b", "aliases": null}]}')) == {"a", "b", "c"}
+    assert not any(map(listed_models, ("<html>", "{}", "[]", '{"data": [{"id": null}, {}]}')))
 
 
 def test_a_server_may_be_silent_for_as_long_as_clients_wait_for_an_answer() -> None:

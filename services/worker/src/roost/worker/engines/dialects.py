@@ -12,6 +12,7 @@ from roost.cluster.fingerprints import WEIGHTS
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai_wire import Server, continued, path_of, request_body
 from roost.worker.engines.replay import Replay, replay_of
+from roost.worker.engines.resume_rules import Continues, can_continue
 from roost.worker.engines.seeds import token_seed
 
 BATCHED: Final = "llama-server computes its requests together, which may change a text"
@@ -22,6 +23,7 @@ class Ask:
     """One request. `told` is the text that its answer continues, `approximate_because` is PromptRead's.
 
     `lack` is what to tell the caller where the server has no such way; empty: every server has it, and one without is broken.
+    `can_continue` is false where a resumed stream must be rerun from the start (see `resume_rules`).
     """
 
     url: str
@@ -29,6 +31,7 @@ class Ask:
     told: str = ""
     approximate_because: str = ""
     lack: str = ""
+    can_continue: bool = True
 
 
 class Dialect(Protocol):
@@ -45,19 +48,24 @@ class Dialect(Protocol):
 class Completions:
     """OpenAI's own. What the server runs is not known and it takes no ids, so a continuation is by text, and never exact."""
 
-    def __init__(self, server: Server, fingerprint: str = "") -> None:
+    def __init__(self, server: Server, fingerprint: str = "", continues: Continues = Continues.NOTHING) -> None:
         self._server = server
+        self._continues = continues
         self.fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
 
     def ask(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> Ask:
         """See `Dialect.ask`."""
         url = f"{self._server.base_url}{path_of(prompt)}"
+        is_continued = can_continue(prompt, self._continues)
         if resume is None or not resume.first_index:
-            return Ask(url, request_body(self._server.model, prompt, sampling))
+            return Ask(url, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
             raise InvalidField("generated.text", "is needed: this engine continues text, and was given none")
+        approximate_because = replay_of(resume, self.fingerprint).approximate_because
+        if not is_continued:
+            return Ask(url, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
         body = request_body(self._server.model, continued(prompt, resume.text), left(sampling, resume))
-        return Ask(url, body, resume.text, replay_of(resume, self.fingerprint).approximate_because)
+        return Ask(url, body, resume.text, approximate_because)
 
 
 class LlamaServer:
@@ -65,7 +73,7 @@ class LlamaServer:
 
     def __init__(self, root_url: str, fingerprint: str, vocabulary: int, *, can_chat: bool = True) -> None:
         self._url = f"{root_url}/completion"
-        self._chats = Completions(Server(f"{root_url}/v1", "", 0.0, 0.0, "none", lists_all=False), fingerprint)
+        self._chats = Completions(Server(f"{root_url}/v1", "", 0.0, 0.0, "none", lists_all=False), fingerprint, Continues.BOTH)
         self._can_chat = can_chat
         self._vocabulary = vocabulary
         self.fingerprint = fingerprint

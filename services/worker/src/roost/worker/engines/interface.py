@@ -131,13 +131,14 @@ class PromptRead:
     `approximate_because` says why what follows may differ from what the undisturbed generation would have told; empty: it does not.
     `used_state`: it goes on from `Resume.state`, and next to nothing was read. `leave`, of an engine that can give a state away, has the
     generation end with `Left` in place of `Finished`, after the tokens that were made already and with a state of at most so many bytes; it
-    returns at once.
+    returns at once. `can_continue` is false if another worker could only rerun the request, which may fail.
     """
 
     prompt_tokens: int
     approximate_because: str = ""
     used_state: bool = False
     leave: Callable[[int], None] | None = field(default=None, compare=False, repr=False)
+    can_continue: bool = field(default=True, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

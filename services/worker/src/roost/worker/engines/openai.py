@@ -16,11 +16,13 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, words_of
+from roost.worker.engines.dialects import Completions
 from roost.worker.engines.first_words import FirstWords
 from roost.worker.engines.openai_client import answer_to, open_client
 from roost.worker.engines.openai_model import NO_SUCH_WAY, OpenAIModel
 from roost.worker.engines.openai_stream import is_page, read_text, sentence_of
 from roost.worker.engines.openai_wire import Server, listed_models, refusal
+from roost.worker.engines.resume_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN
 
 RESIDENCY_TIMEOUT_S: Final = 600.0  # the server loads weights meanwhile
@@ -58,14 +60,15 @@ class OpenAIEngine:
         server = Server.of(spec)
         client = await open_client(spec, self._environment)
         try:
-            await _check(spec, server, client)
+            owner = await _check(spec, server, client)
             call = server.residency_call(is_wanted=True)
             if call is not None:
                 await _call(spec, server, client, call)
         except BaseException:
             await client.aclose()
             raise
-        model = OpenAIModel(spec, server, client, first_words=FirstWords())
+        dialect = Completions(server, continues=CONTINUES_BY_OWNER.get(owner, Continues.NOTHING))
+        model = OpenAIModel(spec, server, client, dialect, first_words=FirstWords())
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
 
@@ -76,23 +79,25 @@ class OpenAIEngine:
             await model.close()
 
 
-async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> None:
+async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> str:
+    """Check that the server responds and has the model. Return the model's `owned_by`, or "" if the server does not list it."""
     try:
         request = client.build_request("GET", f"{server.base_url}/models")
         async with asyncio.timeout(server.check_timeout_s), answer_to(client, request) as answer:
             if answer.status_code in NO_SUCH_WAY:
-                return  # it answers, and does not list
+                return ""  # it answers, and does not list
             await _check_status(spec, server, answer)
             if is_page(answer):
                 raise ModelLoadFailed(
                     spec.name, f"{server} answers with a page, not with its models; is there /v1 missing, or another port?"
                 )
-            listed = listed_models(await read_text(answer, MAX_LISTING_BYTES)) if server.lists_all else set()
+            listed = listed_models(await read_text(answer, MAX_LISTING_BYTES))
     except (TimeoutError, httpx.HTTPError, httpx.InvalidURL) as error:
         raise _unreachable(spec, server, error) from error
-    if listed and not {server.model, f"{server.model}:latest"} & listed:  # Ollama lists a name with its tag
+    if listed and server.lists_all and not {server.model, f"{server.model}:latest"} & listed.keys():  # Ollama lists a name with its tag
         hint = 'if it serves models that it does not list, set options.listing = "incomplete"'
         raise ModelLoadFailed(spec.name, f"{server} has no model {server.model!r}; it has {', '.join(sorted(listed)[:10])} ({hint})")
+    return listed.get(server.model, "")
 
 
 async def _call(spec: ModelSpec, server: Server, client: httpx.AsyncClient, call: tuple[str, Mapping[str, str | int]]) -> None:

@@ -29,6 +29,7 @@ from roost.worker.engines.interface import (
     READING_S,
     Finished,
     FinishReason,
+    GeneratedToken,
     GenerationEvent,
     Left,
     LeftState,
@@ -43,6 +44,7 @@ from roost.worker.engines.openai_client import send
 from roost.worker.engines.openai_stream import EventTooLong, NoEvents, chunks_of, read_text, sentence_of
 from roost.worker.engines.openai_wire import Answer, Server, counted_once, naming, refusal, retry_after_s
 from roost.worker.engines.options_taken import OptionsTaken
+from roost.worker.engines.resume_rules import SentPrefix
 from roost.worker.engines.seats import NO_SEATS, Seats
 from roost.worker.engines.server_call import LeftCalls, ServerCall
 from roost.worker.engines.server_watch import ServerWatch
@@ -76,6 +78,7 @@ class _Run:
     resume: Resume | None
     call: ServerCall[Chunk]
     told: int
+    sent_prefix: SentPrefix | None = None  # set for a rerun
     reads: int = 0
     has_state: bool = False
     uses_state: bool = False
@@ -85,6 +88,18 @@ class _Run:
     def leave(self, most_bytes: int) -> None:
         """See `PromptRead.leave`."""
         self.most_bytes = most_bytes
+
+    def new_tokens(self, chunk: Chunk) -> list[GeneratedToken]:
+        """Return the chunk's tokens that the client does not have yet."""
+        tokens, sent = self.answer.take(chunk), self.sent_prefix
+        return tokens if sent is None else [new for token in tokens if (new := sent.strip(token)) is not None]
+
+    def finished(self) -> Finished:
+        """Return the final event, with the token counts of the whole generation."""
+        if self.sent_prefix is None:
+            return counted_once(self.answer.finished(), self.resume)
+        self.sent_prefix.check_complete()
+        return self.answer.finished()
 
 
 class OpenAIModel:
@@ -181,20 +196,22 @@ class OpenAIModel:
             if not has_begun:
                 has_begun = True
                 leave = run.leave if self._seats.can_be_left else None
-                yield PromptRead(0, run.ask.approximate_because, run.uses_state, leave)
-            for token in run.answer.take(chunk):
+                yield PromptRead(0, run.ask.approximate_because, run.uses_state, leave, run.ask.can_continue)
+            for token in run.new_tokens(chunk):
                 run.told += 1
                 yield token
-        yield counted_once(run.answer.finished(), run.resume)
+        yield run.finished()
         if chunk.is_done:  # and not cut short here, where more would come: only then can the next request have the connection
             await run.call.finish(LAST_BYTES_S)
 
     def _begin(self, ask: Ask, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> _Run:
         told = 0 if resume is None else resume.first_index
-        answer = Answer(self._spec.name, replace(sampling, max_tokens=sampling.max_tokens - told), ask.told)
+        sent_prefix = None if resume is None or ask.can_continue or not told else SentPrefix(resume)
+        max_tokens = sampling.max_tokens - (told if sent_prefix is None else 0)
+        answer = Answer(self._spec.name, replace(sampling, max_tokens=max_tokens), ask.told)
         has_tools = isinstance(prompt, Chat) and "tools" in prompt.option_values()  # servers keep a call of one until it is whole
         text = text_of_prompt(prompt)
-        run = _Run(text, ask, answer, resume, ServerCall(len(text), self._now(), is_whole=has_tools), told)
+        run = _Run(text, ask, answer, resume, ServerCall(len(text), self._now(), is_whole=has_tools), told, sent_prefix)
         run.call.begin(partial(self._read, run, sampling.request_id))
         return run
 

@@ -23,6 +23,7 @@ from roost.worker.engines.tool_calls import ToolCalls
 DEFAULT_TIMEOUT_S: Final = WHOLE_S  # the longest silence: some take a model in first, and begin that anew where who asked hung up
 DEFAULT_CHECK_TIMEOUT_S: Final = 5.0  # a listing of models is at hand in milliseconds, also where the server computes
 RETRY_AFTER_S: Final = 1.0  # where a busy server names no time
+MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"
 MAX_RETRY_AFTER_S: Final = 3600.0
 
 _OTHER_WAY: Final = "Did you mean to use v1/"  # OpenAI, with a 404, of a text for a model that only chats
@@ -118,7 +119,9 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
         seconds = float(value)
     except ValueError:
         seconds = _seconds_between(headers.get("date", ""), value)
-    return min(max(seconds, 0.0), MAX_RETRY_AFTER_S) if math.isfinite(seconds) else RETRY_AFTER_S
+    if not 0 <= seconds < math.inf:
+        return RETRY_AFTER_S
+    return min(max(seconds, MIN_RETRY_AFTER_S), MAX_RETRY_AFTER_S)
 
 
 def _seconds_between(earlier: str, later: str) -> float:
@@ -175,16 +178,20 @@ def request_body(model: str, prompt: Prompt, sampling: Sampling) -> Mapping[str,
     return body
 
 
-def listed_models(text: str) -> set[str]:
-    """The names in an answer of /models, llama.cpp's aliases among them; empty where it is no listing."""
+def listed_models(text: str) -> dict[str, str]:
+    """Map each name in a /models response, including llama.cpp's aliases, to its `owned_by`. Empty if the text is no model list."""
     try:
         listing = json.loads(text)
     except (ValueError, RecursionError):
-        return set()
+        return {}
     models = listing.get("data") if isinstance(listing, dict) else None
     named = [model for model in models if isinstance(model, dict) and model.get("id")] if isinstance(models, list) else []
-    aliases = (model.get("aliases") for model in named)
-    return {str(model["id"]) for model in named} | {str(alias) for each in aliases if isinstance(each, list) for alias in each}
+    owners: dict[str, str] = {}
+    for model in named:
+        aliases = model.get("aliases")
+        names = [model["id"], *(aliases if isinstance(aliases, list) else ())]
+        owners.update(dict.fromkeys(map(str, names), str(model.get("owned_by", ""))))
+    return owners
 
 
 class Answer:
