@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -284,7 +285,7 @@ def _message(at: int, message: object) -> ChatMessage:
     if isinstance(content, list):
         texts = [part.get("text") for part in content if isinstance(part, dict) and part.get("type") == "text"]
         if len(texts) == len(content) and all(isinstance(text, str) for text in texts):
-            content = "".join(map(str, texts))
+            content = "\n".join(map(str, texts))  # as vLLM and llama.cpp join them
         else:
             content, more = "", {**more, "content": content}
     if not isinstance(content, str | None):
@@ -318,7 +319,12 @@ def _flag(body: Body, name: str) -> bool:
 
 
 def _number(body: Body, name: str, default: float) -> float:
-    return _checked(body, name, default, "a number", lambda value: isinstance(value, int | float) and not isinstance(value, bool))
+    return _checked(body, name, default, "a finite number", _is_finite)
+
+
+def _is_finite(value: object) -> bool:
+    """JSON integers have no size limit, so one may not fit a float."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) <= sys.float_info.max
 
 
 def _whole(body: Body, name: str) -> int:
