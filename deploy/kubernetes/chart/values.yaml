@@ -48,7 +48,7 @@ gateway:
     limits: {memory: 512Mi}
 
 tls:
-  enabled: false # certificates for every process by cert-manager and its CSI driver, roles and all (docs/security.md)
+  enabled: false # certificates for every process by cert-manager and its CSI driver, roles and all (docs/security.md); without gateway.tokens, clients need a certificate from the same issuer
   issuer: {name: roost, kind: Issuer, group: cert-manager.io}
   trustDomain: roost
 

@@ -58,7 +58,7 @@ readinessProbe:
 - {name: ROOST_{{ .as }}_TLS_CERTIFICATE, value: /certificates/tls.crt}
 - {name: ROOST_{{ .as }}_TLS_KEY, value: /certificates/tls.key}
 - {name: ROOST_{{ .as }}_METRICS_TLS, value: "true"}
-{{- if ne .as "GATEWAY" }}{{/* its clients show tokens */}}
+{{- if not (and (eq .as "GATEWAY") .root.Values.gateway.tokens) }}{{/* with an authority, gRPC would require a certificate from token holders too */}}
 - {name: ROOST_{{ .as }}_TLS_AUTHORITY, value: /certificates/ca.crt}
 {{- end }}
 - {name: ROOST_{{ .as }}_TRUST_DOMAIN, value: {{ .root.Values.tls.trustDomain | quote }}}

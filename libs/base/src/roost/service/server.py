@@ -78,11 +78,13 @@ async def rpc_server(  # noqa: PLR0913  # a server has that many sides
     shares_port: bool = False,
     access: AccessTerms | None = None,
     front: Front = DEFAULT_FRONT,
+    interceptors: Sequence[WrappingInterceptor] = (),
 ) -> AsyncIterator[RpcServer]:
     """A server that listens, and says it serves, for as long as the block lasts. Port 0 takes a free one (`.port`).
 
     With `shares_port` several processes may listen there, among which the system spreads connections. `access` says who may call what;
     None: as on a server that asks for no names. `front` is what listens; whichever it is, calls find the same behind it.
+    `interceptors` run inside the access check, the outermost first.
 
     Raises PortTaken if the address cannot be listened on, CannotStart if a TLS file or the file of tokens cannot be read.
     """
@@ -93,6 +95,7 @@ async def rpc_server(  # noqa: PLR0913  # a server has that many sides
         MetricsInterceptor(metrics),
         ErrorInterceptor(log),
         Guard(AccessTerms() if access is None else access, log, is_plain=tls is None, shown=_SHOWN[front]),
+        *interceptors,
     )
     door = _door(front, around, services, shares_port=shares_port)
     health = health_aio.HealthServicer()

@@ -11,26 +11,27 @@ from functools import partial
 from typing import Final
 
 from prometheus_client import CollectorRegistry
-from starlette.types import ASGIApp
 
 from roost.client import RoostClient
 from roost.gateway.endpoints import Endpoints
 from roost.gateway.generations import Generations, Limits
 from roost.gateway.listening import http_server
 from roost.gateway.metrics import GatewayMetrics
+from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
+from roost.gateway.openai.authentication import HttpAuthenticator
 from roost.gateway.openai.doors import openai_application
-from roost.gateway.openai.gate import TokenGate
-from roost.gateway.openai.pages import for_pages
+from roost.gateway.openai.gate import HttpGate
+from roost.gateway.openai.pages import AllowedOrigins, for_pages
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import GatewaySettings
 from roost.gateway.showing import ShownGateway
 from roost.service.access.tenants import Tenants
-from roost.service.access.tokens import KnownTokens
 from roost.service.calling.channel import open_native_channel
 from roost.service.console.pages import console
 from roost.service.exposition import serve_metrics
+from roost.service.logs import get_logger
 from roost.service.metrics import ServiceMetrics
 from roost.service.server import ServiceBinding, rpc_server
 from roost.service.tracing import exporting
@@ -52,6 +53,8 @@ class RunningGateway:
 async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE_S) -> AsyncIterator[RunningGateway]:
     """A gateway that serves while the block runs, and then stops: takes nothing new, lets what runs end, closes its ports.
 
+    HTTP and gRPC requests share one grace period of `stop_grace_s`. Those still open after it end with ServerStopping.
+
     Raises CannotStart: a port is taken, or a TLS file cannot be read. A cluster that is not there is no reason not to start.
     """
     registry = CollectorRegistry()
@@ -65,17 +68,12 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
         )
         spans = open_things.enter_context(exporting("gateway"))
         generations = Generations(client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=tenants, spans=spans)
-        application: ASGIApp = openai_application(client, generations, max_body_bytes=settings.max_body_bytes)
-        if settings.tokens is not None:
-            application = TokenGate(application, KnownTokens(settings.tokens))
+        requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
+        application = openai_application(client, generations, max_body_bytes=settings.max_body_bytes)
+        gate = HttpGate(application, origins, HttpAuthenticator(settings.access), requests)
         http = await open_things.enter_async_context(
             http_server(
-                for_pages(application, [origin.strip() for origin in settings.origins.split(",") if origin.strip()]),
-                host=settings.host,
-                port=settings.http_port,
-                tls=settings.tls,
-                grace_s=stop_grace_s,
-                shares_port=settings.share_ports,
+                for_pages(gate, origins), host=settings.host, port=settings.http_port, tls=settings.tls, shares_port=settings.share_ports
             )
         )
         rpc = await open_things.enter_async_context(
@@ -88,18 +86,25 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
                 tls=settings.tls,
                 access=replace(settings.access, has_tenants=tenants is not None),
                 front=settings.front,
+                interceptors=(TrackingInterceptor(requests),),
             )
         )
         pages = open_things.enter_context(console(ShownGateway(client, generations, clock=time.monotonic), settings.access))
         exposition = open_things.enter_context(serve_metrics(registry, settings.metrics_door, console=pages))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
+            watching = tasks.create_task(gate.watch_tokens())
             try:
                 yield RunningGateway(http.port, rpc.port, exposition.port)
             finally:
+                deadline = time.monotonic() + stop_grace_s
+                generations.stop()
                 await rpc.set_serving(False)
-                await generations.stop(stop_grace_s)
+                if interrupted := await requests.drain(stop_grace_s):
+                    get_logger().warning("requests_interrupted", count=interrupted, grace_s=stop_grace_s)
+                http.stop(deadline - time.monotonic())  # slow readers of finished responses get the rest of the grace period
                 measuring.cancel()
+                watching.cancel()
 
 
 def _services(client: RoostClient, generations: Generations, settings: GatewaySettings) -> Sequence[ServiceBinding]:

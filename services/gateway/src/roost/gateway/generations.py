@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
@@ -126,7 +125,6 @@ class Generations:
         self._spans = Spans() if spans is None else spans
         self._running = 0
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # that began; the latest last
-        self._idle = asyncio.Event()
         self.is_stopping = False
 
     async def run(self, asked: Asked) -> AsyncGenerator[Event, None]:
@@ -163,8 +161,6 @@ class Generations:
             raise
         finally:
             self._running -= 1
-            if not self._running:
-                self._idle.set()
             self._told(account, result)
 
     def turn_away(self, protocol: str, request_id: str, error: RoostError) -> None:
@@ -219,12 +215,9 @@ class Generations:
             result=result,
         )
 
-    async def stop(self, grace_s: float) -> None:
-        """Takes nothing new, and returns when what runs has ended or `grace_s` is over."""
+    def stop(self) -> None:
+        """Reject new generations with ServerStopping. Running ones continue."""
         self.is_stopping = True
-        self._idle.clear()
-        if self._running:
-            await asyncio.wait({asyncio.ensure_future(self._idle.wait())}, timeout=grace_s)
 
     def __repr__(self) -> str:
         return f"<Generations {self._running}/{self._limits.most}{', stopping' if self.is_stopping else ''}>"

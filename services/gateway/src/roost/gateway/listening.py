@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import replace
 from typing import Final, cast
 
 import httptools
 import uvicorn
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Scope
 from uvicorn._types import ASGISendEvent
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from roost.gateway.corking import CorkedTransport
+from roost.service.access.callers import names_in
 from roost.service.addresses import check_free, family_of, join
 from roost.service.listening import stop_listening
 from roost.service.server_tls import server_context
@@ -29,6 +30,8 @@ LONG_HEAD: Final = f"Address and headers have more than {MAX_HEAD_BYTES} bytes."
 STILL_THERE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # every client passes over it, and one that has gone makes the next one fail
 FIRST_LOOK_S: Final = 0.1  # between the first two; each further pause is twice as long
 IDLE_S: Final = 620  # longer than proxies keep an unused connection, Google's 600 s: who ends it must be who sends
+CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the verified client certificate's names, None without one
+FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
 
 
 class _Unchunked(RequestResponseCycle):
@@ -54,14 +57,18 @@ class _Http11(HttpToolsProtocol):
 
     _head_bytes = 0  # that have come of a head that is not whole
     _is_in_head = False
+    _certificate_names: tuple[bytes, ...] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn's
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", CorkedTransport(transport))
+        if certificate := transport.get_extra_info("peercert"):
+            self._certificate_names = names_in(certificate)
 
     def on_message_begin(self) -> None:
         self._is_in_head, self._head_bytes = True, 0
         super().on_message_begin()
+        cast("Scope", self.scope)[CERTIFICATE_NAMES] = self._certificate_names
 
     def on_headers_complete(self) -> None:
         self._is_in_head = False
@@ -109,6 +116,8 @@ class _Http11(HttpToolsProtocol):
 
 
 class _Server(uvicorn.Server):
+    grace_s = FLUSH_S
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """They are the process's."""
@@ -116,7 +125,14 @@ class _Server(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         await stop_listening(self.servers)
+        # Abort before uvicorn's own timeout: handlers then see a disconnect and return, whereas uvicorn logs a traceback for each.
+        self.config.timeout_graceful_shutdown = math.ceil(self.grace_s + FLUSH_S)
+        aborting = asyncio.get_running_loop().call_later(self.grace_s, self._abort_connections)
         await super().shutdown(sockets)
+        aborting.cancel()
+        self._abort_connections()
+
+    def _abort_connections(self) -> None:
         for connection in list(self.server_state.connections):  # whose requests did not end in time, or whose clients never say goodbye
             connection.transport.abort()
 
@@ -124,18 +140,20 @@ class _Server(uvicorn.Server):
 class HttpServer:
     """A server that listens. Made by `http_server`."""
 
-    def __init__(self, server: uvicorn.Server, port: int) -> None:
+    def __init__(self, server: _Server, port: int) -> None:
         self._server = server
         self.port = port
 
-    def stop(self) -> None:
-        """Takes no new connection, and ends when those it has are done."""
-        self._server.should_exit = True
+    def stop(self, grace_s: float = 0.0) -> None:
+        """Stop listening, and abort the connections that remain after `grace_s` (at least FLUSH_S). Only the first call has an effect."""
+        if not self._server.should_exit:
+            self._server.grace_s = max(grace_s, FLUSH_S)
+            self._server.should_exit = True
 
 
 @contextlib.asynccontextmanager
 async def http_server(
-    application: ASGIApp, *, host: str, port: int, tls: TlsFiles | None, grace_s: float, shares_port: bool = False
+    application: ASGIApp, *, host: str, port: int, tls: TlsFiles | None, shares_port: bool = False
 ) -> AsyncIterator[HttpServer]:
     """A server for as long as the block lasts. Port 0 takes a free one; `shares_port` as for `rpc_server`.
 
@@ -150,7 +168,7 @@ async def http_server(
             raise PortTaken(join(host, port), "another process listens there; choose another port with --http-port") from error
         listening.listen(BACKLOG)
         listening.setblocking(False)
-        server = _Server(_config(application, tls, grace_s))
+        server = _Server(_config(application, tls))
         serving = asyncio.create_task(server.serve(sockets=[listening]), name="http")
         running = HttpServer(server, listening.getsockname()[1])
         try:
@@ -160,9 +178,9 @@ async def http_server(
             await serving
 
 
-def _config(application: ASGIApp, tls: TlsFiles | None, grace_s: float) -> uvicorn.Config:
-    """Clients are asked for no certificate: those of OpenAI's API have none."""
-    context = None if tls is None else server_context(replace(tls, authority=None), speaks="http/1.1")
+def _config(application: ASGIApp, tls: TlsFiles | None) -> uvicorn.Config:
+    """Make the client certificate optional in the handshake: probes and token holders have none. `HttpGate` enforces credentials."""
+    context = None if tls is None else server_context(tls, speaks="http/1.1", insists=False)
     return uvicorn.Config(
         application,
         http=_Http11,
@@ -174,6 +192,5 @@ def _config(application: ASGIApp, tls: TlsFiles | None, grace_s: float) -> uvico
         access_log=False,
         server_header=False,
         timeout_keep_alive=IDLE_S,
-        timeout_graceful_shutdown=max(1, round(grace_s)),
         ssl_context_factory=None if context is None else lambda *_: context,
     )

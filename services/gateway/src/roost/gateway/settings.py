@@ -67,7 +67,7 @@ class GatewaySettings(ServiceSettings):
         default="",
         max_length=4096,
         description="web pages that may call the HTTP API from a browser beside those of this machine, as https://chat.example.org, "
-        "with commas; * for all",
+        "with commas; * for all; requests from other pages get 403",
     )
     patience_s: float = Field(
         default=20.0,

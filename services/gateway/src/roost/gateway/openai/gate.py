@@ -1,44 +1,112 @@
-"""Who may use the HTTP API, where the gateway has a file of tokens: OpenAI's clients show theirs as their API key."""
+"""Admit HTTP requests, and end admitted ones with an error when their token is revoked or the gateway stops."""
 
 from __future__ import annotations
 
-from starlette.datastructures import Headers
+import asyncio
+from collections.abc import Awaitable
+from typing import Final
+
 from starlette.responses import Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed, NotIdentified, RoostError
-from roost.gateway.openai.naming import request_id_of
+from roost.gateway.open_requests import OpenRequest, OpenRequests
+from roost.gateway.openai.authentication import HttpAuthenticator
+from roost.gateway.openai.naming import header, request_id_of
+from roost.gateway.openai.pages import AllowedOrigins
 from roost.gateway.openai.refusals import refusal_of
-from roost.service.access.callers import Caller, caller
-from roost.service.access.roles import roles_for
-from roost.service.access.tokens import KnownTokens
+from roost.service.access.callers import caller, token_in
+from roost.service.addresses import join
+from roost.service.logs import get_logger
 
-AS_IF: str = "/roost.v1.Inference/Chat"  # whoever may call this may use the whole API
-OPEN_PATHS: frozenset[str] = frozenset({"/health", "/healthz", "/"})  # for whoever looks after the process
+OPEN_PATHS: Final = frozenset({"/health", "/healthz", "/"})  # probes have no credentials
+TOKEN_POLL_S: Final = 1.0
+MAX_LOGGED_CHARACTERS: Final = 200  # of a value that the client chose
 
 
-class TokenGate:
-    """The application, for callers whose token is known and has a role that runs requests."""
+class HttpGate:
+    """ASGI middleware: check the origin, identify the caller, then run the request as an interruptible one."""
 
-    def __init__(self, application: ASGIApp, tokens: KnownTokens) -> None:
+    def __init__(self, application: ASGIApp, origins: AllowedOrigins, authenticator: HttpAuthenticator, requests: OpenRequests) -> None:
         self._application = application
-        self._tokens = tokens
+        self._origins = origins
+        self._authenticator = authenticator
+        self._requests = requests
+        self._authorizations: dict[OpenRequest, str] = {}  # of the open requests that a token admitted
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        who = self._who(scope) if scope["type"] == "http" and scope["path"] not in OPEN_PATHS else None
-        if not isinstance(who, RoostError):
-            mark = caller.set(who)
+        if scope["type"] != "http" or (scope["path"] in OPEN_PATHS and not header(scope, b"origin")):
+            await self._application(scope, receive, send)
+            return
+        response = _ResponseProgress(send)
+        try:
+            self._origins.check(scope)
+            if scope["path"] in OPEN_PATHS:
+                await self._application(scope, receive, send)
+            else:
+                await self._serve(scope, receive, response.send)
+        except RoostError as error:
+            if isinstance(error, NotIdentified | NotAllowed):
+                _log_rejection(scope, error)
+            await response.fail(scope, receive, error)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        identity, authorization = self._authenticator.identify(scope)
+        async with self._requests.track() as request:
+            mark = caller.set(identity)
+            if authorization:
+                self._authorizations[request] = authorization
             try:
                 await self._application(scope, receive, send)
             finally:
+                self._authorizations.pop(request, None)
                 caller.reset(mark)
-            return
-        told = refusal_of(who)
-        headers = {"x-request-id": request_id_of(scope), **{name.decode(): value.decode() for name, value in told.headers()}}
-        await Response(told.body(), told.status, headers, "application/json")(scope, receive, send)
 
-    def _who(self, scope: Scope) -> Caller | RoostError:
-        who = self._tokens.caller(Headers(scope=scope).get("authorization", ""))
-        if who is None:
-            return NotIdentified()
-        return who if who.role in roles_for(AS_IF) else NotAllowed(str(who), "run requests")
+    async def watch_tokens(self) -> None:
+        """Interrupt the open requests of revoked tokens, until cancelled. A pass costs one table lookup per open request."""
+        while True:
+            await asyncio.sleep(TOKEN_POLL_S)
+            for request, authorization in self._authorizations.items():
+                try:
+                    self._authenticator.check_token(authorization)
+                except (NotIdentified, NotAllowed) as error:
+                    request.interrupt(error)
+
+
+class _ResponseProgress:
+    """Record how much of a response was sent, which decides how an error can still be reported."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._has_started = False
+        self._is_open_stream = False
+
+    def send(self, message: Message) -> Awaitable[None]:
+        """Forward the message. Stream chunks skip the bookkeeping, because there is one per token."""
+        return self._send(message) if message.get("more_body") else self._send_and_record(message)
+
+    async def _send_and_record(self, message: Message) -> None:
+        await self._send(message)
+        self._has_started = True
+        self._is_open_stream = header(message, b"content-type").startswith("text/event-stream") if "headers" in message else False
+
+    async def fail(self, scope: Scope, receive: Receive, error: RoostError) -> None:
+        """Send the error as the response, or as the last event of a stream that has started."""
+        refusal = refusal_of(error)
+        if self._is_open_stream:
+            await self._send({"type": "http.response.body", "body": refusal.event()})
+        elif not self._has_started:
+            headers = {"x-request-id": request_id_of(scope), **{name.decode(): value.decode() for name, value in refusal.headers()}}
+            await Response(refusal.body(), refusal.status, headers, "application/json")(scope, receive, self._send)
+
+
+def _log_rejection(scope: Scope, error: NotIdentified | NotAllowed) -> None:
+    """Log the event and fields that gRPC rejections have. Neither the token nor the query string is logged."""
+    unidentified = "unknown token" if token_in(header(scope, b"authorization")) else "nobody"
+    get_logger().warning(
+        "call_refused",
+        method=f"{scope['method']} {scope['path']}"[:MAX_LOGGED_CHARACTERS],
+        caller=error.caller if isinstance(error, NotAllowed) else unidentified,
+        peer=join(*scope["client"]) if scope.get("client") else "unknown",
+        status=refusal_of(error).status,
+    )

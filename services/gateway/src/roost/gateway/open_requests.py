@@ -1,0 +1,99 @@
+"""Track open HTTP requests and gRPC calls, so that shutdown or a revoked token can end them with an error."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+
+from roost.cluster.errors import RoostError, ServerStopping
+from roost.gateway.generations import NAME
+from roost.service.interceptors import Behaviour, Context, WrappingInterceptor
+
+
+class OpenRequest:
+    """A handle on one running request."""
+
+    def __init__(self, timeout: asyncio.Timeout) -> None:
+        self._timeout = timeout
+        self.error: RoostError | None = None
+
+    def interrupt(self, error: RoostError) -> None:
+        """Cancel the request's work and raise `error` from its `track` block. Only the first call has an effect."""
+        if self.error is None:
+            self.error = error
+            self._timeout.reschedule(0)  # in the past: expires in the next iteration of the event loop
+
+
+class OpenRequests:
+    """The requests that are running now, on all of the gateway's API ports."""
+
+    def __init__(self) -> None:
+        self._open: set[OpenRequest] = set()
+        self._draining: set[OpenRequest] = set()
+        self._drained = asyncio.Event()
+        self._is_closed = False
+
+    @contextlib.asynccontextmanager
+    async def track(self) -> AsyncIterator[OpenRequest]:
+        """Run the block as an interruptible request. Raises the error of an interruption, or ServerStopping after `drain`."""
+        if self._is_closed:
+            raise ServerStopping(NAME)
+        timeout = asyncio.timeout(None)
+        request = OpenRequest(timeout)
+        try:
+            async with timeout:
+                with self._registered(request):
+                    yield request
+        except TimeoutError:
+            if request.error is None:
+                raise
+            raise request.error from None
+
+    @contextlib.contextmanager
+    def _registered(self, request: OpenRequest) -> Iterator[None]:
+        self._open.add(request)
+        try:
+            yield
+        finally:
+            self._open.discard(request)
+            self._draining.discard(request)
+            if not self._draining:
+                self._drained.set()
+
+    async def drain(self, grace_s: float) -> int:
+        """Wait up to `grace_s` for the requests that are open now, then interrupt all that remain. Return how many were interrupted."""
+        self._draining = set(self._open)
+        self._drained.clear()
+        if self._draining:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(grace_s):
+                    await self._drained.wait()
+        self._is_closed = True
+        for request in self._open:
+            request.interrupt(ServerStopping(NAME))
+        return len(self._open)
+
+
+class TrackingInterceptor(WrappingInterceptor):
+    """Track gRPC calls. Health and reflection streams are not tracked: they must not delay shutdown."""
+
+    def __init__(self, requests: OpenRequests) -> None:
+        super().__init__()
+        self._requests = requests
+
+    def around(self, method: str, behaviour: Behaviour) -> Behaviour:
+        if method.startswith("/grpc."):
+            return behaviour
+
+        async def tracked(request: object, context: Context) -> object:
+            async with self._requests.track():
+                try:
+                    return await behaviour(request, context)
+                except BaseExceptionGroup as group:
+                    # A cancelled write closes the handler's generator. A TaskGroup in it reports that as a failure.
+                    if group.split(GeneratorExit)[1] is not None:
+                        raise
+                    raise asyncio.CancelledError from None
+
+        return tracked

@@ -1,0 +1,58 @@
+"""Identify HTTP callers by bearer token (the OpenAI API key) or client certificate, and check their role."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.types import Scope
+
+from roost.cluster.errors import NotAllowed, NotIdentified
+from roost.gateway.listening import CERTIFICATE_NAMES
+from roost.gateway.openai.naming import header
+from roost.service.access.callers import Caller, of_certificate, token_in
+from roost.service.access.guard import AccessTerms
+from roost.service.access.roles import Role, roles_for
+from roost.service.access.tokens import PREFIX, KnownTokens
+
+EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
+
+
+class HttpAuthenticator:
+    """Apply the gateway's `--tokens` and `--tls-authority` to HTTP requests. With both set, either credential is enough."""
+
+    def __init__(self, terms: AccessTerms) -> None:
+        """Raise CannotStart if the tokens file cannot be read."""
+        self._terms = terms
+        self._tokens = None if terms.tokens is None else KnownTokens(terms.tokens)
+
+    def identify(self, scope: Scope) -> tuple[Caller | None, str]:
+        """Return the caller, and the Authorization header if a token identified the caller (else an empty string).
+
+        The caller is None if the gateway requires no credentials. Raises NotIdentified, NotAllowed.
+        """
+        if self._tokens is None and not self._terms.has_certificates:
+            return None, ""
+        if self._tokens is not None:
+            authorization = header(scope, b"authorization")
+            if (found := self._tokens.caller(authorization)) is not None:
+                return _authorized(found), authorization
+            # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
+            if token_in(authorization).startswith(PREFIX):
+                raise NotIdentified
+        names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
+        if names is None:
+            raise NotIdentified
+        return _authorized(of_certificate(names, self._terms.trust_domain) or Caller(Role.CLIENT)), ""
+
+    def check_token(self, authorization: str) -> None:
+        """Raise NotIdentified if the token has been revoked, NotAllowed if its role may no longer run requests."""
+        found = None if self._tokens is None else self._tokens.caller(authorization)
+        if found is None:
+            raise NotIdentified
+        _authorized(found)
+
+
+def _authorized(caller: Caller) -> Caller:
+    if caller.role not in roles_for(EQUIVALENT_RPC):
+        raise NotAllowed(str(caller), "run requests")
+    return caller
