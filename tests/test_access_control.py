@@ -268,7 +268,7 @@ async def test_idle_schedule_and_report_streams_end_when_their_token_is_revoked(
         scheduling = scheduler_pb2_grpc.SchedulerStub(channel).ScheduleStream()
         await scheduling.initial_metadata()
         reporting = coordinator_pb2_grpc.CoordinatorStub(channel).Connect()
-        report = messages_pb2.WorkerLoadReport(node_id="extra", epoch=1, sequence=1, slots=1, is_draining=True)
+        report = messages_pb2.WorkerLoadReport(node_id="extra", epoch=1, sequence=1, slots=1, draining=True)
         await reporting.write(coordinator_pb2.ConnectRequest(report=report))
         assert await reporting.read()
         cluster.write_tokens(without="ada")

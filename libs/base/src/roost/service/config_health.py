@@ -5,8 +5,9 @@ Health checks need no credentials, so `roost doctor` sees a broken tokens file e
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterable, Collection
+from contextlib import aclosing
+from typing import Final, cast
 
 from grpc_health.v1 import health_pb2
 
@@ -17,13 +18,33 @@ HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 HEALTH_SERVICES: Final = {"roost.config.tokens": "tokens", "roost.config.tenants": "tenants"}  # service name -> kind of file
 
 
+class _ConfigCheck(Exception):
+    """The request names a config file, so the standard health servicer must not handle it."""
+
+    def __init__(self, kind: str) -> None:
+        super().__init__(kind)
+        self.kind = kind
+
+
 def with_config_health(check: Behaviour, kinds: Collection[str]) -> Behaviour:
     """Extend Health/Check with a service for each of the server's `kinds` of file: NOT_SERVING while that file is broken."""
 
-    async def checked(request: object, context: Context) -> object:
-        kind = HEALTH_SERVICES.get(request.service, "") if isinstance(request, health_pb2.HealthCheckRequest) else ""
-        if kind not in kinds:
-            return await check(request, context)
-        return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(kind) else "SERVING")
+    def intercept(request: object) -> object:
+        kind = HEALTH_SERVICES.get(cast("health_pb2.HealthCheckRequest", request).service, "")
+        if kind in kinds:
+            raise _ConfigCheck(kind)
+        return request
 
-    return checked
+    async def intercept_stream(requests: AsyncIterable[object]) -> AsyncGenerator[object, None]:
+        async with aclosing(cast("AsyncGenerator[object, None]", aiter(requests))) as incoming:
+            async for request in incoming:
+                yield intercept(request)
+
+    async def checked(request: object, context: Context) -> object:
+        try:
+            # Behind grpcio, `roost.service.reception` receives unary requests as streams, and reads them inside `check`.
+            return await check(intercept_stream(request) if isinstance(request, AsyncIterable) else intercept(request), context)
+        except _ConfigCheck as asked:
+            return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(asked.kind) else "SERVING")
+
+    return checked if kinds else check
