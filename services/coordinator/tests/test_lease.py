@@ -132,3 +132,57 @@ def test_what_is_no_pod_is_told_so(tmp_path: Path) -> None:
         server_of_pod({}, account_in(tmp_path))
     found = server_of_pod({"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "6443"}, account_in(tmp_path))
     assert found.leases == "https://[fd00::1]:6443/apis/coordination.k8s.io/v1/namespaces/roost/leases"
+
+
+@pytest.mark.parametrize("call_s", [1.2, 2.0])
+async def test_a_term_outlasts_slow_api_calls(api: ApiServerStandIn, clock: Clock, tmp_path: Path, call_s: float) -> None:
+    leading: list[bool] = []
+
+    class SlowServer(ApiServer):
+        def ask(self, method: str, url: str, body: Any = None) -> Any:
+            clock.now += call_s
+            leading.append(slow.leadership.is_leading)
+            return super().ask(method, url, body)
+
+    slow = Candidate("one", clock, SlowServer(f"http://127.0.0.1:{api.server_port}", account_in(tmp_path)))
+    assert await slow.turn()
+    term = slow.leadership.check()
+    leading.clear()
+    for _ in range(5):
+        await slow.turn()
+    assert all(leading)
+    assert slow.leadership.check() == term
+
+
+async def test_a_response_that_takes_over_a_second_is_used(api: ApiServerStandIn, one: Candidate) -> None:
+    api.lock.acquire()  # holds up writes
+    asyncio.get_running_loop().call_later(1.2, api.lock.release)
+    assert await one.turn()
+
+
+async def test_a_deleted_lease_is_not_taken_while_its_holder_may_lead(
+    api: ApiServerStandIn, clock: Clock, one: Candidate, other: Candidate
+) -> None:
+    one.leadership.observe(10**17)  # far ahead of every clock
+    assert await one.turn()
+    term = one.leadership.check()
+    assert not await other.turn()
+    api.leases.clear()
+    assert not await other.turn()
+    clock.now += LEASE_S
+    assert await other.turn()
+    assert other.leadership.check() > term > 10**17
+
+
+async def test_only_the_holder_can_outbid_a_term_that_a_worker_knows(clock: Clock, one: Candidate, other: Candidate) -> None:
+    assert await one.turn()
+    stale = one.leadership.check()
+    one.leadership.observe(10**17)
+    assert one.leadership.check() == stale
+    assert not await other.turn()
+    clock.now += LEASE_S
+    assert await other.turn()
+    assert not await one.turn()
+    other.leadership.observe(10**17)
+    assert await other.turn()
+    assert other.leadership.check() > 10**17

@@ -152,7 +152,7 @@ def _build(
     terms = Terms(f"c{epoch:x}", settings.policy, can_tell=True, aging_s=settings.aging_s, plans=plans_named(settings.plans))
     decider = Decider(view, terms, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
     leadership = Leadership(time.monotonic, is_alone=settings.is_alone)
-    streams = WorkerStreams(terms.decider, leadership.check)
+    streams = WorkerStreams(terms.decider, leadership.check, leadership.observe)
     errands = Errands(timeout_s=settings.command_timeout_s, log=log)
     taps: list[Tap] = [metrics, LivesTap(log, ends_streams(streams))]
     if recorded is not None:
@@ -194,7 +194,7 @@ def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int)
         return (LeaseElection(server_of_pod(os.environ), settings.kubernetes_lease, leadership, name, clock=time.monotonic),)
     if not settings.etcd_servers:
         return ()
-    return (Election(settings.etcd_servers, leadership, name, tls=settings.etcd_tls, clock=time.monotonic),)
+    return (Election(settings.etcd_servers, leadership, name, tls=settings.etcd_tls, clock=time.monotonic, key=settings.etcd_key.encode()),)
 
 
 async def _tell_who_decides(server: RpcServer, stop: StopSignal, parts: _Parts) -> None:

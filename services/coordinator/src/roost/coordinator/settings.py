@@ -11,6 +11,7 @@ from pydantic import Field, ValidationInfo, field_validator
 from pydantic_settings import SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
+from roost.coordinator.lease.election import KEY
 from roost.placement.dispatcher import AGING_S
 from roost.placement.plans.registry import DEFAULT_PLANS, plan_names, plans_named
 from roost.placement.records import DEFAULT_CAPACITY
@@ -41,6 +42,12 @@ class CoordinatorSettings(ServiceSettings):
         max_length=4096,
         description="HOST:PORT of etcd's servers, with commas, through which several coordinators agree which of them decides; empty: this "
         "one is alone",
+    )
+    etcd_key: str = Field(
+        default=KEY.decode(),
+        min_length=1,
+        max_length=512,
+        description="etcd key for leader election; the same for all coordinators of a cluster, different for clusters that share an etcd",
     )
     etcd_authority: Path | None = Field(
         default=None,

@@ -1,8 +1,11 @@
 """Agrees with other coordinators through etcd on one that decides: who holds the key leads for as long as its lease is kept alive.
 
 Each turn keeps the lease alive and tries to take the key, so whatever was lost on the way is mended by the next one. Between its turns one
-that follows looks whether the key is free. The term is the revision at which the key was taken: it rises with each leader. Lost servers of
-etcd do not end a term before its time.
+that follows looks whether the key is free. Lost servers of etcd do not end a term before its time.
+
+The term is the revision at which the key was created, plus an offset stored at KEY/term-offset. Revisions go back when etcd comes back
+empty or from a backup. The leader then raises the offset until its term exceeds every term seen. That write succeeds only while it holds
+the key, so a stale leader cannot raise its term.
 """
 
 from __future__ import annotations
@@ -21,13 +24,14 @@ from roost.service.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import etcd_pb2, etcd_pb2_grpc
 
-KEY: Final = b"/roost/leader"
+KEY: Final = b"/roost/leader"  # the default of --etcd-key
+OFFSET_SUFFIX: Final = b"/term-offset"
 LEASE_S: Final = 2  # how long the others wait for a leader that is silent; etcd grants no shorter ones
 MARGIN_S: Final = 0.2  # a leader stops that much earlier: decisions take time, and clocks differ in their pace
 TURN_S: Final = 0.4
 LOOK_S: Final = 0.1  # a look writes nothing in etcd, as a turn does
 ANSWER_S: Final = 0.5  # of one question to etcd
-SEE: Final = etcd_pb2.RequestOp(request_range=etcd_pb2.RangeRequest(key=KEY))
+MAX_ANSWER_S: Final = LEASE_S - MARGIN_S  # a later response cannot extend the term
 
 log = get_logger()
 
@@ -36,8 +40,20 @@ class Election:
     """State: our lease, and since when it is certainly alive. `name` is what the others call this coordinator."""
 
     def __init__(
-        self, servers: Sequence[str], leadership: Leadership, name: str, *, tls: TlsFiles | None, clock: Callable[[], float]
+        self,
+        servers: Sequence[str],
+        leadership: Leadership,
+        name: str,
+        *,
+        tls: TlsFiles | None,
+        clock: Callable[[], float],
+        key: bytes = KEY,
     ) -> None:
+        self._key = key
+        self._offset_key = key + OFFSET_SUFFIX
+        self._timeout_s = ANSWER_S
+        self._timeouts = 0  # in a row
+        self._acquired = (0, 0)  # lease and revision of the key when this coordinator last led
         self._servers = servers
         self._leadership = leadership
         self._name = name.encode()
@@ -56,6 +72,8 @@ class Election:
                         await self._rest(channel)
                 except grpc.aio.AioRpcError as error:
                     self._say(f"{server}: {error.code().name} {error.details()}")
+                    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                        self._timed_out()
                 except asyncio.CancelledError:
                     await self._give_way(channel)
                     raise
@@ -64,47 +82,64 @@ class Election:
     async def _turn(self, channel: grpc.aio.Channel) -> None:
         asked_at = self._clock()
         lasts_s = await self._kept_alive_s(channel)
-        holder = await self._take_or_see(channel)
+        holder, term = await self._put_if(channel, 0, etcd_pb2.PutRequest(key=self._key, value=self._name, lease=self._lease))
         self._said.clear()
+        self._timeouts = 0
+        self._timeout_s = min(MAX_ANSWER_S, max(ANSWER_S, 2 * (self._clock() - asked_at)))
+        is_new = (holder.lease, holder.create_revision) != self._acquired
+        highest = self._leadership.highest_term
+        is_raised = holder.lease == self._lease and (term <= highest if is_new else term < highest)
+        if is_raised:
+            offset = etcd_pb2.PutRequest(key=self._offset_key, value=b"%d" % (highest + 1 - holder.create_revision))
+            holder, term = await self._put_if(channel, holder.create_revision, offset)
         if holder.lease == self._lease:
-            if not self._leadership.is_leading:
-                log.info("leading", term=holder.create_revision)
-            self._leadership.lead(holder.create_revision, asked_at + lasts_s - MARGIN_S)
+            if is_new or is_raised or not self._leadership.is_leading:
+                log.info("leading", term=term)
+            self._acquired = holder.lease, holder.create_revision
+            self._leadership.lead(term, asked_at + lasts_s - MARGIN_S)
         else:
+            self._leadership.observe(term)
             self._leadership.follow(holder.value.decode(errors="replace"))
+
+    def _timed_out(self) -> None:
+        """Double the call timeout once every server has missed it: etcd, or this machine, is slow rather than down."""
+        self._timeouts += 1
+        if self._timeouts % len(self._servers) == 0:
+            self._timeout_s = min(MAX_ANSWER_S, 2 * self._timeout_s)
 
     async def _rest(self, channel: grpc.aio.Channel) -> None:
         """Until the next turn, which comes at once when nobody leads any more."""
         for _ in range(round(TURN_S / LOOK_S)):
             await asyncio.sleep(LOOK_S)
-            if not self._leadership.is_leading and not await self._ask(channel, etcd_pb2.TxnRequest(success=[SEE])):
+            if not self._leadership.is_leading and await self._is_free(channel):
                 return
 
     async def _kept_alive_s(self, channel: grpc.aio.Channel) -> float:
         """For how long the lease lives from now on; another one where it has ended."""
         stub = etcd_pb2_grpc.LeaseStub(channel)
         if self._lease:
-            call = stub.LeaseKeepAlive(timeout=ANSWER_S)
+            call = stub.LeaseKeepAlive(timeout=self._timeout_s)
             await call.write(etcd_pb2.LeaseKeepAliveRequest(ID=self._lease))
             answer = await call.read()
             call.cancel()
             if isinstance(answer, etcd_pb2.LeaseKeepAliveResponse) and answer.TTL > 0:
                 return float(answer.TTL)
-        granted = await stub.LeaseGrant(etcd_pb2.LeaseGrantRequest(TTL=LEASE_S), timeout=ANSWER_S)
+        granted = await stub.LeaseGrant(etcd_pb2.LeaseGrantRequest(TTL=LEASE_S), timeout=self._timeout_s)
         self._lease = granted.ID
         return float(granted.TTL)
 
-    async def _take_or_see(self, channel: grpc.aio.Channel) -> etcd_pb2.KeyValue:
-        """The key, which is ours from now on if nobody had it."""
-        is_free = etcd_pb2.Compare(target=etcd_pb2.Compare.CREATE, result=etcd_pb2.Compare.EQUAL, key=KEY, create_revision=0)
-        take = etcd_pb2.RequestOp(request_put=etcd_pb2.PutRequest(key=KEY, value=self._name, lease=self._lease))
-        return (await self._ask(channel, etcd_pb2.TxnRequest(compare=[is_free], success=[take, SEE], failure=[SEE])))[0]
+    async def _put_if(self, channel: grpc.aio.Channel, revision: int, put: etcd_pb2.PutRequest) -> tuple[etcd_pb2.KeyValue, int]:
+        """Write `put` if the leader key was created at `revision` (0: is absent). Return the leader key and its term afterwards."""
+        guard = etcd_pb2.Compare(target=etcd_pb2.Compare.CREATE, result=etcd_pb2.Compare.EQUAL, key=self._key, create_revision=revision)
+        reads = [_read(self._key), _read(self._offset_key)]
+        request = etcd_pb2.TxnRequest(compare=[guard], success=[etcd_pb2.RequestOp(request_put=put), *reads], failure=reads)
+        answer = await etcd_pb2_grpc.KVStub(channel).Txn(request, timeout=self._timeout_s)
+        holder, offset = (next(iter(each.response_range.kvs), etcd_pb2.KeyValue()) for each in answer.responses[-2:])
+        return holder, holder.create_revision + (int(offset.value) if offset.value.isdigit() else 0)
 
-    @staticmethod
-    async def _ask(channel: grpc.aio.Channel, request: etcd_pb2.TxnRequest) -> Sequence[etcd_pb2.KeyValue]:
-        """The key as it is after that; nothing where nobody has it."""
-        answer = await etcd_pb2_grpc.KVStub(channel).Txn(request, timeout=ANSWER_S)
-        return answer.responses[-1].response_range.kvs
+    async def _is_free(self, channel: grpc.aio.Channel) -> bool:
+        answer = await etcd_pb2_grpc.KVStub(channel).Txn(etcd_pb2.TxnRequest(success=[_read(self._key)]), timeout=self._timeout_s)
+        return not answer.responses[0].response_range.kvs
 
     async def _give_way(self, channel: grpc.aio.Channel) -> None:
         self._leadership.follow("")
@@ -117,3 +152,7 @@ class Election:
         if why not in self._said:
             self._said.add(why)
             log.warning("etcd_not_reached", why=why)
+
+
+def _read(key: bytes) -> etcd_pb2.RequestOp:
+    return etcd_pb2.RequestOp(request_range=etcd_pb2.RangeRequest(key=key))

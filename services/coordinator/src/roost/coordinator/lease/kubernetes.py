@@ -9,6 +9,7 @@ whole cluster, and stalls: so a Lease lasts longer than one of etcd.
 from __future__ import annotations
 
 import asyncio
+import http.client
 import json
 import ssl
 import urllib.error
@@ -27,10 +28,10 @@ from roost.service.addresses import join
 from roost.service.logs import get_logger
 from roost.service.startup import CannotStart
 
-LEASE_S: Final = 3  # how long the others wait for a leader that is silent
+LEASE_S: Final = 8  # how long the others wait for a leader that is silent
 MARGIN_S: Final = 0.5  # a leader stops that much earlier: decisions take time, and clocks differ in their pace
 TURN_S: Final = 0.8
-ANSWER_S: Final = 1.0  # of one question to the API server
+ANSWER_S: Final = 3.0  # timeout of one API call; a term outlasts 2 timeouts in a row
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # where each pod finds its own, if it is to have one
 
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -61,6 +62,8 @@ class ApiServer:
         except urllib.error.HTTPError as refusal:
             with refusal:
                 return refusal.code, {}
+        except http.client.HTTPException as error:
+            raise ValueError(f"the API server's response is incomplete: {error!r}") from error
 
 
 def server_of_pod(environment: Mapping[str, str], account: Path = ACCOUNT) -> ApiServer:
@@ -88,40 +91,41 @@ class LeaseElection:
         """Takes part until it is cancelled, and then gives way at once."""
         try:
             while True:
+                next_turn_at = self._clock() + TURN_S
                 try:
                     await self.turn()
                     self._said.clear()
                 except (OSError, ValueError) as error:
                     self._say(str(error) or type(error).__name__)
-                await asyncio.sleep(TURN_S)
+                await asyncio.sleep(max(0.0, next_turn_at - self._clock()))
         finally:
             await self._give_way()
 
     async def turn(self) -> None:
         """Renews the Lease, takes one that is free, or sees who has it. Raises OSError, ValueError."""
-        asked_at = self._clock()
         status, lease = await self._ask("GET", f"/{self._lease}")
-        if status == HTTPStatus.NOT_FOUND:
-            metadata = {"name": self._lease}
-            new = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": self._taken({})}
-            self._heed(*await self._ask("POST", "", new), asked_at)
-            return
-        check(status)
-        if lease != self._seen:
-            self._seen, self._seen_at = lease, self._clock()
-        spec = table(lease.get("spec"))
+        is_missing = status == HTTPStatus.NOT_FOUND
+        if not is_missing:
+            check(status)
+            if lease != self._seen:
+                self._seen, self._seen_at = lease, self._clock()
+        spec = table(self._seen.get("spec"))  # the holder of a deleted Lease still leads until that Lease would have expired
+        self._leadership.observe(_term_of(spec))
         holder = str(spec.get("holderIdentity") or "")
         if holder not in ("", self._name) and self._clock() < self._seen_at + float(str(spec.get("leaseDurationSeconds") or LEASE_S)):
             self._leadership.follow(holder)
             return
-        is_renewed = holder == self._name and self._leadership.is_leading
+        asked_at = self._clock()
+        if is_missing:
+            new = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": self._lease}, "spec": self._taken({})}
+            self._heed(*await self._ask("POST", "", new), asked_at)
+            return
+        is_renewed = holder == self._name and self._leadership.is_leading and _term_of(spec) >= self._leadership.highest_term
         wanted = {**spec, "renewTime": written(datetime.now(UTC))} if is_renewed else self._taken(spec)
         self._heed(*await self._ask("PUT", f"/{self._lease}", {**lease, "spec": wanted}), asked_at)
 
     def _taken(self, before: Table) -> Table:
-        now, last = datetime.now(UTC), before.get("acquireTime")
-        if isinstance(last, str):
-            now = max(now, datetime.fromisoformat(last) + timedelta(microseconds=1))
+        now = max(datetime.now(UTC), EPOCH + timedelta(microseconds=self._leadership.highest_term + 1))
         changes = before.get("leaseTransitions")
         return {
             "holderIdentity": self._name,
@@ -133,14 +137,12 @@ class LeaseElection:
 
     def _heed(self, status: int, lease: Table, asked_at: float) -> None:
         """What came of our own write."""
-        if status == HTTPStatus.CONFLICT:  # another one was faster
-            self._leadership.follow("")
+        if status == HTTPStatus.CONFLICT:  # a rival's write, or a timed-out one of ours that landed late: the next turn reads which
             return
         check(status)
         self._seen, self._seen_at = lease, self._clock()
-        taken_at = datetime.fromisoformat(str(table(lease.get("spec")).get("acquireTime")))
-        term = (taken_at - EPOCH) // timedelta(microseconds=1)
-        if not self._leadership.is_leading:
+        term = _term_of(table(lease.get("spec")))
+        if not self._leadership.is_leading or term > self._leadership.highest_term:
             log.info("leading", term=term)
         self._leadership.lead(term, asked_at + LEASE_S - MARGIN_S)
 
@@ -160,6 +162,12 @@ class LeaseElection:
         if why not in self._said:
             self._said.add(why)
             log.warning("lease_not_reached", why=why)
+
+
+def _term_of(spec: Table) -> int:
+    """Return a Lease's acquire time in microseconds since 1970, or 0 if it has none."""
+    acquired = spec.get("acquireTime")
+    return (datetime.fromisoformat(acquired) - EPOCH) // timedelta(microseconds=1) if isinstance(acquired, str) else 0
 
 
 def check(status: int) -> None:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Final
 
 from roost.cluster.errors import NotLeading
+
+MAX_TERM: Final = 2 * 10**17  # a Kubernetes Lease stores the term as microseconds since 1970, up to the year 9999
 
 
 class Leadership:
@@ -20,6 +23,17 @@ class Leadership:
         self._until = math.inf if is_alone else -math.inf
         self._term = 0
         self._leader = ""
+        self._highest_term = 0
+
+    @property
+    def highest_term(self) -> int:
+        """The highest term seen from any source. A new term must exceed it, even if the election's store has lost its data."""
+        return self._highest_term
+
+    def observe(self, term: int) -> None:
+        """Record a term that another coordinator has used. This never changes the term of commands: only the election does."""
+        if term <= MAX_TERM:
+            self._highest_term = max(self._highest_term, term)
 
     @property
     def is_leading(self) -> bool:
@@ -34,6 +48,7 @@ class Leadership:
     def lead(self, term: int, until: float) -> None:
         """The others have agreed to that."""
         self._term, self._until, self._leader = term, until, ""
+        self.observe(term)
 
     def follow(self, leader: str) -> None:
         """Somebody else leads, or nobody does."""
