@@ -335,3 +335,22 @@ async def test_a_caller_that_leaves_while_progress_is_told_frees_everything() ->
             await task
         assert reader.writes_at_once == 0
         assert here.here.runtime.core.slots.busy == 0
+
+
+async def test_a_request_gets_heartbeats_during_a_slow_source_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with post() as here:
+        checking, checked = asyncio.Event(), asyncio.Event()
+
+        async def check(_: object) -> None:
+            checking.set()
+            await checked.wait()
+
+        monkeypatch.setattr(here.here.engine, "check", check)
+        task, reader = here.begin(max_tokens=1, generation_id=G)
+        await checking.wait()
+        await here.pass_time(SILENCE_S)
+        before_acceptance = reader.kinds
+        checked.set()
+        await task
+        assert before_acceptance == ["progress"]
+        assert reader.kinds[1] == "accepted"

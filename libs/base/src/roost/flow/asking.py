@@ -27,6 +27,10 @@ class Asking(Generic[TargetT]):
         self._begin()
         self._patience_s = self._first_patience_s()
 
+    def another(self) -> Asking[TargetT]:
+        """Return an independent round through the same schedulers."""
+        return Asking(self._deciders, self._terms)
+
     def _begin(self) -> None:
         self._round = self._deciders.order()
         self._asked = 0

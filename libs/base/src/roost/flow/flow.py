@@ -18,9 +18,10 @@ from roost.flow.effects import Ask, Call, Effect, Emit, Fail, GoOn, Pause, Targe
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted
 from roost.flow.heard import Decided, DecisionT, Declined, Heard, Lost, Refused, Unreachable
 from roost.flow.setbacks import Setback, Setbacks
-from roost.flow.steps import Accepted, Completed, Progress, Resumed, ResumePolicy, Started, Token
+from roost.flow.silence_limit import SilenceLimit
+from roost.flow.steps import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
 from roost.flow.table import Act, Happening, State, row_of
-from roost.flow.terms import MAX_RESUMES, RETURN_S, Terms
+from roost.flow.terms import MAX_RESUMES, MIN_SILENCE_S, RETURN_S, Terms
 from roost.flow.told import Tale
 from roost.placement.rng import Rng
 
@@ -31,6 +32,7 @@ _NOBODY: Final[frozenset[str]] = frozenset()
 _OVER: Final = frozenset({State.DONE, State.FAILED})
 _PAUSES: Final = frozenset({State.WAITING, State.RESUMING})
 _TAKEN: Final = frozenset({State.ACCEPTED, State.STREAMING})
+_CALLED: Final = _TAKEN | {State.CALLING}
 _METHODS: Final[Mapping[Act, str]] = {act: f"_{act.name.lower()}" for act in Act}  # each deed is the method of its name
 _HAPPENINGS: Final[Mapping[type, Happening]] = {
     Decided: Happening.DECIDED,
@@ -66,6 +68,7 @@ class Flow(Generic[TargetT, DecisionT]):
         "_rng",
         "_served_s",
         "_setbacks",
+        "_silence",
         "_tale",
         "_terms",
         "attempt",
@@ -102,6 +105,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._is_watched = False  # the worker that has it speaks every second, if only to say that there is no token
         self._lost_worker = ""  # the last that told tokens
         self._heard_at = now  # when who has it was last heard, or listened to
+        self._silence = SilenceLimit(terms.silence_s)
         self._cause: RoostError | None = None  # of the last pause, where it was the deciders
 
     @property
@@ -125,6 +129,8 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def hear(self, heard: Heard[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
         """Something happened: what is to be done now, in place of what was being done (but `Emit`: it goes on). Raises NoRow."""
+        if now - self._heard_at > MIN_SILENCE_S and self._is_watched and self.state in _CALLED:
+            self._silence.observe(now - self._heard_at)
         self._heard_at = now
         if self.state is State.ASKING and type(heard) is not Unreachable:
             self._asking.answered(now)
@@ -146,19 +152,62 @@ class Flow(Generic[TargetT, DecisionT]):
             return self._pause_until
         if self.state is State.ASKING:
             return min(self.deadline, self._heard_at + self._asking.answer_s)
-        if self._is_watched and self.state in _TAKEN:
-            return min(self.deadline, self._heard_at + self._terms.silence_s)
+        if (self._is_watched and self.state in _TAKEN) or self.state is State.CALLING:
+            return min(self.deadline, self._heard_at + self._silence.seconds)
         return self.deadline
 
     def handle_timer(self, now: float) -> Effect[TargetT, DecisionT]:
-        """The time of `next_timer` has come."""
+        """The time of `next_timer` has come. If `is_timing_silence`, call this only once another worker exists, or at `give_up_at`."""
         if self.state in _PAUSES:
             return self._step(Happening.PAUSE_OVER, None, now)
         if self.next_timer() >= self.deadline or now >= self.deadline:
             return self._step(Happening.DEADLINE, None, now)
         if self.state is State.ASKING:
             return self._step(Happening.UNREACHABLE, Unreachable(self._asking.silent), now)
-        return self._step(Happening.LOST, Lost(f"it said nothing for {self._terms.silence_s:g} s"), now)
+        silent_s = now - self._heard_at
+        self._silence.observe(silent_s)  # the next worker may be just as busy
+        return self._step(Happening.LOST, Lost(f"it said nothing for {silent_s:.0f} s", Setback.SILENT), now)
+
+    # --- failover from a silent worker --------------------------------------------------------------
+
+    @property
+    def decision(self) -> DecisionT | None:
+        """The decision for the worker that was called last."""
+        return self._decision
+
+    @property
+    def is_timing_silence(self) -> bool:
+        """Whether `next_timer` is the called worker's silence limit."""
+        return self.state in _CALLED and self.next_timer() < self.deadline
+
+    @property
+    def give_up_at(self) -> float:
+        """When to leave the silent worker even if no other worker can take the request."""
+        return min(self.deadline, self._heard_at + self._silence.last_worker_s)
+
+    @property
+    def can_fail_over(self) -> bool:
+        """Whether the request would get another attempt if it left its worker now."""
+        setbacks, terms = self._setbacks, self._terms
+        made, most = (0, terms.max_attempts) if setbacks is None else (setbacks.made, setbacks.most)
+        if self.state is State.STREAMING:
+            return terms.resume is not ResumePolicy.NEVER and made + 1 < terms.max_attempts + MAX_RESUMES
+        return made + 1 < most
+
+    def unfit_for_failover(self, now: float) -> frozenset[str]:
+        """Return the silent worker and those that are no better. Workers left for silence count again after RETURN_S of this silence."""
+        assert self._decision is not None  # noqa: S101  # it was called
+        others = _NOBODY if self._setbacks is None else self._setbacks.unfit(with_silent=now < self._heard_at + RETURN_S)
+        return others | {self._decision.worker_id}
+
+    def scheduler_round(self) -> Asking[TargetT]:
+        """Return a new round through the schedulers, for requests beside the flow's own."""
+        return self._asking.another()
+
+    def knows_worker(self, excluded: frozenset[str]) -> bool:
+        """Whether a worker outside `excluded` could be called without a scheduler."""
+        made, most = (0, self._terms.max_attempts) if self._setbacks is None else (self._setbacks.made, self._setbacks.most)
+        return (self.state is State.STREAMING or made + 1 + ATTEMPTS_KEPT < most) and self._recall(excluded) is not None
 
     # --- what rows do -------------------------------------------------------------------------------
 
@@ -200,19 +249,21 @@ class Flow(Generic[TargetT, DecisionT]):
         previous = "" if self._setbacks is None else str(self._setbacks.failures[-1])
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
         left_s = max(LEAST_S, self.deadline - now)
-        answer_s, tale = min(left_s, self._terms.silence_s), self._tale
+        answer_s, tale = min(left_s, self._silence.seconds), self._tale
         return Call(heard.decision, self.attempt, previous, waited_s, answer_s, left_s, tale.seed, tale.told(now))
 
-    def _emit(self, heard: Heard[DecisionT] | None, _: float) -> Emit:
+    def _emit(self, heard: Heard[DecisionT] | None, _: float) -> Emit | GoOn:
         if type(heard) is Token:
             self._tale.tokens.append(heard)
             return Emit(heard)
         assert isinstance(heard, (Accepted, Progress, Completed))  # noqa: S101  # as the table says
         if type(heard) is Accepted:
             self._tale.accepted(heard)
-            self._is_watched = bool(heard.fingerprint) or heard.seed is not None  # older workers, which say neither, may be silent
+            self._is_watched |= bool(heard.fingerprint) or heard.seed is not None  # older workers, which say neither, may be silent
         elif type(heard) is Progress:
             self._asking.is_waiting = self._is_watched = True
+            if self.state is State.CALLING and heard.phase is Phase.UNKNOWN:
+                return GoOn()  # only a heartbeat: the worker may still reject the request, so a gateway must not send status 200 yet
         return Emit(heard)
 
     def _begin(self, heard: Heard[DecisionT] | None, _: float) -> Emit | GoOn:

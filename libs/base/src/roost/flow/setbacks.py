@@ -26,7 +26,8 @@ class Setback(enum.Enum):
 
     BUSY = "busy"  # its queue is full: it may take the request a moment later
     REFUSED = "refused"  # it takes no requests now (draining)
-    LOST = "lost"  # it was not reached, broke, or fell silent
+    LOST = "lost"  # it was not reached, or broke
+    SILENT = "silent"  # it sent nothing within the silence limit: it is frozen, or only short of CPU
     CANNOT_LOAD = "cannot load"  # its copy of the model does not load: it would fail again
     TOO_SMALL = "too small"  # its copy of the model, or its server, does not hold the request: another may
     CANNOT_GO_ON = "cannot go on"  # it does not continue what another one began, or not as exactly as is wanted
@@ -43,6 +44,7 @@ _SETBACKS: Final[Mapping[type[RoostError], Setback]] = {
 }
 _LASTING: Final = frozenset({Setback.CANNOT_LOAD, Setback.TOO_SMALL, Setback.CANNOT_GO_ON})
 _TOLD: Final = frozenset({Setback.CANNOT_LOAD, Setback.TOO_SMALL})  # in the worker's own words, where nobody else is left
+_NO_RESPONSE: Final = frozenset({Setback.LOST, Setback.SILENT})
 MOST_TOO_SMALL: Final = 2
 _OF_ITS_OWN: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # fields whose bounds are not the same everywhere
 
@@ -60,7 +62,7 @@ class Setbacks:
     Invariants: `made`, their number, never passes `most`; whoever is left out has failed since it was last let in.
     """
 
-    __slots__ = ("_busy", "_busy_wish_s", "_last_wish_s", "_others", "_own_error", "failures", "left_out", "most")
+    __slots__ = ("_busy", "_busy_wish_s", "_last_wish_s", "_latest", "_own_error", "failures", "left_out", "most")
 
     def __init__(self, most: int) -> None:
         self.most = most
@@ -70,7 +72,7 @@ class Setbacks:
         self._busy_wish_s: float | None = None
         self._last_wish_s = 0.0
         self._own_error: RoostError | None = None
-        self._others = 0  # failures that may pass
+        self._latest: dict[str, Setback] = {}  # each worker's latest failure, also after it was let in again
 
     @property
     def made(self) -> int:
@@ -104,14 +106,22 @@ class Setbacks:
     def worker_failed(self, failure: Failure, setback: Setback) -> None:
         """Leaves it out."""
         self.failures.append(failure)
-        self._others += setback not in _TOLD
+        self._latest[failure.who] = setback
         if len(self.left_out) < MAX_EXCLUDED:
             self.left_out[failure.who] = setback
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether all that failed did because they cannot load the model, or cannot hold the request."""
-        return self._own_error is not None and self._others == 0
+        """Whether each worker that failed cannot load the model or cannot hold the request, by its latest failure.
+
+        A worker that was lost or silent does not outweigh one that found the request invalid: the caller's mistake stays the caller's.
+        """
+        ignored = _NO_RESPONSE if isinstance(self._own_error, InvalidField) else frozenset()
+        return self._own_error is not None and _TOLD.issuperset(set(self._latest.values()) - ignored)
+
+    def unfit(self, *, with_silent: bool) -> frozenset[str]:
+        """Return the workers that would fail the request again, and optionally those that it has left for their silence."""
+        return frozenset(name for name, why in self.left_out.items() if why in _LASTING or (with_silent and why is Setback.SILENT))
 
     @property
     def is_stuck(self) -> bool:

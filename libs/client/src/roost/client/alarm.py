@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from types import TracebackType
 
 
@@ -11,9 +12,12 @@ class Alarm:
 
     State: the timer that is set, which may ring too early and is then set anew; the task that waits now, and until when. One waits at a
     time. Close it in the end.
+
+    When the time is up, `on_expiry` gets the function that interrupts the wait. It may call that at once, later, or never.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_expiry: Callable[[Callable[[], None]], None] = lambda interrupt: interrupt()) -> None:
+        self._on_expiry = on_expiry
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: asyncio.Task[object] | None = None
@@ -54,6 +58,10 @@ class Alarm:
         if self._loop.time() < self._until:
             self._set(self._until)
         else:
+            self._on_expiry(self._interrupt)
+
+    def _interrupt(self) -> None:
+        if self._waiting is not None and not self._is_over:
             self._is_over = True
             self._waiting.cancel()
 

@@ -197,8 +197,7 @@ class GenerationRun:
                     await failover.stop()
         finally:
             self._alarm.close()
-            if failover.task is not None:
-                await failover.stop()
+            await failover.stop()
             await self._end_doing()
 
     async def _end_doing(self) -> None:

@@ -14,6 +14,7 @@ from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.service.logs import get_logger
 from roost.worker.engines import border
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, NO_EMBEDDINGS, Engine
+from roost.worker.timeouts import scaled_timeout
 
 CHECK_TIMEOUT_S: Final = 30.0  # a vocabulary on a slow disk; servers have a limit of their own
 REMEMBERED_S: Final = 0.5  # how long a failure answers for the next who ask, so that they do not knock all at once; less than deciders wait
@@ -91,7 +92,7 @@ class Checks:
         if engine is None:
             return f"this worker has no engine named {spec.engine}"
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with scaled_timeout(CHECK_TIMEOUT_S):
                 await border.check(engine, spec)
         except ModelLoadFailed as error:
             return error.why

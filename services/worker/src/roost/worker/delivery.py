@@ -25,6 +25,7 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.progress import Progress
 from roost.worker.runtime import Runtime
 from roost.worker.states import States
+from roost.worker.timeouts import scaled_timeout
 
 LOOK_S: Final = 0.25  # how often the deliveries are looked at
 SILENCE_S: Final = 1.0  # of a stream, before it is told how the generation stands
@@ -169,7 +170,7 @@ class Deliveries:
         """The older run ends before this one begins. Raises NoCapacity if it does not."""
         older.end(StaleAttempt(older.request.attempt, attempt))
         try:
-            async with asyncio.timeout(self._handover_s):
+            async with scaled_timeout(self._handover_s):
                 await older.gone.wait()
         except TimeoutError:
             raise NoCapacity("the generation's older run has not ended yet", 1.0) from None
@@ -198,6 +199,8 @@ class Deliveries:
                 standing = self._runtime.standing(delivery.progress)
                 if standing is not None:
                     delivery.say_aside(standing_to_wire(standing), tasks)
+                elif delivery.request.generation_id:  # not accepted yet; callers without an id expect `accepted` first
+                    delivery.say_aside(Answer(progress=worker_pb2.Progress()), tasks)
 
     def _send_away(self, delivery: Delivery, now: float) -> None:
         """With its state, where its engine gives that away soon and its reader takes what comes before."""

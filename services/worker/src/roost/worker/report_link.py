@@ -26,6 +26,7 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.report import Reporter
 from roost.worker.runtime import Runtime
 from roost.worker.tasks import task_scope
+from roost.worker.timeouts import scaled_timeout
 
 WELCOME_TIMEOUT_S = 5.0  # a peer that takes longer for its first word is as good as away
 WRITE_TIMEOUT_S = 5.0  # a stream that does not take a report for so long is broken
@@ -84,7 +85,7 @@ class _Session(Generic[Up, Down]):
     commands: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def write(self, message: Up) -> None:
-        async with self.turn, asyncio.timeout(WRITE_TIMEOUT_S):
+        async with self.turn, scaled_timeout(WRITE_TIMEOUT_S):
             await self.call.write(message)
 
 
@@ -211,7 +212,7 @@ class ReportLink(Generic[Up, Down]):
         """A full report, the welcome, then reports and commands until either side has had enough."""
         try:
             await self._report(session, has_catalogue=True)
-            async with asyncio.timeout(WELCOME_TIMEOUT_S):
+            async with scaled_timeout(WELCOME_TIMEOUT_S):
                 first = await session.call.read()
             if not isinstance(first, self._line.down):
                 return _Ending.BY_PEER.value

@@ -11,6 +11,7 @@ import httpx
 
 from roost.worker.engines.openai_client import answer_to
 from roost.worker.engines.openai_wire import Server
+from roost.worker.timeouts import scaled_timeout
 
 PROBES: Final = 2  # in a row without any answer, and the server is gone: one may be lost to a stall
 LOOKS: Final = 10  # at a server, in the time that a listing of its models may take
@@ -94,7 +95,7 @@ class ServerWatch:
         """Whether the server answers anything at all."""
         try:
             async with (
-                asyncio.timeout(within_s),
+                scaled_timeout(within_s),
                 answer_to(self._client, self._client.build_request("GET", f"{self._server.base_url}/models")),
             ):
                 return True

@@ -1,0 +1,82 @@
+"""Decide whether to leave a silent worker, while the call to it stays open.
+
+1. The worker's silence limit expires. If this process was itself delayed, first give unread messages time to arrive.
+2. Ask the scheduler, in a dry run, whether another worker could take the request. Repeat until one can.
+3. Interrupt the call when one can, or at `Flow.give_up_at`. Any message from the worker ends the check instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from typing import Final
+
+from roost.client.channels import ChannelCache
+from roost.client.results import Decision
+from roost.client.scheduling import Question
+from roost.client.targets import Target
+from roost.flow.asking import Asking
+from roost.flow.flow import Flow
+from roost.flow.heard import Decided, Unreachable
+from roost.flow.terms import SILENCE_S
+
+RECHECK_S: Final = 1.0
+
+
+class FailoverCheck:
+    """The check for one generation. `question` is its latest scheduling request, which the dry runs copy."""
+
+    __slots__ = ("_channels", "_flow", "question", "task")
+
+    def __init__(self, flow: Flow[Target, Decision], channels: ChannelCache) -> None:
+        self._flow = flow
+        self._channels = channels
+        self.question: Question | None = None
+        self.task: asyncio.Task[None] | None = None
+
+    def start(self, interrupt: Callable[[], None]) -> None:
+        """Handle the expiry of the flow's timer. Call `interrupt` at once, unless the timer is a worker's silence limit."""
+        if not self._flow.is_timing_silence:
+            interrupt()
+        elif self.task is None:
+            self.task = asyncio.create_task(self._run(interrupt), name="failover check")
+
+    async def stop(self) -> None:
+        """End the check, if one is running."""
+        task, self.task = self.task, None
+        if task is not None and task.cancel():
+            await asyncio.wait({task})
+
+    async def _run(self, interrupt: Callable[[], None]) -> None:
+        flow, clock = self._flow, asyncio.get_running_loop().time
+        await asyncio.sleep(min(clock() - flow.next_timer(), SILENCE_S, flow.deadline - clock()))
+        if flow.decision is not None:  # the connection may be what is dead: later calls open a new one
+            self._channels.forget(flow.decision.worker_address)
+        asking = flow.scheduler_round()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(flow.give_up_at):
+                while not (flow.can_fail_over and await self._has_other_worker(asking)):  # noqa: ASYNC110 - polls a remote scheduler
+                    await asyncio.sleep(RECHECK_S)
+        interrupt()
+
+    async def _has_other_worker(self, asking: Asking[Target]) -> bool:
+        """Ask the first scheduler that responds. If none does, use the workers that have served this client."""
+        assert self.question is not None  # noqa: S101 - a worker is called only after a scheduling request
+        clock = asyncio.get_running_loop().time
+        excluded = self._flow.unfit_for_failover(clock())
+        asking.rest()
+        while not asking.is_round_over:
+            async with aclosing(self.question.dry_run(asking.next(), excluded)) as question:
+                try:
+                    async with asyncio.timeout(asking.answer_s):
+                        response = await anext(question)
+                except TimeoutError:
+                    question.was_silent()
+                    response = Unreachable(asking.silent)
+            if not isinstance(response, Unreachable):
+                asking.answered(clock())
+                return isinstance(response, Decided)
+            asking.failed(response.failure, clock())
+        asking.nobody_answered()
+        return self._flow.knows_worker(excluded)
