@@ -1,0 +1,52 @@
+"""Deprecated: the retry bookkeeping of the first release, kept for programs that import it. `RoostClient` now retries by `roost.flow`."""
+
+from __future__ import annotations
+
+import warnings
+
+from roost.flow.backoff import Backoff
+from roost.flow.setbacks import Setback
+from roost.placement.request import MAX_EXCLUDED
+from roost.placement.rng import Rng
+
+__all__ = ["Attempts", "Backoff", "Setback"]
+
+warnings.warn("roost.client.attempts is deprecated; RoostClient retries by itself", DeprecationWarning, stacklevel=2)
+
+
+class Attempts:
+    """Count the attempts of one request, up to `most`, and track the workers to exclude from the next one."""
+
+    def __init__(self, most: int, rng: Rng, backoff: Backoff) -> None:
+        self._most = most
+        self._rng = rng
+        self._backoff = backoff
+        self.made = 0
+        self.excluded: set[str] = set()
+        self._busy_retry_s: float | None = None
+
+    def worker_failed(self, worker_id: str, setback: Setback, *, server_wish_s: float = 0.0) -> float | None:
+        """Return the seconds to wait before trying another worker, or None after the last attempt."""
+        if len(self.excluded) < MAX_EXCLUDED:
+            self.excluded.add(worker_id)
+        if setback is Setback.BUSY:
+            self._busy_retry_s = server_wish_s if self._busy_retry_s is None else min(server_wish_s, self._busy_retry_s)
+        return self._count_attempt(0.0)
+
+    def scheduler_refused(self, *, server_wish_s: float = 0.0) -> float | None:
+        """Return the seconds to wait before calling the scheduler again, or None after the last attempt.
+
+        If an excluded worker was only busy, clear the exclusions and count no attempt.
+        """
+        if self._busy_retry_s is None:
+            return self._count_attempt(server_wish_s)
+        retry_s, self._busy_retry_s = self._busy_retry_s, None
+        self.excluded.clear()
+        return self._wait_s(self.made, retry_s)
+
+    def _count_attempt(self, retry_s: float) -> float | None:
+        self.made += 1
+        return None if self.made >= self._most else self._wait_s(self.made - 1, retry_s)
+
+    def _wait_s(self, retry: int, retry_s: float) -> float:
+        return self._backoff.wait_s(retry, self._rng, age_s=self._backoff.young_s, server_wish_s=retry_s)

@@ -1,0 +1,80 @@
+"""Deprecated: the first release's facade over a view and a placer, kept for programs that import it. Use `roost.placement.decider`."""
+
+from __future__ import annotations
+
+import enum
+import warnings
+from dataclasses import dataclass
+
+from roost.cluster.view import ClusterView
+from roost.cluster.worker_entry import LivenessChange, room_bytes
+from roost.cluster.worker_state import WorkerState
+from roost.placement.decision import Decision
+from roost.placement.placer import Placer
+from roost.placement.request import PlacementRequest
+
+warnings.warn("roost.coordinator.central is deprecated; use roost.placement.decider.Decider", DeprecationWarning, stacklevel=2)
+
+
+class Change(enum.Enum):
+    """How a report changed a worker's membership."""
+
+    JOINED = "worker_joined"
+    RESTARTED = "worker_restarted"
+    RETURNED = "worker_returned"
+
+
+@dataclass(frozen=True, slots=True)
+class Reported:
+    """The result of a report. `has_opened`: the worker may now take requests it could not. `later_epoch`: the epoch that supersedes it."""
+
+    is_accepted: bool
+    change: Change | None = None
+    has_opened: bool = False
+    later_epoch: int = 0
+
+
+class Central:
+    """Forward reports and requests to a view and its placer. Times are monotonic seconds."""
+
+    def __init__(self, view: ClusterView, placer: Placer) -> None:
+        self.view = view
+        self.placer = placer
+
+    def decide(self, request: PlacementRequest, now: float) -> Decision:
+        return self.placer.decide(request, now)
+
+    def report(self, state: WorkerState, now: float, *, is_streamed: bool, stream: int = 0) -> Reported:
+        applied = self.view.apply(state, now, is_streamed=is_streamed, stream=stream)
+        if not applied.is_accepted:
+            epoch = applied.entry.state.epoch
+            return Reported(is_accepted=False, later_epoch=epoch if epoch > state.epoch else 0)
+        self.placer.settle(state.node_id, state.outcomes, now)
+        if applied.before is None:
+            return Reported(is_accepted=True, change=Change.JOINED, has_opened=not state.is_draining)
+        before = applied.before.state
+        change = Change.RESTARTED if applied.is_new_epoch else Change.RETURNED if applied.became_live else None
+        is_wider = applied.became_live or before.is_draining or room_bytes(state) > room_bytes(before) or state.catalogue is not None
+        return Reported(is_accepted=True, change=change, has_opened=is_wider and not state.is_draining)
+
+    def stream_lost(self, worker_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:
+        return self.view.stream_lost(worker_id, epoch, now, stream=stream)
+
+    def stream_ended(self, worker_id: str, epoch: int, *, stream: int) -> bool:
+        return self.view.leave(worker_id, epoch, stream)
+
+    def advance(self, now: float, *, expected_interval_s: float | None = None) -> list[LivenessChange]:
+        self.placer.advance(now)
+        return self.view.advance(now, expected_interval_s=expected_interval_s)
+
+    def refresh(self, now: float) -> None:
+        """Do nothing: reports are applied as they arrive."""
+
+    def may_take(self, worker_id: str, request: PlacementRequest) -> bool:
+        return self.placer.may_take(worker_id, request.model, request.excluded)
+
+    @property
+    def mark(self) -> tuple[int, ...]:
+        """A value that changes whenever the visible state does."""
+        counts = self.placer.statistics
+        return (self.view.version, self.placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)
