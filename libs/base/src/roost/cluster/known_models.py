@@ -11,6 +11,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from roost.cluster.aliases import meant, names_by_alias
+from roost.cluster.builtin_models import unlisted_names
 from roost.cluster.errors import UnknownModel
 from roost.cluster.names import nearest_names
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
@@ -41,6 +42,7 @@ class KnownModels:
         self._own = {model.name: model for model in own}
         self._shared: dict[tuple[CatalogueModel, ...], SharedCatalogue] = {}
         self._catalogued: Mapping[str, CatalogueModel] = dict(self._own)
+        self._unlisted: Mapping[str, CatalogueModel] = {}  # built-in simulated models whose names nothing else uses
         self.bounded: tuple[CatalogueModel, ...] = ()  # of the own ones: there should be so many copies at least, or at most
         self.aliases: dict[str, str] = {}  # and the names that they mean; the same object for as long as this one is
         self._resident_on: dict[str, int] = {}  # how many workers list the model as loading or ready
@@ -74,19 +76,22 @@ class KnownModels:
         self._recount()
 
     def __contains__(self, name: object) -> bool:
-        return name in self._catalogued or name in self._seen
+        return name in self._catalogued or name in self._unlisted or name in self._seen
 
     def get(self, name: str) -> CatalogueModel | None:
-        return self._catalogued.get(name) or self._seen.get(name)
+        return self._catalogued.get(name) or self._unlisted.get(name) or self._seen.get(name)
 
     def meant(self, name: str) -> str:
         """The own name of the model that is asked for by that name; the name itself where it means none."""
         return meant(name, self, self.aliases)
 
     def union(self) -> Mapping[str, CatalogueModel]:
-        """Every known model by name, ordered. The own catalogue wins over workers', theirs over what was only seen resident."""
+        """Every known model by name, ordered. The own catalogue wins over workers', theirs over what was only seen resident.
+
+        Unlisted models appear only while they are resident.
+        """
         if self._union is None:
-            both = {**self._seen, **self._catalogued}
+            both = {name: self._unlisted.get(name, seen) for name, seen in self._seen.items()} | dict(self._catalogued)
             self._union = MappingProxyType({name: both[name] for name in sorted(both)})
             self._hints = {}
         return self._union
@@ -153,13 +158,25 @@ class KnownModels:
 
     def _recount(self) -> None:
         catalogued: dict[str, CatalogueModel] = {}
+        unlisted: dict[str, CatalogueModel] = {}
         for shared in reversed(self._shared.values()):
-            catalogued.update(shared.models)  # where catalogues differ, the one known longest wins
-        self._catalogued = catalogued | {name: _with_size(model, catalogued.get(name)) for name, model in self._own.items()}
+            catalogued.update(_listed(shared.models, unlisted))  # where catalogues differ, the one known longest wins
+        own = _listed(self._own, unlisted)
+        self._catalogued = catalogued | {name: _with_size(model, catalogued.get(name)) for name, model in own.items()}
         self.bounded = tuple(model for model in self._own.values() if model.min_copies or model.max_copies)
         self.aliases.clear()
         self.aliases.update(names_by_alias(self._catalogued.values()))
+        self._unlisted = {name: model for name, model in unlisted.items() if name not in self._catalogued and name not in self.aliases}
         self._union = None
+
+
+def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueModel]) -> Mapping[str, CatalogueModel]:
+    """Return the listed entries of one catalogue, and add the others to `unlisted`."""
+    hidden = unlisted_names(models)
+    if not hidden:
+        return models
+    unlisted.update({name: models[name] for name in sorted(hidden)})
+    return {name: model for name, model in models.items() if name not in hidden}
 
 
 def _with_size(own: CatalogueModel, told: CatalogueModel | None) -> CatalogueModel:

@@ -8,19 +8,18 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from roost.cluster.builtin_models import builtin_catalogue
 from roost.cluster.catalogue import (
     MAX_CATALOGUE_CHARACTERS,
     Catalogue,
     CatalogueError,
     LiveCatalogue,
     ModelSpec,
-    default_catalogue_text,
     parse_catalogue,
 )
 from roost.service.files import Version, decoded, version_of
 from roost.service.startup import CannotStart
 
-SHIPPED: Final = "the catalogue that ships"
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # a device or a model named by mistake has no end, or none that memory holds
 
 
@@ -116,7 +115,7 @@ def read_catalogue(path: Path | None, variable: str) -> Catalogue:
     """The catalogue of that file; None: the one that ships. Raises CannotStart, naming the file and the line, or `variable`."""
     try:
         if path is None:
-            return parse_catalogue(default_catalogue_text(), SHIPPED)
+            return builtin_catalogue()
         return parse_catalogue(decoded(_content(path.expanduser())), str(path))
     except CatalogueError as error:
         raise CannotStart(str(error)) from error

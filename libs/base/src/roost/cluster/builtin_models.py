@@ -1,0 +1,31 @@
+"""The built-in catalogue: the listed real models, and simulated ones that are served by name but not listed.
+
+Earlier releases listed the simulated models by default, and programs still request them. An unlisted entry is only a fallback: a user's
+model or alias of the same name takes precedence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import cache
+from importlib.resources import files
+
+from roost.cluster.catalogue import Catalogue, default_catalogue_text, parse_catalogue
+
+
+@cache
+def builtin_catalogue() -> Catalogue:
+    """Return the catalogue of a process that was started without --models."""
+    simulated = files("roost.cluster").joinpath("simulated.toml").read_text(encoding="utf-8")
+    return Catalogue([*parse_catalogue(default_catalogue_text(), "models.toml"), *parse_catalogue(simulated, "simulated.toml")])
+
+
+def unlisted_names(names: Collection[str]) -> frozenset[str]:
+    """Return the entries to leave out of listings, given all names of one catalogue: none, unless it is the built-in catalogue.
+
+    The catalogue is recognised by its names, so reports, gossip and recordings need no flag for it.
+    """
+    builtin = builtin_catalogue()
+    if len(names) != len(builtin) or not all(name in builtin for name in names):
+        return frozenset()
+    return frozenset(spec.name for spec in builtin if spec.is_simulated)
