@@ -305,6 +305,7 @@ class ClusterLife:
         story = self._story
         return {
             "coordinator": self._cluster.coordinator_address,
+            "gateway": self._cluster.gateway_address or None,
             "targets": list(self._cluster.targets),
             "log_dir": str(log_dir),
             "ran_s": story.ended_at - story.started_at,

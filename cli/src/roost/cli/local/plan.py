@@ -71,6 +71,8 @@ class ClusterOptions:
     record_dir: str = ""
     aging_s: float | None = None
     gateway_port: int = 0
+    gateway_grpc_port: int = 0  # 0: gateway_port + 1000
+    gateway_metrics_port: int = 0  # 0: metrics_port + 80
     coordinators: int = 1
     base_etcd_port: int = 2379
 
@@ -267,8 +269,9 @@ def _told_where(options: ClusterOptions, number: int) -> list[str]:
 
 
 def _gateway(options: ClusterOptions) -> ProcessPlan:
-    metrics, metrics_ports = _metrics(options, GATEWAY_METRICS_OFFSET)
-    port, grpc_port = options.gateway_port, options.gateway_port + GATEWAY_GRPC_OFFSET
+    moved = options.gateway_metrics_port
+    metrics, metrics_ports = _metrics(options, moved - (options.metrics_port or 0) if moved else GATEWAY_METRICS_OFFSET)
+    port, grpc_port = options.gateway_port, options.gateway_grpc_port or options.gateway_port + GATEWAY_GRPC_OFFSET
     arguments = [
         *_flags(host=options.host, http_port=port, port=grpc_port, cluster=",".join(options.targets)),
         *metrics,

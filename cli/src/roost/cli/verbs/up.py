@@ -12,10 +12,12 @@ from roost.cli.cluster_life import ClusterLife, UpOptions
 from roost.cli.exits import ExitCode
 from roost.cli.extras import advice, missing_extra
 from roost.cli.local import etcd
+from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.outward import advertised_host
 from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
 from roost.cli.options import START, examples, not_negative, positive
 from roost.cli.running import run, say
+from roost.cluster.builtin_models import builtin_catalogue
 from roost.service.machine import model_memory_bytes
 
 COORDINATOR_PORT = 9000
@@ -172,14 +174,16 @@ def up(
         ),
     ] = COORDINATOR_PORT,
     gateway_port: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--gateway-port",
             metavar="PORT",
-            help="Where OpenAI's clients call it; gRPC clients do at PORT + 1000. 0: no gateway.",
+            help="Where OpenAI's clients call it; gRPC clients do at PORT + 1000. 0: no gateway. "
+            f"Default: {GATEWAY_PORT}, or a free port if that is in use.",
+            show_default=False,
             rich_help_panel=PLACES,
         ),
-    ] = GATEWAY_PORT,
+    ] = None,
     base_worker_port: Annotated[
         int, typer.Option("--base-worker-port", metavar="PORT", help="Worker i (from 1) listens on PORT + i.", rich_help_panel=PLACES)
     ] = BASE_WORKER_PORT,
@@ -233,6 +237,9 @@ def up(
         raise typer.BadParameter("give --simulated or --models, not both")
 
     async def main() -> ExitCode:
+        http_port = GATEWAY_PORT if gateway_port is None else gateway_port
+        # Simulated weights take no real memory, so workers started for such a model need not share the machine's.
+        sharing = 1 if models is None and _is_builtin_simulated(model) else workers
         cluster = ClusterOptions(
             workers=workers,
             host=host,
@@ -241,7 +248,7 @@ def up(
             metrics_port=base_metrics_port if metrics else None,
             models=str(files("roost.cluster").joinpath("simulated.toml") if simulated else models or ""),
             policy=policy,
-            memory=memory or (SIMULATED_MEMORY if simulated else str(model_memory_bytes(workers))),
+            memory=memory or (SIMULATED_MEMORY if simulated else str(model_memory_bytes(sharing))),
             slots=slots,
             advertised_host=advertised_host(host, advertise),
             is_verbose=verbose,
@@ -252,12 +259,20 @@ def up(
             base_etcd_port=base_etcd_port,
             record_dir=str(record or ""),
             aging_s=aging,
-            gateway_port=gateway_port if missing_extra("roost.gateway") is None else 0,
+            gateway_port=http_port if missing_extra("roost.gateway") is None else 0,
         )
+        if cluster.gateway_port and gateway_port is None:
+            cluster, messages = with_free_gateway_ports(cluster)
+            for message in messages:
+                say(message)
         options = UpOptions(duration, start_timeout, log_dir, model, prompt, max_tokens, as_json)
         return await ClusterLife(cluster, plan_cluster(cluster), options).run()
 
     run(main, as_json=as_json)
+
+
+def _is_builtin_simulated(model: str) -> bool:
+    return model in builtin_catalogue() and builtin_catalogue().get(model).is_simulated
 
 
 def _check_installed(mode: Mode, coordinators: int) -> None:

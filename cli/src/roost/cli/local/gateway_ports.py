@@ -1,0 +1,50 @@
+"""Move the gateway off default ports that are in use, so that `roost up` needs no port the user did not choose."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from dataclasses import replace
+
+from roost.cli.local.plan import GATEWAY_GRPC_OFFSET, GATEWAY_METRICS_OFFSET, ClusterOptions, plan_cluster
+from roost.cli.local.ports import free_ports
+
+MAX_PORT = 65535
+MAX_TRIES = 20
+
+
+def with_free_gateway_ports(options: ClusterOptions) -> tuple[ClusterOptions, list[str]]:
+    """Replace each gateway port that another program or this cluster uses. Return the new options and a message for each change."""
+    planned = {each.port for plan in plan_cluster(replace(options, gateway_port=0)) for each in plan.ports}
+    messages: list[str] = []
+
+    def choose(endpoint: str, default: int) -> int:
+        port = default
+        for _ in range(MAX_TRIES):  # if none is free, the start reports the last one
+            if port <= MAX_PORT and port not in planned and not _is_in_use(options.host, port):
+                break
+            port = free_ports(1)
+        planned.add(port)
+        if port != default:
+            messages.append(f"Port {default} is not available; the gateway serves {endpoint} on port {port} instead")
+        return port
+
+    chosen = replace(
+        options,
+        gateway_port=choose("HTTP", options.gateway_port),
+        gateway_grpc_port=choose("gRPC", options.gateway_port + GATEWAY_GRPC_OFFSET),
+        gateway_metrics_port=0 if options.metrics_port is None else choose("metrics", options.metrics_port + GATEWAY_METRICS_OFFSET),
+    )
+    return chosen, messages
+
+
+def _is_in_use(host: str, port: int) -> bool:
+    """Return False for other problems, such as a bad host: no other port would help, and the start reports them."""
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind, protocol) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
+    except (OSError, UnicodeError) as error:
+        return isinstance(error, OSError) and error.errno == errno.EADDRINUSE
+    return False
