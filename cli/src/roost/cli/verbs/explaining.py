@@ -90,7 +90,9 @@ def explain(
 
 async def _asked(connection: Connection, request_id: str, timeout_s: float) -> Sequence[ExplainedDecision]:
     async with connection.client(timeout_s=timeout_s) as client:
-        return await client.explain(request_id)
+        decisions = await client.explain(request_id)
+    # A coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
+    return [each for each in decisions if each.decision is None or not each.decision.is_dry_run] or decisions
 
 
 def _replayed(file: Path, request_id: str) -> Sequence[ExplainedDecision]:
@@ -137,6 +139,8 @@ def story(explained: ExplainedDecision, number: int, count: int) -> str:
 
 
 def _outcome(explained: ExplainedDecision) -> str:
+    if explained.decision is not None and explained.decision.is_dry_run:
+        return "This was a dry run: nothing was reserved or counted."
     if explained.outcome is None:
         return "The worker has not told what became of it: the request has not reached it (yet), or nobody sent it there."
     return f"{explained.settled_after_s:.2f} s later the worker told that {OUTCOMES[explained.outcome]}."

@@ -79,6 +79,7 @@ class DecisionRecords:
             raise ValueError(f"capacity must be 1 or more (got {capacity})")
         self.capacity = capacity
         self._ring: deque[RawRecord] = deque(maxlen=capacity)
+        self._dry_runs: deque[RawRecord] = deque(maxlen=capacity)  # separate, so that they never displace real decisions
         # Twice as many, because outcomes of decisions that are forgotten come between those of decisions that are not.
         self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=2 * capacity)
         self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # request, when it was answered, how long it had waited
@@ -86,10 +87,14 @@ class DecisionRecords:
     def decided(
         self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[PassedOver, ...] = ()
     ) -> None:
-        self._ring.append(RawRecord(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
+        ring = self._ring if decision.decision_id else self._dry_runs
+        ring.append(RawRecord(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
 
     def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
         self._ring.append(RawRecord(now, request, refusal, [], passed_over[:MAX_TOLD]))
+
+    def dry_run_rejected(self, request: PlacementRequest, error: RoostError, now: float) -> None:
+        self._dry_runs.append(RawRecord(now, request, error, [], ()))
 
     def waited(self, request_id: str, waited_s: float, now: float) -> None:
         """What was decided or refused now was for a request that had waited."""
@@ -100,8 +105,12 @@ class DecisionRecords:
         self._outcomes.extend(zip(outcomes, repeat(now)))
 
     def of(self, request_id: str) -> tuple[DecisionRecord, ...]:
-        """Every record of that request, in order; none if it was never asked for, or too long ago."""
-        return self._told(kept for kept in self._ring if kept.request.request_id == request_id)
+        """Every record of that request, in order; none if it was never asked for, or too long ago.
+
+        Dry runs are returned only for a request with no real decision: the gateway makes some of its own under a real request's id.
+        """
+        real = self._told(kept for kept in self._ring if kept.request.request_id == request_id)
+        return real or self._told(kept for kept in self._dry_runs if kept.request.request_id == request_id)
 
     def last(self) -> tuple[DecisionRecord, ...]:
         """The last ones, whatever the request, in order."""
@@ -141,6 +150,10 @@ class RecordsOf(DecisionRecords):
     def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[PassedOver, ...] = ()) -> None:
         if request.request_id == self._request_id:
             super().refused(request, refusal, now, passed_over)
+
+    def dry_run_rejected(self, request: PlacementRequest, error: RoostError, now: float) -> None:
+        if request.request_id == self._request_id:
+            super().dry_run_rejected(request, error, now)
 
     def waited(self, request_id: str, waited_s: float, now: float) -> None:
         if request_id == self._request_id:
