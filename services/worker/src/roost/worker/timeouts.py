@@ -28,6 +28,7 @@ def cpu_slowdown(loadavg: Path = Path("/proc/loadavg")) -> float:
 async def scaled_timeout(seconds: float, slowdown: Callable[[], float] = cpu_slowdown) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but stretched by `slowdown`, and without the time in which this process did not run."""
     loop, step_s = asyncio.get_running_loop(), seconds / STEPS
+    timer: asyncio.TimerHandle
 
     def step(steps_left: int) -> None:
         nonlocal timer
