@@ -1,0 +1,130 @@
+"""Files that a release stored open whole, with the values they were written with."""
+
+import json
+import ssl
+import tomllib
+from contextlib import suppress
+
+import pytest
+from local_cluster import clean_environment
+from ready_programs import run
+
+from roost.cli.recordings import replay_file
+from roost.gossip.keys import read_key_file
+from roost.placement.recording.reading import Reader
+from roost.service.access.callers import names_in, of_certificate
+from roost.service.access.tenants import read_tenants
+from roost.service.access.tokens import KnownTokens
+from roost.service.catalogue_file import read_catalogue
+from roost.service.tls import TlsFiles, checked
+from roost.sim.traces import read_trace
+
+NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive their certificates
+
+
+@pytest.mark.parametrize(
+    ("name", "decisions"),
+    [("92a9d07/coordinator.jsonl", 36), ("92a9d07/sidecar.jsonl", 26), ("b618f2f7/coordinator.jsonl", 54), ("b618f2f7/sidecar.jsonl", 43)],
+)
+def test_a_recording_replays_every_line_and_decision(stored, name, decisions):
+    lines = (stored / name).read_text().splitlines(keepends=True)
+    beginning, *events = Reader().read(lines)
+    head = json.loads(lines[0])
+    assert (beginning.terms.policy, beginning.terms.decider, beginning.seed) == (head["policy"], head["decider"], head["seed"])
+    written = [json.loads(line) for line in lines[2:]]
+    assert [getattr(each, "now", None) for each in events] == [each.get("now") for each in written if each["op"] != "end"]
+    assert replay_file(stored / name).verified.decisions == decisions  # a later scheduler may decide differently, but skips none
+
+
+def test_a_catalogue_keeps_every_model_and_value(stored, release):
+    path = stored / release / "models.toml"
+    written, catalogue = tomllib.loads(path.read_text())["models"], read_catalogue(path, "")
+    assert set(catalogue.names) == set(written)
+    for name, entry in written.items():
+        spec = catalogue.get(name)
+        assert (spec.engine, spec.source, spec.sha256) == (entry["engine"], entry["source"], entry.get("sha256", ""))
+        assert (spec.context_tokens, spec.max_parallel) == (entry["limits"]["context_tokens"], entry["limits"].get("parallel", 1))
+        assert (dict(spec.options), list(spec.aliases)) == (entry.get("options", {}), entry.get("aliases", []))
+    assert [catalogue.get(name).size_bytes for name in ("gemma-3-270m", "gemma-3-270m-q4_0")] == [253_113_024, 242_000_000]
+
+
+@pytest.mark.slow
+def test_a_model_cache_is_used_without_new_files(stored, release):
+    cache = stored / release / "cache"
+    before = {path.name: path.read_bytes() for path in cache.glob("*.gguf")}
+    done = run(
+        "roost.worker", "prepare", "--models", str(cache / "models.toml"), "--models-dir", str(cache), environment=clean_environment()
+    )
+    assert done.returncode == 0, done.stderr
+    assert len(before) == 2
+    assert all(name in done.stdout for name in before)
+    assert {path.name: path.read_bytes() for path in cache.glob("*.gguf")} == before
+
+
+def test_gossip_keys_keep_their_order(stored, release):
+    assert read_key_file(stored / release / "gossip.key") == (b"0" * 31 + b"1", b"0" * 31 + b"2")
+
+
+def test_a_trace_keeps_every_row(stored, release):
+    rows = [(row.arrival_s, row.model, row.prompt_tokens, row.output_tokens) for row in read_trace(stored / release / "trace.csv")]
+    assert rows == [
+        (0.5, "llama-chat", 1200, 100),
+        (1.25, "mistral", 200, 40),
+        (2.75, "llama-chat", 15000, 1024),
+        (4.5, "qwen", 30, 7),
+        (1234.5, "mistral", 2048, 256),
+    ]
+
+
+def test_tenants_keep_their_limits(stored):
+    tenants = read_tenants(stored / "b618f2f7/tenants.toml")
+    assert {name: (each.weight, each.requests_per_s, each.at_once, each.waiting) for name, each in tenants.items()} == {
+        "research": (2.5, 0, 0, 0),
+        "shop": (1, 20, 64, 2000),
+        "others": (1, 0, 8, 0),
+    }
+    assert tenants["research"].priority == 5
+
+
+@pytest.mark.parametrize(("name", "role", "tenant"), [("ada", "client", "shop"), ("operator", "operator", "")])
+def test_a_token_names_its_holder(stored, name, role, tenant):
+    folder = stored / "b618f2f7/certs"
+    caller = KnownTokens(folder / "tokens").caller(f"Bearer {(folder / f'{name}.token').read_text().strip()}")
+    assert (caller.name, caller.role.value, caller.tenant) == (name, role, tenant)
+
+
+def verified_client(folder, authority, server, client):
+    """Do a mutual TLS handshake in memory, and return the client certificate as the server sees it."""
+    ends, up, down = [], ssl.MemoryBIO(), ssl.MemoryBIO()
+    for protocol, name, pipes, side in (
+        (ssl.PROTOCOL_TLS_CLIENT, client, (down, up), {"server_hostname": "localhost"}),
+        (ssl.PROTOCOL_TLS_SERVER, server, (up, down), {"server_side": True}),
+    ):
+        files = TlsFiles(folder / f"{name}.pem", folder / f"{name}.key", folder / authority)
+        assert checked(files) == (files.key.read_bytes(), files.certificate.read_bytes(), files.authority.read_bytes())
+        context = ssl.SSLContext(protocol)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= NO_CHECK_TIME
+        context.load_cert_chain(files.certificate, files.key)
+        context.load_verify_locations(files.authority)
+        ends.append(context.wrap_bio(*pipes, **side))
+    for end in ends * 3:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    return ends[1].getpeercert()
+
+
+@pytest.mark.parametrize(("name", "role"), [("worker-1", "worker"), ("operator", "operator"), ("client", "client")])
+def test_a_certificate_keeps_its_role(stored, name, role):
+    caller = of_certificate(names_in(verified_client(stored / "b618f2f7/certs", "authority.pem", "coordinator", name)), "roost")
+    assert (caller.name, caller.role.value) == (name, role)
+
+
+def test_a_certificate_from_before_roles_still_verifies(stored):
+    assert verified_client(stored / "92a9d07/certs", "ca.pem", "node", "node")["subject"] == ((("commonName", "localhost"),),)
+
+
+def test_a_stored_authority_signs_new_certificates(stored):
+    folder = stored / "b618f2f7/certs"
+    assert run("roost.cli", "certs", "add", str(folder), "worker", "worker-2", environment=clean_environment()).returncode == 0
+    assert of_certificate(names_in(verified_client(folder, "authority.pem", "coordinator", "worker-2")), "roost").name == "worker-2"
