@@ -29,6 +29,7 @@ nav:
   - Run it:
       - Operating: docs/operations.md
       - Securing: docs/security.md
+      - Upgrading: docs/upgrading.md
       - Kubernetes: docs/kubernetes.md
       - Images and boards: deploy/README.md
       - Gossip: docs/gossip.md
