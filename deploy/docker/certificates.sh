@@ -32,13 +32,13 @@ once() { # FILE COMMAND...: its output, unless it is there
 [ -s "$authority/authority.pem" ] || roost certs init "$authority" >/dev/null
 once gossip.keys roost keys generate
 once client.token roost token client client --file "$authority/tokens"
-once prometheus.token roost token client prometheus --file "$authority/tokens"
+once prometheus.token roost token monitor prometheus --file "$authority/tokens"
 
 sign coordinator coordinator coordinator coordinator
 sign gateway gateway gateway
 sign load client load
 chmod 0755 /issued/prometheus
-sign prometheus client prometheus
+sign prometheus monitor prometheus
 hand_over prometheus prometheus.token token
 for number in 1 2 3; do
   sign "worker-$number" worker "worker-$number" "worker-$number"

@@ -254,6 +254,21 @@ async def test_an_engine_that_does_not_give_its_state_away_in_time_is_not_waited
             await task
 
 
+async def test_a_draining_worker_finishes_a_tool_call_instead_of_handing_it_over():
+    async with post() as here:
+        engine = here.here.engine
+        engine.delta = '{"tool_calls": []}'
+        engine.hold_tokens()
+        task, reader = here.begin(max_tokens=3, generation_id=G)
+        engine.let_one_token()
+        await reader.until(lambda: "token" in reader.kinds)
+        here.here.runtime.core.drain(resume=False, until=0.0)
+        await here.pass_time(0.1)
+        engine.let_tokens()
+        await task
+        assert reader.kinds[-1] == "completion"
+
+
 async def test_a_worker_that_takes_requests_again_hands_nothing_over() -> None:
     async with post() as here:
         here.here.engine.hold_tokens()

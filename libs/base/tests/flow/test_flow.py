@@ -109,6 +109,17 @@ def test_a_generation_is_decided_called_and_handed_on_step_by_step() -> None:
     assert flow.state is State.DONE
 
 
+@pytest.mark.parametrize(
+    ("delta", "is_resumed"), [('{"logprobs": []}', True), ('{"tool_calls": []}', False), ('{"reasoning_content": "So"}', False)]
+)
+def test_only_plain_text_is_resumed(delta, is_resumed):
+    flow = flow_of()
+    for event in (Decided(To("a")), ACCEPTED, HEL, Token(1, -1, "", delta)):
+        flow.hear(event, 1.0)
+    effect = flow.hear(Lost("gone"), 1.0)
+    assert isinstance(effect, Pause) if is_resumed else isinstance(error_of(effect), GenerationInterrupted)
+
+
 def test_a_decider_is_told_by_when_it_must_have_begun_only_where_the_caller_set_a_bound() -> None:
     asks = [first_ask(Terms(20.0, is_told=is_told), served_s=3.0) for is_told in (True, False)]
     assert [ask.deadline_s for ask in asks] == [17.0, 0.0]

@@ -81,7 +81,7 @@ class SteeredModel:
                 await engine.token_allowed(self)
                 if engine.breaks_at == index:
                     raise engine.breaks_with or EngineFailed(self.spec.name, "it was told to break")
-                yield GeneratedToken(index + 100, f" {index}")
+                yield GeneratedToken(index + 100, f" {index}", self._engine.delta)
                 if leaving.is_set():
                     yield Left(LeftState(self.fingerprint, (STATE,)))
                     return
@@ -127,6 +127,7 @@ class SteeredEngine:
         self.close_fails_with: Exception | None = None
         self.is_silent = False
         self.gives_states = False
+        self.delta = ""
         self.without_chats: set[str] = set()
         self.states_used = 0
         self.leaving = asyncio.Event()  # a generation was told to

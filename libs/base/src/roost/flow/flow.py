@@ -191,8 +191,12 @@ class Flow(Generic[TargetT, DecisionT]):
         setbacks, terms = self._setbacks, self._terms
         made, most = (0, terms.max_attempts) if setbacks is None else (setbacks.made, setbacks.most)
         if self.state is State.STREAMING:
-            return terms.resume is not ResumePolicy.NEVER and made + 1 < terms.max_attempts + MAX_RESUMES
+            return self._is_resumable and made + 1 < terms.max_attempts + MAX_RESUMES
         return made + 1 < most
+
+    @property
+    def _is_resumable(self) -> bool:
+        return self._terms.resume is not ResumePolicy.NEVER and self._tale.tokens.are_plain_text
 
     def unfit_for_failover(self, now: float) -> frozenset[str]:
         """Return the silent worker and those that are no better. Workers left for silence count again after RETURN_S of this silence."""
@@ -330,7 +334,7 @@ class Flow(Generic[TargetT, DecisionT]):
         self._asking.rest()
         self._pause_until = now + wait_s
         may_go_on = self._setbacks is None or not self._setbacks.is_over
-        if self.state is State.RESUMING and self._terms.resume is ResumePolicy.NEVER:
+        if self.state is State.RESUMING and not self._is_resumable:
             may_go_on = False
         if may_go_on and self._pause_until < self.deadline:
             return Pause(wait_s, self._cause)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from dataclasses import dataclass
 
+from roost.cluster.deltas import is_plain_text
 from roost.cluster.limits import MAX_WAITED_S
 from roost.flow.steps import Accepted, Exactness, ResumePolicy, Started, Token
 
@@ -55,6 +56,11 @@ class PackedTokens:
         if token.delta:
             self._deltas[self.count] = token.delta
         self.count += 1
+
+    @property
+    def are_plain_text(self) -> bool:
+        """Whether no token carries a tool call or reasoning, which no other worker could resume."""
+        return all(map(is_plain_text, self._deltas.values()))
 
     def unpacked(self) -> tuple[Token, ...]:
         """As they came."""

@@ -418,7 +418,7 @@ class GenerateResponse(_message.Message):
 
     @_builtins.property
     def progress(self) -> Global___Progress:
-        """There is nothing else to tell: sent once a second after accepted, so that silence means that the worker is gone."""
+        """A heartbeat, sent once a second while there is nothing else to send. With a generation_id it may precede accepted."""
 
     @_builtins.property
     def started(self) -> Global___GenerationStarted:

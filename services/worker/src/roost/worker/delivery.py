@@ -19,6 +19,7 @@ from roost.service.logs import get_logger
 from roost.v1 import worker_pb2
 from roost.worker.codec import generation_event_to_wire, standing_to_wire
 from roost.worker.core.fence import Fence
+from roost.worker.core.worker_core import HandOver
 from roost.worker.engines.interface import Left
 from roost.worker.generation import GenerationRequest
 from roost.worker.metrics import WorkerMetrics
@@ -61,10 +62,9 @@ class Delivery:
         self._scope: asyncio.Timeout | None = None
         self.aside: asyncio.Task[None] | None = None
 
-    @property
-    def can_go_on(self) -> bool:
-        """Whether its caller would have it continued by another worker."""
-        return self.request.can_go_on
+    def can_migrate(self, why: HandOver) -> bool:
+        """Return whether another worker can resume it. A rerun may fail, so it is risked only when the drain's grace period is over."""
+        return self.request.can_go_on and self.progress.is_plain_text and (self.progress.can_continue or why is HandOver.DRAIN)
 
     async def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Does the work until it is done, or raises what `end` was called with."""
@@ -217,8 +217,8 @@ class Deliveries:
         why = self._runtime.core.hands_over(delivery.request.model, now)
         if why is not None and not delivery.is_to_leave:
             delivery.is_to_leave = True
-            self._metrics.migrated(why.value, is_handed_over=delivery.can_go_on)
-        return why is not None and delivery.can_go_on
+            self._metrics.migrated(why.value, is_handed_over=delivery.can_migrate(why))
+        return why is not None and delivery.can_migrate(why)
 
     def __repr__(self) -> str:
         return f"<Deliveries {len(self._under_way)} under way, {self._fence!r}>"

@@ -20,6 +20,8 @@ class Progress:
         self.approximate_because = ""
         self.used_state = False
         self.leave: Callable[[int], None] | None = None  # see PromptRead
+        self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
+        self.can_continue = True  # see PromptRead
         self.reason: FinishReason | None = None
         self._resumed_from = 0
         self._told_tokens = -1
@@ -53,6 +55,7 @@ class Progress:
     def prompt_read(self, read: PromptRead) -> None:
         """Tokens follow; the first reason that they are approximate holds for all that follow."""
         self.prompt_tokens, self.used_state, self.leave = read.prompt_tokens, read.used_state, read.leave
+        self.can_continue = read.can_continue
         self.approximate_because = self.approximate_because or read.approximate_because
 
     def token(self, now: float) -> int:

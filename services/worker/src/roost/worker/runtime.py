@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
+from roost.cluster.deltas import is_plain_text
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, RoostError
 from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
@@ -105,7 +106,7 @@ class Runtime:
                     if isinstance(event, GeneratedToken):
                         yield self._count_token(request, job, progress, event)
                     elif isinstance(event, Stalled):
-                        self._hear_nothing(request, job, event)
+                        self._hear_nothing(request, job, progress, event)
                     elif (told := self._hear(event, progress, accepted, model.fingerprint)) is not None:
                         yield told
             completed = self._complete(request, job, progress)
@@ -315,16 +316,18 @@ class Runtime:
                 return event
         return None
 
-    def _hear_nothing(self, request: GenerationRequest, job: Job, silence: Stalled) -> None:
+    def _hear_nothing(self, request: GenerationRequest, job: Job, progress: Progress, silence: Stalled) -> None:
         """Deciders ask others meanwhile. Raises HandedOver if the caller can, too."""
         log.warning("engine_silent", model=job.model, why=silence.why, request_id=request.request_id)
         self.core.failures.fell_silent(job.model, EngineFailed(job.model, silence.why))
         self._driver.carry_out()
-        if request.may_leave_silence:
+        if request.may_leave_silence and progress.is_plain_text:
             raise HandedOver(self.core.node_id)
 
     def _count_token(self, request: GenerationRequest, job: Job, progress: Progress, token: GeneratedToken) -> NumberedToken:
         index = progress.token(self._clock())
+        if token.delta and progress.is_plain_text:
+            progress.is_plain_text = is_plain_text(token.delta)
         before = request.generated
         if before.handed_over_s is not None and index == before.first_index:
             self._metrics.went_on(job.model, before.handed_over_s + progress.first_token_s, used_state=progress.used_state)

@@ -82,18 +82,18 @@ def _joined(parts: Iterator[str]) -> str:
 
 @contextmanager
 def _at_most(seconds: float) -> Iterator[None]:
-    """Ends what takes longer with CannotWrite, wherever it is."""
+    """Raise CannotWrite in a block that uses more CPU time than this. Wall time would blame the template for a busy machine."""
 
     def strike(_number: int, _frame: FrameType | None) -> NoReturn:
         raise CannotWrite(f"the model's chat template took longer than {seconds:g} s")
 
-    before = signal.signal(signal.SIGALRM, strike)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
+    before = signal.signal(signal.SIGPROF, strike)
+    signal.setitimer(signal.ITIMER_PROF, seconds)
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)
 
 
 def _refuse(why: str) -> NoReturn:

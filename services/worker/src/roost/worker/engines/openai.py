@@ -8,7 +8,6 @@ the option `residency`: "vllm-sleep" (POST /wake_up and /sleep, vLLM's sleep mod
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import Final
 
@@ -24,6 +23,7 @@ from roost.worker.engines.openai_stream import is_page, read_text, sentence_of
 from roost.worker.engines.openai_wire import Server, listed_models, refusal
 from roost.worker.engines.resume_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN
+from roost.worker.timeouts import scaled_timeout
 
 RESIDENCY_TIMEOUT_S: Final = 600.0  # the server loads weights meanwhile
 MAX_LISTING_BYTES: Final = 4 * 1024 * 1024
@@ -83,7 +83,7 @@ async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> 
     """Check that the server responds and has the model. Return the model's `owned_by`, or "" if the server does not list it."""
     try:
         request = client.build_request("GET", f"{server.base_url}/models")
-        async with asyncio.timeout(server.check_timeout_s), answer_to(client, request) as answer:
+        async with scaled_timeout(server.check_timeout_s), answer_to(client, request) as answer:
             if answer.status_code in NO_SUCH_WAY:
                 return ""  # it answers, and does not list
             await _check_status(spec, server, answer)
