@@ -78,8 +78,6 @@ async def test_a_dry_run_answers_and_leaves_nothing_behind() -> None:
         after = await cluster.state()
         assert (after.total_requests, after.cache_hits, after.cold_starts) == (before.total_requests, 0, 0)
         assert [worker.reservations for worker in after.workers] == [0]
-        with pytest.raises(grpc.aio.AioRpcError, match="dry"):
-            await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="dry"), timeout=5)
         assert not (await cluster.schedule("sim-a")).dry_run
 
 

@@ -127,11 +127,17 @@ class Decider:
         return decision
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
-        """Where the request would go now, if it were one; nothing comes of asking, and the decision has no id.
+        """Where the request would go now, if it were one; it is only kept for `roost explain`, and the decision has no id.
 
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers.
         """
-        return self.placer.preview(self.placer.named(request), now)
+        request = self.placer.named(request)
+        try:
+            return self.placer.preview(request, now)
+        except RoostError as error:
+            if self.records is not None:
+                self.records.dry_run_rejected(request, error, now)
+            raise
 
     def give_up(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # when it was, a recording tells
         """Whoever held the ticket does not wait any more. False if it was answered before."""

@@ -174,7 +174,7 @@ class Placer:
         return self._place(request, choice, now, passed_over)
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
-        """What `decide` would answer now, without an id: nothing is reserved, counted or kept in mind. Raises what `decide` raises.
+        """What `decide` would answer now, without an id: nothing is reserved or counted. Raises what `decide` raises.
 
         Which of equals it names is chance, and asking uses that up: a recording tells of previews, too.
         """
@@ -297,7 +297,7 @@ class Placer:
                 spare_copies = self._rooms.spare_copies(chosen, request.model)
         if moves:
             action = _MIGRATE
-        records = self.records if is_taken else None
+        records = self.records
         seen = [] if records is None else self._seen(choice, request.model)  # before there is a reservation
         decision_id = ""
         if is_taken:
