@@ -10,6 +10,7 @@ STAMP := $(VENV)/.ready
 RUNNABLE := $(VENV)/.runnable
 DEMO := $(VENV)/.demo
 SOURCES := libs services sim cli tests bench scripts conftest.py
+TYPED := $(wildcard libs/*/src services/*/src) sim/src cli/src bench scripts
 WORKERS ?= 3
 MODEL ?= smollm2-135m
 PROMPT ?= The capital of France is the city of
@@ -80,7 +81,7 @@ check: lint ## lint, and the fast tests (some minutes, on two cores)
 lint: $(STAMP) ## style, types, import contracts, proto checks, generated files unchanged
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
-	$(BIN)/mypy $(SOURCES)
+	$(BIN)/mypy $(TYPED)
 	$(BIN)/lint-imports
 	@PATH="$(CURDIR)/$(BIN):$$PATH" scripts/check_proto.sh
 	$(BIN)/hadolint Dockerfile

@@ -15,8 +15,9 @@ from roost.cli.json_views import model_json
 from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.running import print_json, run
 from roost.cli.tables import console_for_stdout, models_table
+from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.service.files import SHARED, decoded, make_folder
+from roost.service.files import SHARED, make_folder
 
 Source = Annotated[
     str,

@@ -20,8 +20,8 @@ from roost.cli.running import Json, error_text, print_json, print_secret, run, s
 from roost.cli.tables import console_for_stdout, table
 from roost.client.errors import ClusterUnreachable
 from roost.client.gossip import GossipClient, Membership, MemberSnapshot, MemberStatus
+from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField, RoostError
-from roost.service.files import decoded
 
 KEY_BYTES = 32
 MAX_KEY_BYTES = 1024  # of a file that should have 44

@@ -17,7 +17,8 @@ from roost.cluster.catalogue import (
     ModelSpec,
     parse_catalogue,
 )
-from roost.service.files import Version, decoded, version_of
+from roost.cluster.encodings import decoded
+from roost.service.files import Version, version_of
 from roost.service.startup import CannotStart
 
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # a device or a model named by mistake has no end, or none that memory holds

@@ -1,10 +1,7 @@
-"""Files and folders with the mode that they are meant to have, whatever umask the shell that started the process has left it, and texts as
-editors write them.
-"""
+"""Create files and folders with an exact mode, whatever the umask, and detect that a file has changed."""
 
 from __future__ import annotations
 
-import codecs
 import os
 import stat
 from pathlib import Path
@@ -14,14 +11,6 @@ PRIVATE: Final = 0o640  # logs and recordings: the operator's, and their group's
 SHARED: Final = 0o644  # models and what is noted of them: nothing secret, read by other users' workers
 FOLDER: Final = 0o755
 PRIVATE_FOLDER: Final = 0o700  # in places that everybody shares, as /tmp is
-WINDOWS_FALLBACK: Final = "roost.windows-1252"  # a codec error handler: bytes that are not UTF-8 are read as Windows-1252
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # starts like UTF-16's, so it comes first
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 class Version(NamedTuple):
@@ -41,33 +30,6 @@ def version_of(path: Path) -> Version | None:
     except OSError:
         return None
     return None if stat.S_ISFIFO(found.st_mode) else Version(found.st_ino, found.st_size, found.st_mtime_ns)
-
-
-def encoding_of(head: bytes) -> str:
-    """Detect a text file's encoding from its first bytes: by its byte-order mark, or by the zero bytes of UTF-16. Default to UTF-8."""
-    for mark, encoding in _MARKS:
-        if head.startswith(mark):
-            return encoding
-    match [byte == 0 for byte in head[:4]]:
-        case [False, True, False, True]:
-            return "utf-16-le"
-        case [True, False, True, False]:
-            return "utf-16-be"
-    return "utf-8"
-
-
-def decoded(content: bytes, errors: str = "strict") -> str:
-    """Decode a text file, and convert its line ends to LF. Raises UnicodeDecodeError."""
-    return content.decode(encoding_of(content), errors).replace("\r\n", "\n").replace("\r", "\n")
-
-
-def _as_windows_1252(error: UnicodeError) -> tuple[str, int]:
-    if not isinstance(error, UnicodeDecodeError) or error.encoding != "utf-8":
-        raise error
-    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
-
-
-codecs.register_error(WINDOWS_FALLBACK, _as_windows_1252)
 
 
 def open_file(path: Path, flags: int, mode: int) -> int:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 
-from roost.service.files import decoded
+from roost.cluster.encodings import decoded
 from roost.service.private_files import check_private
 from roost.service.startup import CannotStart
 

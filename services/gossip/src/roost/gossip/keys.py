@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.gossip.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.files import decoded
 from roost.service.logs import Logger
 from roost.service.private_files import check_private
 from roost.service.startup import CannotStart

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 from roost.cluster.names import MAX_MODEL_NAME
 from roost.sim.seeds import rng_for
 from roost.sim.trace_files.cells import Locale
-from roost.sim.trace_files.table import Table, column_key
+from roost.sim.trace_files.table import CsvTable, column_key
 from roost.sim.trace_files.text import UnreadableTrace, read_lines
 
 MINUTE_S: Final = 60.0
@@ -117,7 +117,7 @@ def read_requests(path: Path, seed: int) -> Generator[tuple[int, TraceRow], None
         if head and _JSON_START.match(head[-1]):
             yield from _mooncake(path, chain(head, lines))
             return
-        table = Table(path, chain(head, lines), [*_ROW_FORMATS, _AZURE_FUNCTIONS_2019])
+        table = CsvTable(path, chain(head, lines), [*_ROW_FORMATS, _AZURE_FUNCTIONS_2019])
         if table.format == _AZURE_FUNCTIONS_2019:
             yield from _azure_functions_2019(table, seed)
             return
@@ -131,7 +131,7 @@ def _is_blank_or_comment(line: str) -> bool:
     return not line.strip() or line.lstrip().startswith(("#", "//"))
 
 
-def _records(table: Table, columns: Sequence[str]) -> Iterator[_Record]:
+def _records(table: CsvTable, columns: Sequence[str]) -> Iterator[_Record]:
     index = {column: table.index_of(column) for column in columns}
     numeric = [position for column, position in index.items() if column not in _TEXT_COLUMNS]
     rows = table.rows(least_cells=max(index.values()) + 1)
@@ -141,7 +141,7 @@ def _records(table: Table, columns: Sequence[str]) -> Iterator[_Record]:
         yield _Record(table.path, line, cells, index, locale)
 
 
-def _azure_functions_2019(table: Table, seed: int) -> Iterator[tuple[int, TraceRow]]:
+def _azure_functions_2019(table: CsvTable, seed: int) -> Iterator[tuple[int, TraceRow]]:
     """Expand one function per line, with its invocations per minute. Each invocation gets a random time within its minute."""
     rng = rng_for(seed, "calls within their minute")
     minutes = sorted(filter(str.isdecimal, table.names), key=int)

@@ -21,7 +21,7 @@ def column_key(name: str) -> str:
     return re.sub(r"[\W_]", "", name).casefold()
 
 
-class Table:
+class CsvTable:
     """A CSV file whose header has all the columns of one of `formats`. Raises UnreadableTrace."""
 
     def __init__(self, path: Path, lines: Iterator[str], formats: Iterable[Sequence[str]]) -> None:

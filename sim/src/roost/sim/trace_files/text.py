@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, Final
 
-from roost.service.files import WINDOWS_FALLBACK, encoding_of
+from roost.cluster.encodings import WINDOWS_FALLBACK, encoding_of
 
 _DECOMPRESSORS: Final[Mapping[bytes, Callable[[IO[bytes]], Any]]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _BINARY_FORMATS: Final = {b"PK\x03\x04": "a workbook or ZIP archive", b"\xd0\xcf\x11\xe0": "a workbook", b"PAR1": "a Parquet file"}

@@ -22,6 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from roost.cluster.encodings import WINDOWS_FALLBACK, decoded
 from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.names import PRIORITIES
 from roost.cluster.toml_hints import hint
@@ -30,7 +31,6 @@ from roost.placement.request import PlacementRequest
 from roost.placement.tenants import Tenant
 from roost.service.access.callers import caller
 from roost.service.access.roles import Role
-from roost.service.files import WINDOWS_FALLBACK, decoded
 from roost.service.reread import Reread
 from roost.service.startup import CannotStart
 

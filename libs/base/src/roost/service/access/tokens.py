@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from roost.cluster.encodings import decoded
 from roost.service.access.callers import Caller, token_in
 from roost.service.access.roles import Role
-from roost.service.files import decoded
 from roost.service.reread import Reread
 from roost.service.startup import CannotStart
 

@@ -1,0 +1,42 @@
+"""Decode text files as editors and spreadsheets save them. Pure."""
+
+from __future__ import annotations
+
+import codecs
+from typing import Final
+
+WINDOWS_FALLBACK: Final = "roost.windows-1252"  # a codec error handler: bytes that are not UTF-8 are read as Windows-1252
+_MARKS: Final = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),  # starts like UTF-16's, so it comes first
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+
+
+def encoding_of(head: bytes) -> str:
+    """Detect a text file's encoding from its first bytes: by its byte-order mark, or by the zero bytes of UTF-16. Default to UTF-8."""
+    for mark, encoding in _MARKS:
+        if head.startswith(mark):
+            return encoding
+    match [byte == 0 for byte in head[:4]]:
+        case [False, True, False, True]:
+            return "utf-16-le"
+        case [True, False, True, False]:
+            return "utf-16-be"
+    return "utf-8"
+
+
+def decoded(content: bytes, errors: str = "strict") -> str:
+    """Decode a text file, and convert its line ends to LF. Raises UnicodeDecodeError."""
+    return content.decode(encoding_of(content), errors).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _as_windows_1252(error: UnicodeError) -> tuple[str, int]:
+    if not isinstance(error, UnicodeDecodeError) or error.encoding != "utf-8":
+        raise error
+    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
+
+
+codecs.register_error(WINDOWS_FALLBACK, _as_windows_1252)
