@@ -60,7 +60,7 @@ run: $(RUNNABLE) $(if $(filter gemma-3-270m%,$(MODEL)),$(DEMO)) ## a local clust
 
 .PHONY: test
 test: $(STAMP) ## all tests but theory: fast, slow (processes, real models), containers where an engine answers (ARGS="libs/base/tests/flow -k name": some)
-	scripts/twice.sh $(BIN)/pytest $(ALL) $(PYTEST_ARGS) $(ARGS)
+	$(BIN)/pytest $(ALL) $(PYTEST_ARGS) $(ARGS)
 
 .PHONY: coverage
 coverage: $(STAMP) ## the fast tests again, and which lines and branches they leave out: no more than a tenth
@@ -71,7 +71,7 @@ coverage: $(STAMP) ## the fast tests again, and which lines and branches they le
 
 .PHONY: theory
 theory: $(STAMP) ## long runs: the simulator against queueing and caching theory, and every fault, seed and setting of which `make test` has a sample
-	scripts/twice.sh $(BIN)/pytest $(LONG) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
+	$(BIN)/pytest $(LONG) $(PYTEST_ARGS) $(ARGS) || [ $$? -eq $(NO_TESTS) ]
 
 .PHONY: check
 check: lint ## lint, and the fast tests (some minutes, on two cores)

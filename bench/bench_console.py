@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from bench_rpc import Caller, Turn
 from scheduler_beside_echo import server
 
-from roost.service.channels import open_channel
+from roost.service.rpc.channels import open_channel
 
 CONCURRENCY = 32
 

@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.placer import Placer
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
@@ -60,7 +60,7 @@ def first_reports(workers: int) -> dict[str, WorkerState]:
         ready = rng.sample(NAMES, READY_EACH)
         states[name] = WorkerState(
             name,
-            models={model: ModelStatus(model, Phase.READY, 13_480_000_000) for model in ready},
+            models={model: ModelStatus(model, ModelPhase.READY, 13_480_000_000) for model in ready},
             timings={model: ModelTiming(0.8, 5.0) for model in ready},
             address=f"{name}:8001",
             epoch=1,

@@ -27,15 +27,15 @@ from pathlib import Path
 
 import grpc
 
-from roost.service import logs
+from roost.service.telemetry import logs
 from roost.v1.worker_pb2 import GenerateRequest
 from roost.v1.worker_pb2_grpc import WorkerStub
-from roost.worker import delivery
 from roost.worker.app import RunningWorker, worker
 from roost.worker.codec import generation_event_to_wire
-from roost.worker.delivery import Deliveries, Write
-from roost.worker.engines.interface import Left
-from roost.worker.generation import GenerationRequest
+from roost.worker.engines.interface import Exported
+from roost.worker.requests import delivery
+from roost.worker.requests.delivery import Deliveries, Write
+from roost.worker.requests.generation import GenerationRequest
 from roost.worker.settings import WorkerSettings
 
 MOST = 0.03
@@ -53,7 +53,7 @@ async def plainly(self: Deliveries, request: GenerationRequest, write: Write) ->
     """In place of `Deliveries.deliver`."""
     async with aclosing(self._runtime.generate(request)) as events:
         async for event in events:
-            if not isinstance(event, Left):
+            if not isinstance(event, Exported):
                 await write(generation_event_to_wire(event))
 
 

@@ -27,10 +27,10 @@ import httpx
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.worker.engines.interface import GeneratedToken, Sampling
-from roost.worker.engines.llama_server import LlamaServerModel
-from roost.worker.engines.llamacpp import LlamaCppModel
+from roost.worker.engines.llama_server.engine import LlamaServerModel
+from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
-from roost.worker.model_store import ModelStore
+from roost.worker.store.model_store import ModelStore
 
 MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 512

@@ -25,12 +25,12 @@ from bench_gateway import await_listening, processor_s, started
 from own_ports import free_port
 from scheduler_beside_echo import MODELS, states
 
-from roost.client.channels import connect
+from roost.client.transport.channels import connect
 from roost.cluster.worker_state import CacheCounters, WorkerState
-from roost.service.calling.channel import open_native_channel
-from roost.service.codec import state_to_wire
-from roost.service.open_files import allow_many
-from roost.service.process import freeze_after_start
+from roost.service.codec.workers import state_to_wire
+from roost.service.process.lifecycle import freeze_after_start
+from roost.service.process.open_files import allow_many
+from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.v1.coordinator_pb2 import ConnectRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
 from roost.v1.messages_pb2 import CACHE_RESULT_HIT, ScheduleRequest

@@ -41,8 +41,8 @@ from contextlib import AsyncExitStack
 import uvloop
 from client_peers import StandInCluster, StandInWorker
 from prometheus_client import CollectorRegistry
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import ServiceBinding, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
+from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.v1 import worker_pb2, worker_pb2_grpc
 class Endless(StandInWorker):
     async def Generate(self, request, context):

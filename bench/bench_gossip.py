@@ -23,18 +23,18 @@ from rich.console import Console
 from rich.table import Table
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, Liveness, ModelStatus, ModelTiming, Phase, WorkerState
-from roost.gossip.codec import BytesCodec
+from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.local_view import LocalView, sidecar_terms
 from roost.gossip.core.records import MODEL, records_of
-from roost.gossip.keyring import Keyring
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.events import ColdChanged, Happening, HotChanged, MemberChanged, Peer
-from roost.gossip.protocol.hot_state import Load
+from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged, MemberTransition, Peer
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
-from roost.gossip.record_format import record_from_bytes, record_to_bytes
+from roost.gossip.protocol.state.hot_state import Load
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import Keyring
+from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
 from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.request import PlacementRequest
@@ -76,7 +76,7 @@ class Told:
             models = self.rng.sample(NAMES, READY_EACH)
             state = WorkerState(
                 name,
-                models={model: ModelStatus(model, Phase.READY, 1_000_000_000) for model in models},
+                models={model: ModelStatus(model, ModelPhase.READY, 1_000_000_000) for model in models},
                 timings={model: ModelTiming(0.8, 5.0) for model in models},
                 address=f"{name}:8001",
                 epoch=1,
@@ -108,7 +108,7 @@ def decide(members: int) -> list[int]:
     decider = Decider(view, sidecar_terms("bench", DEFAULT_POLICY), rng=told.rng)
     local = LocalView(decider.hear, view.entries, told, Counters(), read=record_from_bytes, wall_offset_s=1e6)
     for name in told.names:
-        local.happened(MemberChanged(Happening.JOINED, Peer(name, ("10.0.0.1", 1), 1, 0, Status.ALIVE)))
+        local.happened(MemberChanged(MemberTransition.JOINED, Peer(name, ("10.0.0.1", 1), 1, 0, Status.ALIVE)))
         local.happened(ColdChanged(name))
     weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf, as model popularity is
     spent: list[int] = []
@@ -174,7 +174,7 @@ class Plane:
     def _tell(self, address: Address) -> None:
         """One model of eight comes into use, or goes out of it."""
         name, in_use = NAMES[self.rng.randrange(READY_EACH)], self.rng.randrange(2)
-        record = record_to_bytes(ModelStatus(name, Phase.READY, 13_500_000_000, in_use))
+        record = record_to_bytes(ModelStatus(name, ModelPhase.READY, 13_500_000_000, in_use))
         self._work(address, lambda node: node.publish_keys({MODEL + name: record}, self.now))
         self._at(self.now + self.rng.expovariate(self._records_per_s), lambda: self._tell(address))
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.worker.engines.interface import GeneratedToken, LoadedModel, Sampling
 from roost.worker.engines.registry import build_engines
-from roost.worker.model_store import ModelStore
+from roost.worker.store.model_store import ModelStore
 
 MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 8192

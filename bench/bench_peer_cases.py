@@ -32,7 +32,7 @@ from typing import Protocol
 from rich.console import Console
 from rich.table import Table
 
-from roost.cli.traffic import Popularity
+from roost.cli.traffic import ModelMix
 from roost.client.client import RoostClient
 from roost.client.results import Token
 from roost.cluster.errors import RoostError
@@ -135,7 +135,7 @@ class Run:
         self._ask = ask
         self.models = models
         self.drift_s = drift_s
-        self.popularity = Popularity(models, ZIPF)
+        self.popularity = ModelMix(models, ZIPF)
         self.rng = random.Random(seed)
         self.waits_s: list[float] = []
         self.by_model: dict[str, list[float]] = {name: [] for name in models}

@@ -2,7 +2,7 @@
 
 Drawn regimes (`roost.sim.tournament.regimes`) are played with the same requests by a coordinator; by one that hears everything late, which
 tells what late binding is worth with a sidecar's news; by sidecars as they are; and by sidecars that are given one piece of a coordinator's
-knowledge for nothing (`roost.sim.granted`), or all of them. Told are the points of hit rate that each lacks, and its times to the first
+knowledge for nothing (`roost.sim.planes.oracles`), or all of them. Told are the points of hit rate that each lacks, and its times to the first
 token as ratios, all beside the coordinator. `--seconds 40` plays the beginning of each, in which every model is loaded for the first time
 and planes differ most. `--experiment 10` plays the cluster of experiment 1 at ten workers instead, with ten seeds.
 """
@@ -20,14 +20,14 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from roost.cli.experiments import simulated
-from roost.cli.experiments.counted import summarized
-from roost.cli.experiments.plan import CENTRAL, GOSSIP, Plan, Setup
+from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup
+from roost.lab.experiments.runners import simulated
+from roost.lab.experiments.runners.hit_rate import summarized
 from roost.placement.registry import DEFAULT_POLICY
-from roost.sim.granted import PIECES
-from roost.sim.links import Reports
-from roost.sim.tournament.playing import outcome_of
+from roost.sim.planes.oracles import PIECES
+from roost.sim.planes.report_links import Reports
 from roost.sim.tournament.regimes import Regime, drawn_regimes
+from roost.sim.tournament.runs import outcome_of
 
 LATE_S = 0.5  # as old as a sidecar's news of a load get
 NOTICEABLE_S = 0.005  # is added to both sides of a ratio: nobody notices less
@@ -69,7 +69,7 @@ def played(way: str, regime: Regime, at_most_s: float = math.inf) -> Played:
 
 
 def experimented(way: str, seed: int) -> Played:
-    plan = Plan(GOSSIP if way in GRANTS else CENTRAL, Setup(), seed)
+    plan = RunPlan(GOSSIP if way in GRANTS else CENTRAL, Setup(), seed)
     record = simulated.carry(plan, granted=GRANTS.get(way, ()))
     summary = summarized(record)
     return Played(summary.hit_rate, fmean(each.ttft_s for each in record.requests if each.is_served), summary.ttft_p95_s)

@@ -31,13 +31,13 @@ from policy_workloads import ARENA_BUDGETS, BASELINE, BOUND, CLOSED, PEER_LOAD_S
 from rich.console import Console
 from rich.table import Table
 
+from roost.placement.config import LONGEST_WAIT_S
+from roost.placement.cost.eviction import RESIDENCY_LOADS
+from roost.placement.queueing.starvation import DUE_WITHIN, turn_s
 from roost.placement.registry import policy_names
-from roost.placement.rooms import RESIDENCY_LOADS
-from roost.placement.terms import LONGEST_WAIT_S
-from roost.placement.turns import DUE_WITHIN, turn_s
-from roost.sim.central import CentralPlane
+from roost.sim.planes.central import SimCentralPlane
 from roost.sim.summary import quantile
-from roost.sim.tournament.judging import MARGIN, NOTICEABLE_S
+from roost.sim.tournament.scoring import MARGIN, NOTICEABLE_S
 
 # How long a request waits at most in `12 on 8`: until its model's turn has come; for one load that was due before it on its worker (only
 # four models are absent at a time), and until what that loaded may leave; for its own load; and for the others of its line.
@@ -68,7 +68,7 @@ class Result:
 def measure(workload: Workload, policy: str, seed: int) -> Result:
     simulation = workload.build(policy, seed)
     run = simulation.run(duration_s=workload.duration_s)
-    assert isinstance(simulation.plane, CentralPlane)
+    assert isinstance(simulation.plane, SimCentralPlane)
     ledger, waits_s = run.ledger, sorted(run.ttfts)
     by_model: dict[int, list[float]] = {}
     for number in ledger.served():

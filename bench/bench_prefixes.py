@@ -20,13 +20,13 @@ from types import MappingProxyType
 
 from roost.cluster.prefix import BLOCK_TOKENS, MAX_BLOCKS
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered
-from roost.placement.facts import Reported
+from roost.placement.effects import AnswerEffect
+from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 MODEL = CatalogueModel("chat", "llama-server", 10**9)
 WORKERS, SLOTS = 4, 4
@@ -82,7 +82,7 @@ class Worker:
 
     def state(self, outcomes: tuple[DecisionOutcome, ...] = ()) -> WorkerState:
         self.sequence += 1
-        status = ModelStatus(MODEL.name, Phase.READY, MODEL.size_bytes, self.running, len(self.queue))
+        status = ModelStatus(MODEL.name, ModelPhase.READY, MODEL.size_bytes, self.running, len(self.queue))
         return WorkerState(
             self.name, MappingProxyType({MODEL.name: status}), len(self.queue), epoch=1, sequence=self.sequence, slots=SLOTS,
             busy_slots=self.running, memory_capacity_bytes=2 * 10**9, memory_used_bytes=10**9, outcomes=outcomes,
@@ -95,7 +95,7 @@ class Run:
         self.rng = random.Random(seed)
         self.rate = rate
         self.tells_prefixes = tells_prefixes
-        self.decider = Decider(ClusterView(catalogue=[MODEL]), Terms("c", policy), rng=random.Random(seed))
+        self.decider = Decider(ClusterView(catalogue=[MODEL]), SchedulerConfig("c", policy), rng=random.Random(seed))
         self.workers = {f"w{number}": Worker(f"w{number}") for number in range(WORKERS)}
         self.agenda: list[tuple[float, int, Callable[[float], None]]] = []
         self.numbers = itertools.count()
@@ -139,7 +139,7 @@ class Run:
 
     def carry_out(self, now: float) -> None:
         for effect in self.decider.effects():
-            if isinstance(effect, Answered):
+            if isinstance(effect, AnswerEffect):
                 assert isinstance(effect.result, Decision), effect.result
                 self.send(effect.result, self.waiting.pop(effect.ticket), now)
 

@@ -16,11 +16,11 @@ from collections.abc import Iterator, Sequence
 from rich.console import Console
 from rich.table import Table
 
-from roost.cli.experiments import simulated
-from roost.cli.experiments.counted import summarized
-from roost.cli.experiments.live import run_measured
-from roost.cli.experiments.plan import CENTRAL, GOSSIP, Plan, Setup
-from roost.cli.experiments.reality import CHANCES, HIT_POINTS, TTFT_SHARE
+from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup
+from roost.lab.experiments.reality import CHANCES, HIT_POINTS, TTFT_SHARE
+from roost.lab.experiments.runners import simulated
+from roost.lab.experiments.runners.hit_rate import summarized
+from roost.lab.experiments.runners.live import run_measured
 from roost.sim.summary import Summary
 
 SERVICES_S = (0.3, 1.0)
@@ -65,7 +65,7 @@ def main() -> int:
         name = f"{cluster}, {setup.rate:.1f}/s, {setup.load_s:.1f} s loads"
         for plane in (CENTRAL, GOSSIP):
             sys.stderr.write(f"{name}, {plane}\n")
-            plan = Plan(plane, setup, asked.seed)
+            plan = RunPlan(plane, setup, asked.seed)
             record, delays = asyncio.run(run_measured(plan))
             real = summarized(record)
             others = [summarized(simulated.carry(plan, delays=delays, chance=chance)) for chance in range(asked.chances)]

@@ -28,12 +28,12 @@ from rich.table import Table
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.facts import Reported
-from roost.placement.records import DecisionRecords
+from roost.placement.explain.records import DecisionRecords
+from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 from roost.service.scheduler.recorder import recording
 from roost.service.scheduler.shell import DeciderShell
 
@@ -64,7 +64,7 @@ def shell_of(policy: str, workers: int, records: str, folder: Path) -> Iterator[
     cluster, clock = Cluster(policy, first_reports(workers)), Clock()
     file = folder / "decisions.jsonl" if records == "file" else None
     with recording(file, BYTES, plane="central", wall_offset_s=0.0, changed=lambda *_: None, log=LOG) as tap:
-        decider = Decider(ClusterView(catalogue=CATALOGUE), Terms("bench", policy), rng=random.Random(1), records=ring)
+        decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", policy), rng=random.Random(1), records=ring)
         began = 0.0
         for state in first_reports(workers).values():
             decider.hear(Reported(state, is_streamed=True), 0.0)

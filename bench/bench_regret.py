@@ -24,15 +24,15 @@ from grpc import aio
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.coordinator.second_opinion import EVERY_S, SecondOpinion
+from roost.coordinator.shadow_decisions import EVERY_S, ShadowDecisions
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.facts import Reported
+from roost.placement.inputs import Reported
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.service.channels import open_channel
-from roost.service.codec import catalogue_to_wire, state_to_wire
+from roost.service.codec.workers import catalogue_to_wire, state_to_wire
+from roost.service.rpc.channels import open_channel
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.sidecars import Sidecars
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
@@ -43,7 +43,7 @@ START_S = 60.0
 REPORT_S = 1.0
 CATALOGUE = (CatalogueModel("model", "simulated", 10**9),)
 WORKER = WorkerState(
-    "worker-1", {"model": ModelStatus("model", Phase.READY, 10**9)}, address="127.0.0.1:8001", slots=4, epoch=1, sequence=1
+    "worker-1", {"model": ModelStatus("model", ModelPhase.READY, 10**9)}, address="127.0.0.1:8001", slots=4, epoch=1, sequence=1
 )
 
 
@@ -84,10 +84,10 @@ async def sidecar() -> AsyncIterator[str]:
 async def measure(questions: int) -> dict[str, float]:
     registry = CollectorRegistry()
     metrics, sidecars = CoordinatorMetrics(registry, "expected-wait"), Sidecars()
-    decider = Decider(ClusterView(catalogue=CATALOGUE), Terms("bench", "expected-wait"), rng=random.Random(1))
+    decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", "expected-wait"), rng=random.Random(1))
     decider.hear(Reported(WORKER, is_streamed=True), time.monotonic())
     shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics])
-    second = SecondOpinion(shell, sidecars, metrics, tls=None)
+    second = ShadowDecisions(shell, sidecars, metrics, tls=None)
     decided, compared = [], []
     async with sidecar() as address:
         sidecars.tell(WORKER.node_id, address)

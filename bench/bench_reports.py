@@ -25,16 +25,16 @@ from rich.table import Table
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.facts import Reported
-from roost.placement.terms import Terms
-from roost.service.report_changes import ReportReader, changes_to_wire
+from roost.placement.inputs import Reported
+from roost.service.codec.report_deltas import ReportReader, changes_to_wire
 from roost.sim import Reports as ReportPace
 from roost.sim import Simulation, exponential, poisson
 from roost.v1 import state_pb2
 from roost.worker.core.effects import StartLoad
 from roost.worker.core.jobs import Job
-from roost.worker.core.reports import Reports
+from roost.worker.core.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 RESIDENT = (1, 20, 100, 1_000)
@@ -116,8 +116,8 @@ def changes(core: WorkerCore) -> Iterator[float]:
 def reporting(resident: int, clock: Clock) -> Iterator[int]:
     """Each step is one report on its whole way; its bytes."""
     core = warm_core(resident)
-    reports = Reports(core, epoch=1)
-    decider = Decider(ClusterView(), Terms("bench"), rng=random.Random(1))
+    reports = ReportBuilder(core, epoch=1)
+    decider = Decider(ClusterView(), SchedulerConfig("bench"), rng=random.Random(1))
     reader, last = ReportReader(), 0
     gc.collect()
     gc.freeze()  # as the services do after start
@@ -143,7 +143,7 @@ def measure() -> Iterator[Result]:
         yield Result(resident, build, take_in, to_wire, from_wire, statistics.median(wire_bytes[resident]), simulated_request_us(resident))
 
 
-def next_report(reports: Reports, now: float, last: int) -> WorkerState:
+def next_report(reports: ReportBuilder, now: float, last: int) -> WorkerState:
     return reports.next_report(now, now, None, has_catalogue=not last, outcomes=(), follows=last)
 
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
-from roost.worker.engines.interface import GeneratedToken, LoadedModel, PromptRead, Resume, ResumePolicy, Sampling
-from roost.worker.engines.llamacpp import LlamaCppEngine
-from roost.worker.model_store import ModelStore
+from roost.worker.engines.interface import GeneratedToken, LoadedModel, PrefillDone, Resume, ResumePolicy, Sampling
+from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.store.model_store import ModelStore
 
 MODEL = "gemma-3-270m"
 FOLDER = Path("~/.cache/roost/models").expanduser()
@@ -76,7 +76,7 @@ async def generated(model: LoadedModel, prompt: str, sampling: Sampling, resume:
         async for event in events:
             if isinstance(event, GeneratedToken):
                 tokens.append(event)
-            elif isinstance(event, PromptRead):
+            elif isinstance(event, PrefillDone):
                 because = event.approximate_because
     return tokens, because
 

@@ -24,11 +24,11 @@ from rich.table import Table
 from scheduler_beside_echo import Asks, add_options, server
 
 from roost.cli.certificates import Holder, make_authority, sign
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
-from roost.service.channels import open_channel
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
 from roost.service.files import write_file
-from roost.service.process import freeze_after_start
+from roost.service.process.lifecycle import freeze_after_start
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 
 SECRET: Final = 0o600

@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 from policy_workloads import BASELINE, OVERCOMMITTED, peer
 
-from roost.cli.experiments.counted import summarized
-from roost.cli.experiments.live import run_measured
-from roost.cli.experiments.plan import CENTRAL, Plan, Setup
+from roost.lab.experiments.plan import CENTRAL, RunPlan, Setup
+from roost.lab.experiments.runners.hit_rate import summarized
+from roost.lab.experiments.runners.live import run_measured
 from roost.placement.registry import DEFAULT_POLICY
 from roost.sim.tournament.regimes import BURST_S, Regime
 
@@ -86,7 +86,7 @@ def real(seeds: range) -> Iterator[Row]:
     waits: dict[str, list[float]] = {DEFAULT_POLICY: [], BASELINE: []}
     for seed in seeds:
         for policy, found in waits.items():
-            record, _ = asyncio.run(run_measured(Plan(CENTRAL, replace(CHURNING, policy=policy), seed)))
+            record, _ = asyncio.run(run_measured(RunPlan(CENTRAL, replace(CHURNING, policy=policy), seed)))
             found.append(summarized(record).ttft_p95_s / CHURNING.load_s)
     return (Row(f"8 on 6, real processes, {policy}", f"loads of {CHURNING.load_s:.2f} s at p95", found) for policy, found in waits.items())
 

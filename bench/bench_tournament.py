@@ -27,12 +27,12 @@ from rich.console import Console
 from rich.table import Table
 
 from roost.placement.registry import DEFAULT_POLICY
-from roost.sim.tournament.judging import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
-from roost.sim.tournament.playing import Game, Outcome, play
 from roost.sim.tournament.regimes import ALIKE, UNLIKE, Regime, drawn_regimes
+from roost.sim.tournament.runs import Game, GameResult, play
+from roost.sim.tournament.scoring import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
 
 BASELINES = ("weighted-score", "affinity", "least-loaded", "power-of-two", "consistent-hash")
-Outcomes = dict[Regime, dict[str, Outcome]]
+Outcomes = dict[Regime, dict[str, GameResult]]
 """By regime and policy."""
 
 
@@ -42,16 +42,16 @@ class Kept:
     def __init__(self, path: Path | None, label: str) -> None:
         self._path = path
         self._label = label
-        self._outcomes: dict[str, Outcome] = {}
+        self._outcomes: dict[str, GameResult] = {}
         if path is not None and path.exists():
             for line in path.read_text().splitlines():
                 kept = json.loads(line)
-                self._outcomes[kept["key"]] = Outcome(**kept["outcome"])
+                self._outcomes[kept["key"]] = GameResult(**kept["outcome"])
 
-    def get(self, game: Game) -> Outcome | None:
+    def get(self, game: Game) -> GameResult | None:
         return self._outcomes.get(self._key(game))
 
-    def add(self, game: Game, outcome: Outcome) -> None:
+    def add(self, game: Game, outcome: GameResult) -> None:
         self._outcomes[self._key(game)] = outcome
         if self._path is not None:
             with self._path.open("a") as file:
@@ -61,7 +61,7 @@ class Kept:
         return game.key if game.policy in BASELINES else f"{self._label} {game.key}"
 
 
-def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, Outcome]]:
+def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, GameResult]]:
     """Each game and its outcome, as they end."""
     open_games: list[Game] = []
     for game in games:
@@ -133,7 +133,7 @@ def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple
     games = [Game(regime, policy, seed, plane) for regime in dict.fromkeys(regimes) for seed in seeds for policy in policies]
     found = dict(played(games, kept, jobs))
 
-    def mean(regime: Regime, policy: str) -> Outcome:
+    def mean(regime: Regime, policy: str) -> GameResult:
         return mean_of([found[Game(regime, policy, seed, plane)] for seed in seeds])
 
     return {regime: {policy: mean(regime, policy) for policy in policies} for regime in regimes}

@@ -23,11 +23,11 @@ from roost.sim import (
     poisson,
     zipf,
 )
-from roost.sim.flight import Flight
-from roost.sim.machine import Machine
+from roost.sim.load.request import SimRequest
 from roost.sim.tournament.regimes import BURST, Regime
-from roost.sim.work import Work
-from roost.worker.core.residency import Residency
+from roost.sim.workers.durations import Work
+from roost.sim.workers.worker import SimWorker
+from roost.worker.core.cache.residency import Residency
 
 TRACE = Path(__file__).parents[2] / "shared" / "traces" / "lmsys_arena_vtc" / "arena27_trace.csv"
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
@@ -194,17 +194,17 @@ class TwiceAsFast:
     def expected_load_s(self, spec: ModelSpec) -> float:
         return self._work.expected_load_s(spec) / 2
 
-    def started(self, machine: Machine, flight: Flight, residency: Residency) -> None:
+    def started(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
         flight.service_s /= 2
         self._work.started(machine, flight, residency)
 
-    def stopped(self, machine: Machine, flight: Flight, residency: Residency) -> None:
+    def stopped(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
         self._work.stopped(machine, flight, residency)
 
-    def broke_off(self, flight: Flight) -> None:
+    def broke_off(self, flight: SimRequest) -> None:
         self._work.broke_off(flight)
 
-    def forget(self, machine: Machine) -> None:
+    def forget(self, machine: SimWorker) -> None:
         self._work.forget(machine)
 
 

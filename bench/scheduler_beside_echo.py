@@ -32,9 +32,9 @@ from roost.cluster.worker_state import (
     CacheResult,
     CatalogueModel,
     DecisionOutcome,
+    ModelPhase,
     ModelStatus,
     ModelTiming,
-    Phase,
     WorkerState,
 )
 from roost.coordinator.connections import Connections, Welcome
@@ -42,26 +42,26 @@ from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.plane import CentralPlane
 from roost.coordinator.servicers.coordinator import CoordinatorServicer
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
+from roost.placement.explain.records import DecisionRecords
 from roost.placement.placer import Placer
-from roost.placement.records import DecisionRecords
-from roost.placement.terms import Terms
-from roost.service.access.guard import AccessTerms
+from roost.service.admin.operations import Operations
+from roost.service.auth.guard import AccessConfig
 from roost.service.console.pages import console
-from roost.service.doors import DEFAULT_FRONT, Front
-from roost.service.exposition import MetricsDoor, serve_metrics
-from roost.service.logs import configure, get_logger
-from roost.service.metrics import GrpcMetrics
-from roost.service.operating.operations import Operations
-from roost.service.process import freeze_after_start, give_back_large_blocks
-from roost.service.prompt import prompt
-from roost.service.scheduler.desk import Desk
+from roost.service.process.lifecycle import freeze_after_start, give_back_large_blocks
+from roost.service.rpc.eager import prompt
+from roost.service.rpc.listeners import DEFAULT_FRONT, Front
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.rpc.streams import StopSignal
+from roost.service.scheduler.api import SchedulerApi
+from roost.service.scheduler.console_source import SchedulerConsoleSource
 from roost.service.scheduler.servicer import SchedulerServicer
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.showing import ShownDecider
 from roost.service.scheduler.sidecars import Sidecars
-from roost.service.server import ServiceBinding, rpc_server
-from roost.service.streams import StopSignal
+from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
+from roost.service.telemetry.logs import configure, get_logger
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import add_CoordinatorServicer_to_server
@@ -105,7 +105,7 @@ def states(workers: int, slots: int = SLOTS) -> list[WorkerState]:
     return [
         WorkerState(
             f"worker-{number}",
-            models={name: ModelStatus(name, Phase.READY, 10**9) for name in rng.sample(MODELS, READY_EACH)},
+            models={name: ModelStatus(name, ModelPhase.READY, 10**9) for name in rng.sample(MODELS, READY_EACH)},
             timings=TIMINGS,
             address=f"10.0.0.{number % 250}:8001",
             slots=slots,
@@ -153,21 +153,21 @@ class Echo:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(ECHO, handlers),))
 
 
-def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessTerms]:
+def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessConfig]:
     """`folder` has what `roost certs init` makes."""
     if asks == "plain":
-        return None, AccessTerms(is_insecure=True)
+        return None, AccessConfig(is_insecure=True)
     authority = folder / "authority.pem" if asks in ("mtls", "roles") else None
     tls = TlsFiles(folder / "coordinator.pem", folder / "coordinator.key", authority)
-    return tls, AccessTerms(has_certificates=asks == "roles", tokens=folder / "tokens" if asks == "tokens" else None)
+    return tls, AccessConfig(has_certificates=asks == "roles", tokens=folder / "tokens" if asks == "tokens" else None)
 
 
-async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tuple[TlsFiles | None, AccessTerms]) -> None:
+async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tuple[TlsFiles | None, AccessConfig]) -> None:
     """Prints its port and that of its console, then its processor's time in nanoseconds for each line of stdin, until that is closed."""
     configure("bench", verbose=False, log_format="console", log_file=None)
     registry = CollectorRegistry()
     view = ClusterView(dead_after_s=3600, catalogue=[CatalogueModel(name, "simulated", 10**9) for name in MODELS])
-    decider = Decider(view, Terms("c18b0000000000", policy), rng=random.Random(1), records=DecisionRecords())
+    decider = Decider(view, SchedulerConfig("c18b0000000000", policy), rng=random.Random(1), records=DecisionRecords())
     metrics = CoordinatorMetrics(registry, policy)
     shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics])
     streams, stop, log = WorkerStreams("c"), StopSignal("the benchmark"), get_logger().bind()
@@ -175,7 +175,7 @@ async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tu
     connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
-    servicer = SchedulerServicer(Desk(shell, stop=stop), kind=scheduler_pb2.PLANE_CENTRAL)
+    servicer = SchedulerServicer(SchedulerApi(shell, stop=stop), kind=scheduler_pb2.PLANE_CENTRAL)
     services = [
         ServiceBinding("roost.v1.Scheduler", lambda server: add_SchedulerServicer_to_server(servicer, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: add_CoordinatorServicer_to_server(coordinator, server)),
@@ -195,8 +195,8 @@ async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tu
         ) as server,
         asyncio.TaskGroup() as tasks,
     ):
-        shown = ShownDecider(shell, "benchmark", scheduler_pb2.PLANE_CENTRAL)
-        with console(shown, AccessTerms()) as pages, serve_metrics(registry, MetricsDoor("127.0.0.1", 0), console=pages) as exposition:
+        shown = SchedulerConsoleSource(shell, "benchmark", scheduler_pb2.PLANE_CENTRAL)
+        with console(shown, AccessConfig()) as pages, serve_metrics(registry, MetricsEndpoint("127.0.0.1", 0), console=pages) as exposition:
             await _until_done(server.port, exposition.port, tasks.create_task(keep_reporting(plane, decider.placer, reports)))
 
 

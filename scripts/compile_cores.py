@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from fnmatch import fnmatch
 from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -37,7 +38,7 @@ class CompiledCores(BuildHookInterface):  # type: ignore[type-arg]  # the backen
         folder = Path(self._folder.name)
         for package in self.build_config.packages:
             shutil.copytree(Path(self.root, package), folder / "roost", dirs_exist_ok=True, ignore=SKIPPED)
-        modules = [f"roost/{name}.py" for name in self.config["modules"]]
+        modules = matching_modules(folder, self.config["modules"], self.config["except"])
         subprocess.run([sys.executable, Path(__file__).resolve(), *modules], cwd=folder, check=True)
         libraries = [*folder.glob("*.so"), *(folder / "roost").rglob("*.so")]
         build_data["force_include"] = {str(path): path.relative_to(folder).as_posix() for path in libraries}
@@ -48,6 +49,12 @@ class CompiledCores(BuildHookInterface):  # type: ignore[type-arg]  # the backen
         del build_data, artifact_path
         if version != "editable":
             self._folder.cleanup()
+
+
+def matching_modules(folder: Path, globs: list[str], exceptions: list[str]) -> list[str]:
+    """Return the paths, relative to `folder`, of the modules below its roost/ that match a glob and no exception."""
+    paths = {path.relative_to(folder).as_posix() for glob in globs for path in (folder / "roost").glob(glob)}
+    return sorted(path for path in paths if not any(fnmatch(path, exception) for exception in exceptions))
 
 
 def compile_here(modules: list[str]) -> None:

@@ -16,15 +16,15 @@ from prometheus_client.metrics import MetricWrapperBase
 
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.settings import CoordinatorSettings
-from roost.flow.table import diagram, rows_table
+from roost.flow.transitions import diagram, rows_table
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.settings import GatewaySettings
 from roost.gossip.metrics import GossipMetrics
 from roost.gossip.settings import GossipSettings
-from roost.service.access.roles import roles_table
+from roost.service.auth.roles import roles_table
 from roost.service.errors import status_table
-from roost.service.metrics import ServiceMetrics
 from roost.service.settings import settings_table
+from roost.service.telemetry.metrics import ServiceMetrics
 from roost.v1 import coordinator_pb2, gossip_pb2, inference_pb2, scheduler_pb2, worker_pb2
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.settings import WorkerSettings

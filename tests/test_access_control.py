@@ -21,9 +21,9 @@ from ready_programs import run, start
 
 from roost.client import GenerationInterrupted, Resumed, RoostClient, Token
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
-from roost.service.channels import open_channel
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2, open_inference_pb2, open_inference_pb2_grpc, scheduler_pb2_grpc
 

@@ -12,7 +12,7 @@ from patience import HANGS_S
 
 from roost.client import Completed, Resumed, ResumePolicy, RoostClient, Scheduled, Token
 from roost.cluster.errors import InvalidField
-from roost.flow.terms import MIN_SILENCE_S, REACH_TIMEOUT_S
+from roost.flow.config import MIN_SILENCE_S, REACH_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 

@@ -11,6 +11,7 @@ import sysconfig
 import tarfile
 import tomllib
 import zipfile
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,7 @@ SERVED_COMPILED = (
     "libs/base/tests/service/test_fronts.py",
     "libs/client/tests/test_client.py",
     "services/coordinator/tests/test_scheduling.py",
-    "libs/client/tests/test_alarm.py",
+    "libs/client/tests/test_deadline_timer.py",
     "services/gossip/tests/service/test_sidecars.py",
     "services/worker/tests/test_servicer.py",
 )
@@ -179,9 +180,10 @@ def starts_a_cluster_that_answers(roost: Path, folder: Path) -> None:
 def test_no_module_that_is_compiled_has_an_async_with() -> None:
     """The two that had one crashed the interpreter as streams ended, or hung (mypyc 2.4)."""
     build = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
-    names = build["targets"]["wheel"]["hooks"]["custom"]["modules"]
-    paths = [path for name in names for root in build["dev-mode-dirs"] if (path := ROOT / root / "roost" / f"{name}.py").exists()]
-    assert len(paths) == len(names)
+    hook, roots = build["targets"]["wheel"]["hooks"]["custom"], [ROOT / root for root in build["dev-mode-dirs"]]
+    assert all(any(next((root / "roost").glob(glob), None) for root in roots) for glob in hook["modules"])
+    paths = [path for root in roots for glob in hook["modules"] for path in (root / "roost").glob(glob)]
+    paths = [path for path in paths if not any(fnmatch(str(path), exception) for exception in hook["except"])]
     assert [path.name for path in paths if any(isinstance(node, ast.AsyncWith) for node in ast.walk(ast.parse(path.read_text())))] == []
 
 

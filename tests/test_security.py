@@ -20,8 +20,8 @@ from own_ports import free_port
 from patience import HANGS_S
 from ready_programs import Program, run, start
 
-from roost.service.channels import open_channel
 from roost.service.errors import from_rpc_error
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2
 

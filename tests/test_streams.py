@@ -17,7 +17,7 @@ from tiny_gguf import write_tiny_gguf
 
 from roost.client import Completed, Exactness, Resumed, ResumePolicy, RoostClient, Scheduled, Token
 from roost.client.requests import GenerateOptions
-from roost.flow.terms import SILENCE_S
+from roost.flow.config import SILENCE_S
 
 pytestmark = pytest.mark.slow
 

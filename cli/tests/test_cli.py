@@ -364,7 +364,7 @@ import signal, sys
 import roost.cli.command as command
 class Interrupting:
     def find_spec(self, name, path, target=None):
-        if name == "roost.cli.running": signal.raise_signal(signal.SIGINT)
+        if name == "roost.cli.runner": signal.raise_signal(signal.SIGINT)
 sys.meta_path.insert(0, Interrupting())
 command.main()
 """

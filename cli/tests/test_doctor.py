@@ -14,12 +14,12 @@ import pytest
 from client_peers import Roost, StandInCluster
 
 from roost.cli.certificates import Holder, make_authority, sign
-from roost.cli.doctor.asking import fingerprints_of, of_calls
 from roost.cli.doctor.findings import Finding, Weight, of_disagreement, of_engines, of_keys, of_metrics, of_promised_memory, of_state
 from roost.cli.doctor.monitoring import of_grafana
+from roost.cli.doctor.probes import fingerprints_of, of_calls
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelStatus, Phase, WorkerState
-from roost.service.access.roles import Role
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
+from roost.service.auth.roles import Role
 
 NOW = 1_800_000_000.0
 GB = 1_000_000_000
@@ -39,7 +39,7 @@ def worker(
 ) -> WorkerSnapshot:
     state = WorkerState(
         name,
-        {ready: ModelStatus(ready, Phase.READY)} if ready else {},
+        {ready: ModelStatus(ready, ModelPhase.READY)} if ready else {},
         timestamp=NOW - age_s + clock_s,
         address=address,
         slots=4,

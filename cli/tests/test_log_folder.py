@@ -13,7 +13,7 @@ import pytest
 
 SHOW = """
 import os
-from roost.cli.cluster_life import make_log_dir
+from roost.cli.local.lifecycle import make_log_dir
 os.umask(0)
 print(make_log_dir(None), end="")
 """

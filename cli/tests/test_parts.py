@@ -16,21 +16,21 @@ import pytest
 import typer
 from rich.console import Console
 
-from roost.cli.cluster_life import FIRST_MODEL, example_model
 from roost.cli.exits import ExitCode, exit_code_of
-from roost.cli.local.outward import advertised_host
+from roost.cli.local.external_address import advertised_host
+from roost.cli.local.lifecycle import FIRST_MODEL, example_model
 from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
-from roost.cli.running import run
-from roost.cli.screens import PlainScreen
-from roost.cli.tables import console_for, models_table, size_text, workers_table
-from roost.cli.traffic import Popularity, TrafficCounts, models_that_fit, next_arrival_s
-from roost.cli.verbs.explaining import explained_json, story
+from roost.cli.output.screens import PlainScreen
+from roost.cli.output.tables import console_for, models_table, size_text, workers_table
+from roost.cli.runner import run
+from roost.cli.subcommands.explain import explained_json, story
+from roost.cli.traffic import ModelMix, TrafficCounts, models_that_fit, next_arrival_s
 from roost.client.errors import ClusterUnreachable, Failure
-from roost.client.explaining import ExplainedDecision
+from roost.client.explain import ExplainedDecision
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import CommandFailed, InvalidField, NoWorkers, RoostError, UnknownModel, UnknownRequest
-from roost.cluster.worker_state import CatalogueModel, Liveness, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.errors import RemoteError
 
 # --- local cluster --------------------------------------------------------------------------------
@@ -206,7 +206,7 @@ def test_every_error_has_its_exit_code(error: RoostError, code: ExitCode) -> Non
 
 def test_popular_models_are_chosen_more_often() -> None:
     rng = random.Random(5)
-    counts = Counter(Popularity(["a", "b", "c"], 1.0).choose(rng) for _ in range(6000))
+    counts = Counter(ModelMix(["a", "b", "c"], 1.0).choose(rng) for _ in range(6000))
     assert counts["a"] > 1.7 * counts["b"] > 2.2 * counts["c"] > 0
 
 
@@ -238,7 +238,7 @@ def test_sizes_are_written_as_people_do(size: int, text: str) -> None:
 
 @pytest.mark.parametrize(("columns", "missing"), [(80, "AGE, MEMORY, GPU, QUEUE"), (100, "AGE, MEMORY"), (200, "")])
 def test_a_narrow_terminal_loses_whole_columns_and_no_port(columns: int, missing: str) -> None:
-    resident = {name: ModelStatus(name, Phase.READY) for name in ("gemma-3-270m-q2_k", "gemma-3-270m-q4_0")}
+    resident = {name: ModelStatus(name, ModelPhase.READY) for name in ("gemma-3-270m-q2_k", "gemma-3-270m-q4_0")}
     state = WorkerState("worker-1", resident, address="127.0.0.1:8001", memory_capacity_bytes=2_400_000_000, is_draining=True)
     told = io.StringIO()
     Console(file=told, width=columns).print(workers_table([WorkerSnapshot(state, Liveness.LIVE, 0.3, 0)]))

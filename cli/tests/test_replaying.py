@@ -13,30 +13,30 @@ from roost.cli.app import build_app
 from roost.cli.recordings import explain_from, files_of
 from roost.cluster.errors import InvalidField
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.facts import Reported
-from roost.placement.recording.events import Beginning, Event
+from roost.placement.inputs import Reported
+from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
-from roost.placement.recording.writing import Writer
+from roost.placement.recording.writer import RecordingWriter
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 CATALOGUE = (CatalogueModel("llama-7b", "simulated", 13), CatalogueModel("phi-2", "simulated", 5))
 
 
 def record(file: Path, *names: str, policy: str = "weighted-score", decider: str = "c1") -> Path:
     """A recording of a request for each name: w-0 has llama-7b ready and much to do, w-1 nothing."""
-    writer, text = Writer(), ""
+    writer, text = RecordingWriter(), ""
 
-    def write(event: Beginning | Event) -> bool:
+    def write(event: RecordingHeader | Event) -> bool:
         nonlocal text
-        text += writer.first_lines(event) if isinstance(event, Beginning) else writer.line(event)
+        text += writer.first_lines(event) if isinstance(event, RecordingHeader) else writer.line(event)
         return False
 
-    deciding = Decider(ClusterView(catalogue=CATALOGUE), Terms(decider, policy), rng=random.Random())
+    deciding = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig(decider, policy), rng=random.Random())
     journal = Journal(deciding, write, lambda: (7, random.Random(7)), plane="central", wall_offset_s=1e9)
-    models = {"llama-7b": ModelStatus("llama-7b", Phase.READY, 13)}
+    models = {"llama-7b": ModelStatus("llama-7b", ModelPhase.READY, 13)}
     for state in (
         WorkerState("w-0", models, epoch=1, sequence=1, queue_depth=5, catalogue=CATALOGUE),
         WorkerState("w-1", epoch=1, sequence=1, catalogue=CATALOGUE),

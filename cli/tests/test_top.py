@@ -18,17 +18,17 @@ import pytest
 from client_peers import Roost, StandInCluster
 from rich.console import Console
 
-from roost.cli.top.choices import DOWN, ENTER, ESCAPE, HELP, UP, Choices, keys_in
 from roost.cli.top.drawing import page, screen
-from roost.cli.top.rows import WORKER_COLUMNS, Did, did_since, model_rows, worker_rows
+from roost.cli.top.rows import WORKER_COLUMNS, Activity, did_since, model_rows, worker_rows
+from roost.cli.top.view_state import DOWN, ENTER, ESCAPE, HELP, UP, ViewState, keys_in
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
 
 def worker(number: int, hits: int = 0, misses: int = 0, epoch: int = 1, liveness: Liveness = Liveness.LIVE) -> WorkerSnapshot:
     state = WorkerState(
         f"worker-{number}",
-        models={"gemma": ModelStatus("gemma", Phase.READY, 300_000_000, in_flight=number)},
+        models={"gemma": ModelStatus("gemma", ModelPhase.READY, 300_000_000, in_flight=number)},
         queue_depth=10 * number,
         slots=4,
         busy_slots=min(4, number),
@@ -52,20 +52,20 @@ def cluster_of(*workers: WorkerSnapshot) -> ClusterState:
 def test_rates_are_of_what_was_done_since_the_last_look_in_the_same_life() -> None:
     before = cluster_of(worker(1, hits=10), worker(2, hits=50), worker(3))
     after = cluster_of(worker(1, hits=13, misses=1), worker(2, hits=2, epoch=2), worker(3), worker(4))
-    assert did_since(before, after, 2.0) == {"worker-1": Did(2.0, 0.75), "worker-3": Did(0.0, -1.0)}
+    assert did_since(before, after, 2.0) == {"worker-1": Activity(2.0, 0.75), "worker-3": Activity(0.0, -1.0)}
     assert did_since(None, after, 2.0) == {}
 
 
 def test_numbers_are_ordered_from_the_largest_and_names_from_a() -> None:
     rows = worker_rows(cluster_of(worker(2), worker(3), worker(1)), {})
-    by_queue = Choices(sorted_by=WORKER_COLUMNS.index("QUEUE"))
-    assert [row.name for row in Choices().shown(rows)] == ["worker-1", "worker-2", "worker-3"]
+    by_queue = ViewState(sorted_by=WORKER_COLUMNS.index("QUEUE"))
+    assert [row.name for row in ViewState().shown(rows)] == ["worker-1", "worker-2", "worker-3"]
     assert [row.name for row in by_queue.shown(rows)] == ["worker-3", "worker-2", "worker-1"]
     assert [row.name for row in by_queue.after("r", 9, []).shown(rows)] == ["worker-1", "worker-2", "worker-3"]
 
 
-def pressed(keys: list[str], names: list[str], choices: Choices | None = None) -> Choices:
-    choices = choices or Choices()
+def pressed(keys: list[str], names: list[str], choices: ViewState | None = None) -> ViewState:
+    choices = choices or ViewState()
     for key in keys:
         choices = choices.after(key, 3, names)
     return choices
@@ -74,25 +74,25 @@ def pressed(keys: list[str], names: list[str], choices: Choices | None = None) -
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        (["m"], Choices(shows_models=True)),
-        (["s", "s"], Choices(sorted_by=2)),
-        (["s", "s", "s"], Choices()),
-        ([" "], Choices(is_paused=True)),
-        (["/", "g", "q", "\x7f", ENTER], Choices(wanted="g")),
-        (["/", "g", ESCAPE], Choices()),
-        ([DOWN, DOWN, DOWN, UP, ENTER], Choices(selected="a", is_open=True)),
-        (["j", "j", "k", "j"], Choices(selected="b")),
-        (["?", ESCAPE], Choices()),
-        (["x"], Choices()),
-        (["q"], Choices(is_over=True)),
+        (["m"], ViewState(shows_models=True)),
+        (["s", "s"], ViewState(sorted_by=2)),
+        (["s", "s", "s"], ViewState()),
+        ([" "], ViewState(is_paused=True)),
+        (["/", "g", "q", "\x7f", ENTER], ViewState(wanted="g")),
+        (["/", "g", ESCAPE], ViewState()),
+        ([DOWN, DOWN, DOWN, UP, ENTER], ViewState(selected="a", is_open=True)),
+        (["j", "j", "k", "j"], ViewState(selected="b")),
+        (["?", ESCAPE], ViewState()),
+        (["x"], ViewState()),
+        (["q"], ViewState(is_over=True)),
     ],
 )
-def test_each_key_changes_what_is_seen(keys: list[str], expected: Choices) -> None:
+def test_each_key_changes_what_is_seen(keys: list[str], expected: ViewState) -> None:
     assert pressed(keys, ["a", "b"]) == expected
 
 
 def test_where_nothing_is_shown_nothing_is_selected() -> None:
-    assert pressed([DOWN, UP], []) == Choices()
+    assert pressed([DOWN, UP], []) == ViewState()
 
 
 def test_arrows_are_one_key_each() -> None:
@@ -102,7 +102,7 @@ def test_arrows_are_one_key_each() -> None:
 def test_a_screen_is_no_wider_and_no_higher_than_the_terminal() -> None:
     state = cluster_of(*(worker(number) for number in range(1, 101)))
     console = Console(width=80, height=24, record=True, file=io.StringIO())
-    console.print(screen(state, worker_rows(state, {}), Choices(selected="worker-57", is_open=True, helps=True), 12.5, 24))
+    console.print(screen(state, worker_rows(state, {}), ViewState(selected="worker-57", is_open=True, helps=True), 12.5, 24))
     lines = console.export_text().splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
@@ -117,7 +117,7 @@ def test_a_model_that_fails_somewhere_says_where_and_why() -> None:
     failing = model_rows(state)[1]
     assert (failing.is_unwell, failing.details[-1]) == (True, "fails on worker-9: 2 loads in a row failed")
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(page(state, model_rows(state), Choices(shows_models=True), -1.0))
+    console.print(page(state, model_rows(state), ViewState(shows_models=True), -1.0))
     assert "llama" in console.export_text()
 
 

@@ -224,7 +224,7 @@ async def test_a_host_that_is_not_this_machine_is_named_and_no_port_is_blamed(ro
 
 
 async def test_a_folder_that_was_deleted_is_no_hindrance(tmp_path: Path) -> None:
-    program = "import os, sys; from roost.cli.cluster_life import from_here; os.rmdir(os.getcwd()); print(from_here(sys.argv[1]))"
+    program = "import os, sys; from roost.cli.local.lifecycle import from_here; os.rmdir(os.getcwd()); print(from_here(sys.argv[1]))"
     gone = tmp_path / "gone"
     gone.mkdir()
     done = await asyncio.create_subprocess_exec(sys.executable, "-c", program, "/bin/roost", cwd=gone, stdout=asyncio.subprocess.PIPE)

@@ -9,9 +9,9 @@ import pytest
 from roost.placement.decision import Decision
 from roost.placement.request import PlacementRequest
 from roost.sim import Simulation, poisson
-from roost.sim.deciding import Deciding
-from roost.sim.gossip import GossipPlane
-from roost.sim.granted import DEMAND, LOADS, NEWS, PIECES, RESERVATIONS
+from roost.sim.planes.gossip import SimGossipPlane
+from roost.sim.planes.oracles import DEMAND, LOADS, NEWS, PIECES, RESERVATIONS
+from roost.sim.planes.scheduler import SimScheduler
 
 REQUEST = PlacementRequest("r1", "model-0")
 
@@ -20,10 +20,10 @@ def cluster(*granted: str, warm: bool = True, model: str = "auto") -> Simulation
     return Simulation(workers=3, arrivals=poisson(2.0), service=0.5, warm=warm, plane="gossip", granted=granted, gossip_model=model)
 
 
-def begun(piece: str, *, warm: bool = True) -> tuple[GossipPlane, Deciding, Deciding]:
+def begun(piece: str, *, warm: bool = True) -> tuple[SimGossipPlane, SimScheduler, SimScheduler]:
     """Two of its sidecars, whose views are up to date."""
     plane = cluster(piece, warm=warm).plane
-    assert isinstance(plane, GossipPlane)
+    assert isinstance(plane, SimGossipPlane)
     plane.start()
     one, other = (sidecar.deciding for number in (0, 1) if (sidecar := plane.sidecar(number)) is not None)
     one.refresh()

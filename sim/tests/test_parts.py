@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.sim.ageing import HEARS_AFTER_S, NOTICES_AFTER_S, Ageing
-from roost.sim.agenda import Agenda
-from roost.sim.arrivals import Arrivals, diurnal, flash_crowd, gamma, poisson
-from roost.sim.clients import Delays
-from roost.sim.distributions import Distribution, deterministic, exponential, gamma_time, lognormal, uniform_between
-from roost.sim.links import Reports
-from roost.sim.popularity import drifting, shares, zipf
+from roost.sim.event_queue import EventQueue
+from roost.sim.load.arrivals import Arrivals, diurnal, flash_crowd, gamma, poisson
+from roost.sim.load.clients import Delays
+from roost.sim.load.distributions import Distribution, deterministic, exponential, gamma_time, lognormal, uniform_between
+from roost.sim.load.popularity import drifting, shares, zipf
+from roost.sim.planes.report_links import Reports
+from roost.sim.planes.staleness import HEARS_AFTER_S, NOTICES_AFTER_S, Staleness
 from roost.sim.records import RequestRecord, RunRecord, WorkerSample
 from roost.sim.simulation import Simulation
 from roost.sim.summary import evenness, hit_rate, jains_index, mean_by_worker, quantile, summarize, throughput
@@ -34,7 +34,7 @@ def run_of(*requests: RequestRecord, samples: tuple[WorkerSample, ...] = ()) -> 
 
 
 def test_things_happen_in_order_of_time_and_arrivals_come_last() -> None:
-    agenda, seen = Agenda(), list[str]()
+    agenda, seen = EventQueue(), list[str]()
     agenda.arrival(1.0, seen.append, "arrival")
     agenda.at(1.0, seen.append, "second")
     agenda.at(1.0, seen.append, "third")
@@ -45,7 +45,7 @@ def test_things_happen_in_order_of_time_and_arrivals_come_last() -> None:
 
 
 def test_what_is_put_down_for_the_past_happens_now() -> None:
-    agenda, seen = Agenda(), list[float]()
+    agenda, seen = EventQueue(), list[float]()
     agenda.at(3.0, lambda _: agenda.at(1.0, lambda _: seen.append(agenda.now), None), None)
     agenda.run_until(5.0)
     assert seen == [3.0]
@@ -112,7 +112,7 @@ def test_bad_parameters_are_named() -> None:
 
 def test_news_takes_longer_the_more_there_are_to_hear_it() -> None:
     def mean_s(nodes: int) -> float:
-        ageing, rng = Ageing(nodes), Random(6)
+        ageing, rng = Staleness(nodes), Random(6)
         return fmean(ageing.hears_after_s(rng) for _ in range(4_000))
 
     means = [mean_s(nodes) for nodes in (5, 20, 60, 150, 1_000)]
@@ -179,7 +179,7 @@ def test_drawn_delays_differ_by_seed_over_the_same_trace() -> None:
 
 @given(st.lists(st.tuples(*[st.sampled_from([0.0, 2**-8, 2**-7, 2**-6, 1.0])] * 2)))
 def test_what_is_due_soon_and_what_is_due_later_happen_in_one_order(delays_s: list[tuple[float, float]]) -> None:
-    agenda, seen, numbers = Agenda(), list[tuple[float, int]](), count()
+    agenda, seen, numbers = EventQueue(), list[tuple[float, int]](), count()
 
     def put_down(after_s: float) -> None:
         agenda.at(agenda.now + after_s, seen.append, (agenda.now + after_s, next(numbers)))

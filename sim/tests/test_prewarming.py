@@ -6,7 +6,7 @@ import pytest
 
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.sim import Simulation, named_models
-from roost.sim.links import Reports
+from roost.sim.planes.report_links import Reports
 from roost.sim.run import Run
 from roost.sim.workload import Ask
 

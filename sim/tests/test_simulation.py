@@ -32,9 +32,9 @@ from roost.sim import (
     restart_worker,
     zipf,
 )
-from roost.sim.distributions import Distribution
-from roost.sim.fleet_of import speeds_of
+from roost.sim.load.distributions import Distribution
 from roost.sim.records import FAILED, SERVED, RequestRecord
+from roost.sim.workers.models import speeds_of
 from roost.sim.workload import Ask
 
 PLANES = ("central", "gossip", "hybrid")

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
-from roost.placement.tenants import Tenant
-from roost.sim.links import Reports
+from roost.placement.queueing.fairness import Tenant
+from roost.sim.planes.report_links import Reports
 from roost.sim.run import Run
 from roost.sim.simulation import Simulation
 from roost.sim.workload import Ask

@@ -11,10 +11,10 @@ from ready_programs import run
 
 from roost.cli.recordings import replay_file
 from roost.gossip.keys import read_key_file
-from roost.placement.recording.reading import Reader
-from roost.service.access.callers import names_in, of_certificate
-from roost.service.access.tenants import read_tenants
-from roost.service.access.tokens import KnownTokens
+from roost.placement.recording.reader import RecordingReader
+from roost.service.auth.callers import names_in, of_certificate
+from roost.service.auth.tenants import read_tenants
+from roost.service.auth.tokens import KnownTokens
 from roost.service.catalogue_file import read_catalogue
 from roost.service.tls import TlsFiles, checked
 from roost.sim.traces import read_trace
@@ -28,7 +28,7 @@ NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive thei
 )
 def test_a_recording_replays_every_line_and_decision(stored, name, decisions):
     lines = (stored / name).read_text().splitlines(keepends=True)
-    beginning, *events = Reader().read(lines)
+    beginning, *events = RecordingReader().read(lines)
     head = json.loads(lines[0])
     assert (beginning.terms.policy, beginning.terms.decider, beginning.seed) == (head["policy"], head["decider"], head["seed"])
     written = [json.loads(line) for line in lines[2:]]

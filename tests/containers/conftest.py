@@ -11,7 +11,7 @@ import pytest
 from patience import HANGS_S
 
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
-from roost.cluster.sources import hub_file
+from roost.cluster.models.sources import hub_file
 from tests.containers.asking import MODEL
 from tests.containers.stack import GOSSIP, HYBRID, REPLICATED, SECURE, Stack, run
 

@@ -12,12 +12,21 @@ import pytest
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Prompt
-from roost.worker.engines.interface import Engine, GeneratedToken, GenerationEvent, LoadedModel, Reading, Resume, ResumePolicy, Sampling
-from roost.worker.engines.llama_server import LlamaServerEngine
-from roost.worker.engines.llamacpp import LlamaCppEngine
-from roost.worker.engines.openai import OpenAIEngine
+from roost.worker.engines.interface import (
+    Engine,
+    GeneratedToken,
+    GenerationEvent,
+    LoadedModel,
+    PrefillProgress,
+    Resume,
+    ResumePolicy,
+    Sampling,
+)
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.simulated import SimulatedEngine
-from roost.worker.model_store import ModelStore
+from roost.worker.store.model_store import ModelStore
 
 API_KEY = "only-for-tests"
 SERVED_NAME = "tiny"
@@ -52,7 +61,7 @@ class Subject:
 async def events_of(model: LoadedModel, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> list[GenerationEvent]:
     """A whole generation, or what is left of it, without the word now and then of how far a prompt is read: it goes by the clock."""
     async with aclosing(model.generate(prompt, sampling, resume)) as events:
-        return [event async for event in events if not isinstance(event, Reading)]
+        return [event async for event in events if not isinstance(event, PrefillProgress)]
 
 
 def tokens_in(events: list[GenerationEvent]) -> list[GeneratedToken]:

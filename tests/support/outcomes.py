@@ -6,11 +6,11 @@ import hashlib
 import random
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
-from roost.placement.fleet import Fleet
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.placer import Placer
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
+from roost.placement.state.fleet import Fleet
 from roost.sim import Reports, Simulation, exponential, poisson, zipf
 
 
@@ -22,7 +22,7 @@ class LastByName(Policy):
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         able = [each for each in self._fleet.candidates() if each.node_id not in request.excluded]
         return the(max(able, key=lambda each: each.node_id)) if able else None
@@ -52,7 +52,7 @@ def chosen() -> str:
     view = ClusterView()
     placer = Placer(view, "last-by-name", rng=random.Random(1), decider="d", make_policy=lambda fleet, _rng, _costs: LastByName(fleet))
     for name in ("b", "c", "a"):
-        view.apply(WorkerState(name, {"m": ModelStatus("m", Phase.READY)}, epoch=1, sequence=1), 0.0, is_streamed=True)
+        view.apply(WorkerState(name, {"m": ModelStatus("m", ModelPhase.READY)}, epoch=1, sequence=1), 0.0, is_streamed=True)
     excluded = (frozenset[str](), frozenset("c"), frozenset("cb"))
     return " ".join(placer.decide(PlacementRequest("r", "m", excluded=each), 0.0).worker_id for each in excluded)
 

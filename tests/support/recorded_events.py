@@ -3,47 +3,47 @@
 After a rename in the product, rename it here too. Never rewrite the fixture.
 """
 
-from roost.cluster.known_models import SharedCatalogue
-from roost.cluster.view_snapshot import ViewSnapshot
-from roost.cluster.worker_entry import WorkerEntry
+from roost.cluster.models.known_models import SharedCatalogue
+from roost.cluster.tracking.snapshot import ViewSnapshot
+from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import (
     CacheCounters,
     CacheResult,
     CatalogueModel,
     DecisionOutcome,
-    Failing,
     GpuSource,
     Liveness,
+    ModelFailure,
+    ModelPhase,
     ModelStatus,
     ModelTiming,
-    Phase,
     WorkerState,
 )
-from roost.placement import facts
+from roost.placement import inputs
+from roost.placement.config import SchedulerConfig
+from roost.placement.cost.demand import DemandSnapshot
+from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.decision import Action, Decision, Move
-from roost.placement.demand import DemandSnapshot
-from roost.placement.estimates import LearnedSnapshot
-from roost.placement.failures import Bar
 from roost.placement.placer import PlacerSnapshot
+from roost.placement.queueing.fairness import SharesSnapshot, Tenant
+from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.recording import events
 from roost.placement.request import PlacementRequest
-from roost.placement.reservations import Reservation
-from roost.placement.tenants import SharesSnapshot, Tenant
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import LineSnapshot, Ticket
+from roost.placement.state.failures import ModelBackoff
+from roost.placement.state.reservations import Reservation
 
 CATALOGUE = (CatalogueModel("a", "simulated", 100, True, 2048, 1.5, ("alias",), 1, 2, 3.5), CatalogueModel("b", "openai", 0))
-FAILING = Failing(1, 2, "out of memory", True)
+FAILING = ModelFailure(1, 2, "out of memory", True)
 REQUEST = PlacementRequest("r", "a", 3, 10, 20, 4.5, frozenset({"w9"}), True, (7, 8), Tenant("shop", 2.5, 9), 5)
-REJECTION = events.Refusal("NO_WORKERS", "no worker is live")
+REJECTION = events.RecordedRejection("NO_WORKERS", "no worker is live")
 RATES = (("a", 0.25),)
 
 
 def state(node_id, gpu_source, **more):
     return WorkerState(
         node_id,
-        models={"a": ModelStatus("a", Phase.READY, 100, 1, 2, 0.0, True, 4), "b": ModelStatus("b", Phase.LOADING, 50, 0, 3, 2.5)},
+        models={"a": ModelStatus("a", ModelPhase.READY, 100, 1, 2, 0.0, True, 4), "b": ModelStatus("b", ModelPhase.LOADING, 50, 0, 3, 2.5)},
         queue_depth=5,
         gpu_utilization=0.5,
         timestamp=1000.5,
@@ -72,8 +72,8 @@ def decision(action):
 
 SHARED = SharedCatalogue(CATALOGUE)
 ENTRY = WorkerEntry(state("w1", GpuSource.NVML), Liveness.SUSPECT, 9.5, True, 2, SHARED, CacheCounters(6, 7, 8, 9, 10))
-BEGINNING = events.Beginning(
-    Terms("c1", "affinity", True, True, False, 4.0, 11.0, 12.0, "w1", 13, 14, ("housing",)),
+BEGINNING = events.RecordingHeader(
+    SchedulerConfig("c1", "affinity", True, True, False, 4.0, 11.0, 12.0, "w1", 13, 14, ("housing",)),
     events.Origin("gossip", 15, 16.5),
     17,
     DeciderSnapshot(
@@ -84,10 +84,10 @@ BEGINNING = events.Beginning(
             (("d-0", Reservation("w1", "a", 2, 9.25)),),
             LearnedSnapshot((("a", 0.1),), (("a", 0.2),), DemandSnapshot(0.5, (("a", 3.0, 9.0),), (("w2", RATES),))),
             (("w1", (("a", 4.0),)),),
-            (("b", "w1", Bar(FAILING, 30.0)),),
+            (("b", "w1", ModelBackoff(FAILING, 30.0)),),
             SharesSnapshot(1.25, (("shop", 2.25, 8.5),)),
         ),
-        (LineSnapshot((Ticket(1, REQUEST, 9.0, True),), 10.5, True, 8.0),),
+        (ModelQueueSnapshot((Ticket(1, REQUEST, 9.0, True),), 10.5, True, 8.0),),
         23,
     ),
 )
@@ -96,24 +96,24 @@ OUTCOMES = tuple(
     for number, result in enumerate((CacheResult.HIT, CacheResult.COLD_START, CacheResult.JOIN, CacheResult.REFUSED))
 )
 EVENTS = (
-    events.Heard(
-        facts.Reported(state("w2", GpuSource.BUSY_SLOTS, catalogue=CATALOGUE[:1], outcomes=OUTCOMES), True, 3),
+    events.RecordedEvent(
+        inputs.Reported(state("w2", GpuSource.BUSY_SLOTS, catalogue=CATALOGUE[:1], outcomes=OUTCOMES), True, 3),
         11.0,
         ((1, decision(Action.SERVE)),),
     ),
-    events.Heard(facts.Told(state("w2", GpuSource.UNKNOWN, catalogue=CATALOGUE), Liveness.LIVE, 11.25, 11.125), 11.5),
-    events.Heard(facts.StreamLost("w2", 6, 3), 12.0),
-    events.Heard(facts.StreamEnded("w1", 6, 2), 13.0),
-    events.Heard(facts.Judged("w2", Liveness.DEAD), 14.0),
-    events.Heard(facts.Forgotten("w2"), 15.0),
-    events.Heard(facts.AskedElsewhere("w3", RATES), 16.0),
-    events.Heard(facts.TimePassed(), 17.0),
-    events.Heard(facts.SilenceJudged(0.5), 18.0),
-    events.Heard(facts.Catalogued(CATALOGUE), 19.0),
-    events.Asked(REQUEST, 20.0, decision(Action.COLD_START)),
-    events.Previewed(REQUEST, 21.0, decision(Action.MIGRATE)),
-    events.Asked(REQUEST, 22.0, 24),
-    events.GaveUp(24, 23.0),
-    events.TimerRang(24.0, ((25, REJECTION),)),
-    events.Heard(facts.Stopping("coordinator"), 25.0),
+    events.RecordedEvent(inputs.Gossiped(state("w2", GpuSource.UNKNOWN, catalogue=CATALOGUE), Liveness.LIVE, 11.25, 11.125), 11.5),
+    events.RecordedEvent(inputs.StreamLost("w2", 6, 3), 12.0),
+    events.RecordedEvent(inputs.StreamEnded("w1", 6, 2), 13.0),
+    events.RecordedEvent(inputs.LivenessJudged("w2", Liveness.DEAD), 14.0),
+    events.RecordedEvent(inputs.Forgotten("w2"), 15.0),
+    events.RecordedEvent(inputs.RemoteDemand("w3", RATES), 16.0),
+    events.RecordedEvent(inputs.TimePassed(), 17.0),
+    events.RecordedEvent(inputs.SilenceJudged(0.5), 18.0),
+    events.RecordedEvent(inputs.CatalogueChanged(CATALOGUE), 19.0),
+    events.RecordedRequest(REQUEST, 20.0, decision(Action.COLD_START)),
+    events.RecordedDryRun(REQUEST, 21.0, decision(Action.MIGRATE)),
+    events.RecordedRequest(REQUEST, 22.0, 24),
+    events.RecordedCancel(24, 23.0),
+    events.RecordedTimer(24.0, ((25, REJECTION),)),
+    events.RecordedEvent(inputs.Stopping("coordinator"), 25.0),
 )

@@ -50,7 +50,7 @@ from roost.cluster.errors import (
     WorkerDraining,
 )
 from roost.cluster.worker_state import CacheResult, Liveness
-from roost.flow.terms import MIN_SILENCE_S, SILENCE_S
+from roost.flow.config import MIN_SILENCE_S, SILENCE_S
 from roost.placement.decision import Action
 from roost.v1 import coordinator_pb2, worker_pb2
 

@@ -11,9 +11,9 @@ from grpc_health.v1 import health_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.client import probing
-from roost.client.channels import ChannelCache
-from roost.client.targets import parse_deciders, parse_target, parse_targets
+from roost.client.transport import prober
+from roost.client.transport.channels import ChannelCache
+from roost.client.transport.targets import parse_deciders, parse_target, parse_targets
 from roost.cluster.errors import InvalidField
 
 # --- targets --------------------------------------------------------------------------------------
@@ -113,5 +113,5 @@ async def test_leases_of_many_at_once_leave_no_more_than_the_capacity() -> None:
 
 
 def test_the_probe_is_the_health_protocols_own_message() -> None:
-    assert health_pb2.HealthCheckRequest(service="roost.v1.Scheduler").SerializeToString() == probing.SCHEDULER
-    assert health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING).SerializeToString() == probing.SERVING
+    assert health_pb2.HealthCheckRequest(service="roost.v1.Scheduler").SerializeToString() == prober.SCHEDULER
+    assert health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING).SerializeToString() == prober.SERVING

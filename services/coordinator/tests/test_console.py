@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from coordinator_peers import DEADLINE_S, Cluster, running_cluster
 
-from roost.service.logs import flush
+from roost.service.telemetry.logs import flush
 
 
 @contextmanager

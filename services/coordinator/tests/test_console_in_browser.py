@@ -22,17 +22,17 @@ from PIL import Image
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.facts import Reported, StreamLost
-from roost.placement.terms import Terms
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
+from roost.placement.inputs import Reported, StreamLost
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
 from roost.service.console.pages import console
-from roost.service.exposition import MetricsDoor, serve_metrics
+from roost.service.scheduler.console_source import SchedulerConsoleSource
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.showing import ShownDecider
+from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ def one_of_a_thousand(number: int) -> WorkerState:
     """The lower a model's number, the more workers have it."""
     rng = random.Random(number)
     names = {f"model-{int(30 * rng.random() ** 2)}" for _ in range(6)}
-    models = {name: ModelStatus(name, rng.choice([Phase.READY] * 9 + [Phase.LOADING]), 10**9, rng.randrange(2)) for name in names}
+    models = {name: ModelStatus(name, rng.choice([ModelPhase.READY] * 9 + [ModelPhase.LOADING]), 10**9, rng.randrange(2)) for name in names}
     running = sum(model.in_flight for model in models.values())
     return WorkerState(
         f"worker-{number}", models, epoch=1, slots=8, busy_slots=running, queue_depth=int(number % 90 == 0), is_draining=number % 170 == 3,
@@ -187,15 +187,15 @@ def one_of_a_thousand(number: int) -> WorkerState:
 
 
 @contextlib.contextmanager
-def served(shell: DeciderShell, terms: AccessTerms, port: int = 0) -> Iterator[int]:
+def served(shell: DeciderShell, terms: AccessConfig, port: int = 0) -> Iterator[int]:
     """The port of a console of its own for that decider."""
-    shown = ShownDecider(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
-    with console(shown, terms) as pages, serve_metrics(CollectorRegistry(), MetricsDoor("127.0.0.1", port), console=pages) as server:
+    shown = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
+    with console(shown, terms) as pages, serve_metrics(CollectorRegistry(), MetricsEndpoint("127.0.0.1", port), console=pages) as server:
         yield server.port
 
 
 def decider() -> DeciderShell:
-    return DeciderShell(Decider(ClusterView(), Terms("c1"), rng=random.Random(1)), clock=time.monotonic)
+    return DeciderShell(Decider(ClusterView(), SchedulerConfig("c1"), rng=random.Random(1)), clock=time.monotonic)
 
 
 async def test_who_has_a_token_is_let_in_and_a_page_finds_its_process_again(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ async def test_who_has_a_token_is_let_in_and_a_page_finds_its_process_again(tmp_
     tokens.write_text(line_for(token, Role.CLIENT, "ann") + "\n")
     tokens.chmod(0o600)
     shell.hear(Reported(one_of_a_thousand(7), is_streamed=True, stream=1))
-    terms = AccessTerms(tokens=tokens)
+    terms = AccessConfig(tokens=tokens)
     async with contextlib.AsyncExitStack() as opened:
         with served(shell, terms) as port:
             page = await opened.enter_async_context(open_page(f"http://127.0.0.1:{port}/console/", is_refused=True))
@@ -221,7 +221,7 @@ async def test_a_thousand_workers_fit_a_screen_and_each_can_be_reached(tmp_path:
     for number in range(1000):
         shell.hear(Reported(one_of_a_thousand(number), is_streamed=True, stream=number + 1))
     shell.hear(StreamLost("worker-500", 1, 501))
-    with served(shell, AccessTerms()) as port:
+    with served(shell, AccessConfig()) as port:
         async with open_page(f"http://127.0.0.1:{port}/console/") as page:
             group = page.get_by_role("button", name="worker-0 … worker-39")
             await group.wait_for()

@@ -12,7 +12,7 @@ from api_server import ApiServerStandIn, account_in, serving
 
 from roost.coordinator.lease.kubernetes import LEASE_S, ApiServer, LeaseElection, server_of_pod
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 
 
 class Clock:

@@ -9,15 +9,15 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.errors import UnknownModel, WorkerSuperseded, WorkerUnreachable
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered
-from roost.placement.facts import Reported, StreamLost, TimePassed
+from roost.placement.effects import AnswerEffect
+from roost.placement.inputs import Reported, StreamLost, TimePassed
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
 
 GOLDEN = """\
 # HELP roost_decisions_total Requests given a worker, by what it will do.
@@ -135,9 +135,9 @@ roost_commands_total{command="drain",result="worker_unreachable"} 1.0
 def test_the_exposition_is_as_documented() -> None:
     registry = CollectorRegistry()
     metrics = CoordinatorMetrics(registry, "weighted-score")
-    decider = Decider(ClusterView(), Terms("c", "weighted-score"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("c", "weighted-score"), rng=random.Random(1))
     for number in (1, 2):
-        state = WorkerState(f"worker-{number}", {"sim-a": ModelStatus("sim-a", Phase.READY)}, epoch=1, sequence=1)
+        state = WorkerState(f"worker-{number}", {"sim-a": ModelStatus("sim-a", ModelPhase.READY)}, epoch=1, sequence=1)
         decider.hear(Reported(state, is_streamed=True, stream=number), 0.5)
     decider.hear(StreamLost("worker-2", 1, 2), 1.0)
 
@@ -146,7 +146,7 @@ def test_the_exposition_is_as_documented() -> None:
     metrics.asked(request, 1.0, decision, 3e-6)
     metrics.asked(request, 1.0, UnknownModel("sim-x"), 1e-6)
     assert isinstance(decision, Decision)
-    metrics.heard(TimePassed(), 1.25, [Answered(Ticket(1, request, 1.0, found_ready=True), decision)])
+    metrics.heard(TimePassed(), 1.25, [AnswerEffect(Ticket(1, request, 1.0, found_ready=True), decision)])
     metrics.recorded(True, 120)
     metrics.reported(is_accepted=True)
     metrics.reported(is_accepted=False)

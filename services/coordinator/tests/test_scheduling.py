@@ -14,9 +14,9 @@ import pytest
 from coordinator_peers import DEADLINE_S, Cluster, refusal, running_cluster
 from grpc import aio
 
-from roost.placement.recording.reading import Reader
+from roost.placement.explain.records import LAST
+from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
-from roost.placement.records import LAST
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
 
 StreamCall = aio.StreamStreamCall[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
@@ -288,7 +288,7 @@ async def test_what_was_recorded_is_decided_the_same_again(tmp_path: Path) -> No
                 await cluster.schedule("sim-b", allow_queueing=True, excluded_workers=["worker-1", "worker-2"], deadline_s=0.05)
         await cluster.stop()
     with file.open() as lines:
-        result = verify(Reader().read(lines), random.Random)
+        result = verify(RecordingReader().read(lines), random.Random)
     assert result.difference is None
     assert result.decisions == result.identical == 42  # the last one of them when its deadline came
 

@@ -17,7 +17,7 @@ from roost.client import Token
 from roost.cluster.errors import InvalidField
 from roost.gateway.generations import ServedRequest
 from roost.gateway.openai.asking import Question
-from roost.service.channels import open_channel
+from roost.service.rpc.channels import open_channel
 from roost.v1 import inference_pb2, inference_pb2_grpc
 
 T = TypeVar("T")

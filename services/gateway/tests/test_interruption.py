@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
 from roost.v1 import inference_pb2, inference_pb2_grpc, open_inference_pb2, open_inference_pb2_grpc
 
 HANG_LIMIT_S = 60  # reached only by a request that never ends

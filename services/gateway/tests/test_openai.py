@@ -18,8 +18,8 @@ from openai.types.chat import ChatCompletionMessageParam
 
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.gateway.app import RunningGateway
-from roost.gateway.listening import MAX_HEAD_BYTES
-from roost.service.startup import PortTaken
+from roost.gateway.http_server import MAX_HEAD_BYTES
+from roost.service.process.startup import PortTaken
 from roost.v1 import worker_pb2
 
 HELLO = "Hello, world"

@@ -14,8 +14,8 @@ from client_peers import StandInCluster
 from gateways import gateway_for
 from silent_tls import connected
 
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
 
 
 @NEEDS_OPENSSL

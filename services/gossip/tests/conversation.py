@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
-from roost.gossip.codec import ObjectCodec
 from roost.gossip.protocol.config import LAN, Address, Bounds, Config, StateParameters, SwimParameters
-from roost.gossip.protocol.events import Event, Happening, MemberChanged
+from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
 from roost.gossip.protocol.messages import Alive, Frame, Packet, StreamMessage
 from roost.gossip.protocol.node import Node
+from roost.gossip.wire.codec import ObjectCodec
 
 ObjectNode = Node[Packet | StreamMessage]
 QUIET = StateParameters(is_enabled=False)
@@ -59,7 +59,7 @@ def events(node: ObjectNode) -> list[Event]:
     return taken
 
 
-def happenings(node: ObjectNode) -> list[tuple[str, Happening]]:
+def happenings(node: ObjectNode) -> list[tuple[str, MemberTransition]]:
     return [(event.member.name, event.happening) for event in events(node) if isinstance(event, MemberChanged)]
 
 

@@ -8,7 +8,6 @@ from itertools import accumulate
 from hypothesis import strategies as st
 
 from roost.gossip.protocol.config import MAX_EPOCH
-from roost.gossip.protocol.digests import digest_of
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -36,6 +35,7 @@ from roost.gossip.protocol.messages import (
     Suspect,
     Want,
 )
+from roost.gossip.protocol.state.digests import digest_of
 
 u8, u16, u32 = st.integers(0, 2**8 - 1), st.integers(0, 2**16 - 1), st.integers(0, 2**32 - 1)
 epochs = st.integers(1, MAX_EPOCH)

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from roost.gossip.codec import BytesCodec, ObjectCodec
-from roost.gossip.frame_format import encode_frame, frame_size
-from roost.gossip.keyring import Keyring
 from roost.gossip.protocol.config import Bounds
 from roost.gossip.protocol.messages import Ack, Alive, ColdDelta, ColdEntry, Frame, Packet, Ping, StreamMessage
 from roost.gossip.protocol.wire import REJECTIONS, Rejected
+from roost.gossip.wire.codec import BytesCodec, ObjectCodec
+from roost.gossip.wire.frame_format import encode_frame, frame_size
+from roost.gossip.wire.keyring import Keyring
 
 from .strategies import frames, messages, packets
 

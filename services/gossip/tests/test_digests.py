@@ -7,8 +7,8 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.gossip.protocol.digests import Versions, digest_of, entries_in
-from roost.gossip.protocol.versions import low
+from roost.gossip.protocol.state.digests import Versions, digest_of, entries_in
+from roost.gossip.protocol.state.versions import low
 
 versions = st.sampled_from([0, 1, 255, 256, 0xFFFF, 0x1_0001, 2**32 - 1])
 tables = st.dictionaries(st.sampled_from([0, 1, 7, 2**16, 2**31, 2**32 - 1]), st.tuples(versions, versions), min_size=1)

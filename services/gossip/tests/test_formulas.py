@@ -2,10 +2,10 @@ import math
 
 import pytest
 
-from roost.gossip.protocol.local_health import LocalHealth
+from roost.gossip.protocol.membership.local_health import LocalHealth
+from roost.gossip.protocol.membership.rumours import retransmissions
+from roost.gossip.protocol.membership.suspicion import Suspicion, expected_confirmations, minimum_timeout_s, timeout_s
 from roost.gossip.protocol.push_pull import interval_scale
-from roost.gossip.protocol.rumours import retransmissions
-from roost.gossip.protocol.suspicion import Suspicion, expected_confirmations, minimum_timeout_s, timeout_s
 
 
 @pytest.mark.parametrize(

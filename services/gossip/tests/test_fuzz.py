@@ -10,14 +10,14 @@ from types import ModuleType
 
 import pytest
 
-from roost.gossip import codec, frame_format, keyring, reader, stream_format
-from roost.gossip.codec import BytesCodec
-from roost.gossip.keyring import MAX_BOOTS
 from roost.gossip.protocol.config import Config
-from roost.gossip.protocol.hot_state import Load
 from roost.gossip.protocol.messages import Ack, Packet
 from roost.gossip.protocol.node import Node
+from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.protocol.wire import REJECTIONS, Rejected
+from roost.gossip.wire import codec, frame_format, keyring, reader, stream_format
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import MAX_BOOTS
 
 from .fuzz.doors import CLUSTER, Doors, ring
 from .fuzz.hostile import ACCEPTED, ADDRESS, TARGET, Entry, hostile, read_corpus

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.gossip.keyring import MAX_BOOTS, SEAL_BYTES, WINDOW, Keyring, _Boot, key_id
 from roost.gossip.protocol.wire import Rejected
+from roost.gossip.wire.keyring import MAX_BOOTS, SEAL_BYTES, WINDOW, Keyring, _Boot, key_id
 
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))
 KIND = b"datagram"

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.gossip.protocol.config import Bounds
-from roost.gossip.protocol.membership import Members, Outcome
+from roost.gossip.protocol.membership.members import ClaimResult, Members
 from roost.gossip.protocol.messages import Alive, Claim, Dead, Left, Status, Suspect
 
 HOME = ("10.0.0.1", 7946)
@@ -42,49 +42,51 @@ def left(epoch: int = 5, incarnation: int = 3) -> Left:
     ("before", "claim", "outcome"),
     [
         # alive wins only with a higher incarnation
-        (alive(), alive(), Outcome.STALE),
-        (alive(), alive(incarnation=4), Outcome.RENEWED),
-        (suspect(), alive(), Outcome.STALE),
-        (suspect(), alive(incarnation=4), Outcome.RECOVERED),
-        (dead(), alive(), Outcome.STALE),
-        (dead(), alive(incarnation=4), Outcome.RECOVERED),
+        (alive(), alive(), ClaimResult.STALE),
+        (alive(), alive(incarnation=4), ClaimResult.RENEWED),
+        (suspect(), alive(), ClaimResult.STALE),
+        (suspect(), alive(incarnation=4), ClaimResult.RECOVERED),
+        (dead(), alive(), ClaimResult.STALE),
+        (dead(), alive(incarnation=4), ClaimResult.RECOVERED),
         # suspect and dead win with at least the known one
-        (alive(), suspect(), Outcome.SUSPECTED),
-        (alive(), suspect(incarnation=4), Outcome.SUSPECTED),
-        (alive(), suspect(incarnation=2), Outcome.STALE),
-        (suspect(), suspect(), Outcome.STALE),
-        (alive(), dead(), Outcome.DIED),
-        (suspect(), dead(), Outcome.DIED),
-        (suspect(), dead(incarnation=2), Outcome.STALE),
-        (dead(), suspect(), Outcome.STALE),
-        (dead(), suspect(incarnation=4), Outcome.SUSPECTED),  # somebody saw it refute
+        (alive(), suspect(), ClaimResult.SUSPECTED),
+        (alive(), suspect(incarnation=4), ClaimResult.SUSPECTED),
+        (alive(), suspect(incarnation=2), ClaimResult.STALE),
+        (suspect(), suspect(), ClaimResult.STALE),
+        (alive(), dead(), ClaimResult.DIED),
+        (suspect(), dead(), ClaimResult.DIED),
+        (suspect(), dead(incarnation=2), ClaimResult.STALE),
+        (dead(), suspect(), ClaimResult.STALE),
+        (dead(), suspect(incarnation=4), ClaimResult.SUSPECTED),  # somebody saw it refute
         # a leave is final for its epoch, and no death
-        (alive(), left(), Outcome.LEFT),
-        (dead(), left(), Outcome.LEFT),
-        (left(), alive(incarnation=9), Outcome.STALE),
-        (left(), dead(incarnation=9), Outcome.STALE),
+        (alive(), left(), ClaimResult.LEFT),
+        (dead(), left(), ClaimResult.LEFT),
+        (left(), alive(incarnation=9), ClaimResult.STALE),
+        (left(), dead(incarnation=9), ClaimResult.STALE),
         # a new epoch wins at once, an old one never
-        (alive(), alive(epoch=6, incarnation=0), Outcome.RESTARTED),
-        (dead(), alive(epoch=6, incarnation=0), Outcome.RESTARTED),
-        (left(), alive(epoch=6, incarnation=0), Outcome.RESTARTED),
-        (alive(), alive(epoch=4, incarnation=9), Outcome.STALE),
-        (alive(), dead(epoch=4, incarnation=9), Outcome.STALE),
-        (alive(), suspect(epoch=6), Outcome.UNKNOWN),
+        (alive(), alive(epoch=6, incarnation=0), ClaimResult.RESTARTED),
+        (dead(), alive(epoch=6, incarnation=0), ClaimResult.RESTARTED),
+        (left(), alive(epoch=6, incarnation=0), ClaimResult.RESTARTED),
+        (alive(), alive(epoch=4, incarnation=9), ClaimResult.STALE),
+        (alive(), dead(epoch=4, incarnation=9), ClaimResult.STALE),
+        (alive(), suspect(epoch=6), ClaimResult.UNKNOWN),
     ],
 )
-def test_a_claim_counts_iff_it_stands_higher(before: Claim, claim: Claim, outcome: Outcome) -> None:
+def test_a_claim_counts_iff_it_stands_higher(before: Claim, claim: Claim, outcome: ClaimResult) -> None:
     assert members_with(alive(), before).apply(claim, 1.0) is outcome
 
 
 @pytest.mark.parametrize("claim", [suspect(), dead(), left()])
 def test_accusations_of_strangers_change_nothing(claim: Claim) -> None:
     members = members_with()
-    assert members.apply(claim, 0.0) is Outcome.UNKNOWN
+    assert members.apply(claim, 0.0) is ClaimResult.UNKNOWN
     assert len(members) == 0
 
 
-@pytest.mark.parametrize(("before", "outcome"), [(alive(), Outcome.CONFLICT), (suspect(), Outcome.CONFLICT), (dead(), Outcome.RESTARTED)])
-def test_a_name_is_free_only_when_its_holder_is_gone(before: Claim, outcome: Outcome) -> None:
+@pytest.mark.parametrize(
+    ("before", "outcome"), [(alive(), ClaimResult.CONFLICT), (suspect(), ClaimResult.CONFLICT), (dead(), ClaimResult.RESTARTED)]
+)
+def test_a_name_is_free_only_when_its_holder_is_gone(before: Claim, outcome: ClaimResult) -> None:
     members = members_with(alive(), before)
     assert members.apply(Alive("a", ("10.0.0.2", 7946), 6, 0), 1.0) is outcome
 
@@ -134,8 +136,8 @@ def test_what_is_known_of_a_member_never_goes_back(order: list[tuple[Claim, int]
 def test_the_pruned_stay_gone_while_their_tombstone_stands() -> None:
     members = members_with(alive(), dead())
     assert [m.name for m in members.prune(10.0, dead_after_s=10.0, left_after_s=5.0)] == ["a"]
-    assert members.apply(alive(), 11.0) is Outcome.STALE
-    assert members.apply(alive(incarnation=4), 11.0) is Outcome.JOINED
+    assert members.apply(alive(), 11.0) is ClaimResult.STALE
+    assert members.apply(alive(incarnation=4), 11.0) is ClaimResult.JOINED
 
 
 def test_tombstones_are_forgotten_in_time() -> None:
@@ -148,9 +150,9 @@ def test_tombstones_are_forgotten_in_time() -> None:
 def test_the_table_is_bounded_and_the_longest_gone_give_way() -> None:
     bounds = Bounds(members=3, tombstones=2)
     members = members_with(*(Alive(name, HOME, 5, 0) for name in "abc"), bounds=bounds)
-    assert members.apply(Alive("d", HOME, 5, 0), 1.0) is Outcome.FULL
+    assert members.apply(Alive("d", HOME, 5, 0), 1.0) is ClaimResult.FULL
     members.apply(Dead("b", 5, 0, "z"), 2.0)
-    assert members.apply(Alive("d", HOME, 5, 0), 3.0) is Outcome.JOINED
+    assert members.apply(Alive("d", HOME, 5, 0), 3.0) is ClaimResult.JOINED
     assert {member.name for member in members} == {"a", "c", "d"}
     for i in range(50):
         members.apply(Dead("d" if i == 0 else f"e{i - 1}", 5, 0, "z"), 4.0)

@@ -4,21 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from roost.gossip.frame_format import frame_size
 from roost.gossip.protocol.config import LAN, Address, Bounds, StateParameters
-from roost.gossip.protocol.digests import digest_of, entries_in
 from roost.gossip.protocol.events import (
     ClusterJoined,
     EpochRaised,
-    Happening,
     HotChanged,
     LeaveCompleted,
     MemberChanged,
+    MemberTransition,
     NameConflict,
     SeedsSilent,
 )
-from roost.gossip.protocol.hot_state import Load
-from roost.gossip.protocol.membership import owner_id
+from roost.gossip.protocol.membership.members import owner_id
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -42,6 +39,9 @@ from roost.gossip.protocol.messages import (
     Suspect,
     Want,
 )
+from roost.gossip.protocol.state.digests import digest_of, entries_in
+from roost.gossip.protocol.state.hot_state import Load
+from roost.gossip.wire.frame_format import frame_size
 
 from .conversation import QUIET, ObjectNode, address_of, alive, events, happenings, hear, make_node, run_timers, sent
 
@@ -167,7 +167,7 @@ def test_a_leave_is_told_and_is_no_death() -> None:
     hear(other, "a", goodbyes[0])
     other_me = make_node("other")
     hear(other_me, "me", alive("me"), goodbyes[0])
-    assert happenings(other_me) == [("me", Happening.JOINED), ("me", Happening.LEFT)]
+    assert happenings(other_me) == [("me", MemberTransition.JOINED), ("me", MemberTransition.LEFT)]
 
 
 def test_one_who_has_left_says_nothing_more() -> None:
@@ -407,7 +407,7 @@ def test_a_refutation_ends_the_suspicion() -> None:
     node = node_with("a", "b")
     hear(node, "b", Suspect("a", 10, 0, "b"))
     hear(node, "a", alive("a", incarnation=1))
-    assert happenings(node) == [("a", Happening.SUSPECTED), ("a", Happening.RECOVERED)]
+    assert happenings(node) == [("a", MemberTransition.SUSPECTED), ("a", MemberTransition.RECOVERED)]
     assert node.timers.deadline(("suspicion", "a")) is None
 
 
@@ -418,7 +418,7 @@ def test_a_restart_is_noticed_with_its_first_packet() -> None:
     node = node_with("a")
     hear(node, "b", Dead("a", 10, 3, "b"))
     hear(node, "a", Ack(1), epoch=11)
-    assert happenings(node) == [("a", Happening.DIED), ("a", Happening.RESTARTED)]
+    assert happenings(node) == [("a", MemberTransition.DIED), ("a", MemberTransition.RESTARTED)]
 
 
 ELSEWHERE = ("10.9.9.9", 7946)
@@ -463,7 +463,7 @@ def test_a_member_that_moved_is_taken_as_soon_as_its_old_address_has_not_answere
     node = node_with("a", "b")
     hear(node, "b", Alive("a", ELSEWHERE, 99, 0), now=0.5)
     answer_probes(node, 0.5 + LAN.probe_interval_s + 0.1, "a")
-    assert happenings(node) == [("a", Happening.SUSPECTED), ("a", Happening.DIED), ("a", Happening.RESTARTED)]
+    assert happenings(node) == [("a", MemberTransition.SUSPECTED), ("a", MemberTransition.DIED), ("a", MemberTransition.RESTARTED)]
     assert (status_of(node, "a"), address_known(node, "a")) == (Status.ALIVE, ELSEWHERE)
 
 
@@ -473,7 +473,7 @@ def test_a_member_that_moved_is_taken_at_once_where_its_old_address_has_not_answ
     assert status_of(node, "a") is Status.SUSPECT
     events(node)
     hear(node, "b", Alive("a", ELSEWHERE, 99, 0), now=3.6)
-    assert happenings(node) == [("a", Happening.DIED), ("a", Happening.RESTARTED)]
+    assert happenings(node) == [("a", MemberTransition.DIED), ("a", MemberTransition.RESTARTED)]
 
 
 def test_others_suspicions_of_a_holder_do_not_give_its_name_away() -> None:

@@ -6,17 +6,17 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.gossip.frame_format import frame_size
 from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.digests import digest_of
+from roost.gossip.protocol.membership.probe import Ring
+from roost.gossip.protocol.membership.rumours import Rumours
 from roost.gossip.protocol.messages import Ack, Dead, Left, Suspect
 from roost.gossip.protocol.outbox import Outbox
-from roost.gossip.protocol.pace import Pace
-from roost.gossip.protocol.probe import Ring
 from roost.gossip.protocol.rng import sample
-from roost.gossip.protocol.rumours import Rumours
+from roost.gossip.protocol.state.digests import digest_of
+from roost.gossip.protocol.state.rate_limit import RateLimiter
 from roost.gossip.protocol.timers import Timers
+from roost.gossip.wire.frame_format import frame_size
 
 
 def test_timers_fire_in_order_and_equal_ones_in_the_order_they_were_set() -> None:
@@ -176,7 +176,7 @@ def test_a_sample_has_no_repetitions(seed: int, size: int, count: int) -> None:
 
 def test_traffic_above_the_budget_stretches_the_interval_then_the_fanout_and_recovers() -> None:
     parameters = StateParameters(bytes_per_s=10_000)
-    pace, now = Pace(parameters, 0.0), 0.0
+    pace, now = RateLimiter(parameters, 0.0), 0.0
     for _ in range(60):
         now += pace.interval_s
         pace.spend(2_000 * pace.fanout)
@@ -189,7 +189,7 @@ def test_traffic_above_the_budget_stretches_the_interval_then_the_fanout_and_rec
 
 
 def test_state_frames_are_held_back_when_the_budget_of_a_second_is_spent() -> None:
-    pace = Pace(StateParameters(bytes_per_s=10_000), 0.0)
+    pace = RateLimiter(StateParameters(bytes_per_s=10_000), 0.0)
     pace.spend(10_001)
     assert not pace.has_room(0.0)
     assert pace.has_room(0.1)

@@ -12,10 +12,10 @@ from typing import cast
 
 import pytest
 
-from roost.gossip.protocol.cold_state import ColdState
 from roost.gossip.protocol.config import LAN
-from roost.gossip.protocol.membership import Member
+from roost.gossip.protocol.membership.members import Member
 from roost.gossip.protocol.messages import HotRecord, Status, Suspect
+from roost.gossip.protocol.state.cold_state import ColdState
 
 from .conversation import address_of, alive, hear
 from .simulation.checkers import (

@@ -6,19 +6,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from roost.gossip.frame_format import frame_size
-from roost.gossip.protocol.cold_state import (
+from roost.gossip.protocol.config import StateParameters
+from roost.gossip.protocol.messages import ColdDelta, ColdEntry, HotRecord
+from roost.gossip.protocol.state.cold_state import (
     MAX_COLD_BYTES,
     MAX_COLD_KEYS,
     MAX_COLD_VALUE_BYTES,
-    Applied,
     ColdLimit,
     ColdState,
+    DeltaResult,
 )
-from roost.gossip.protocol.config import StateParameters
-from roost.gossip.protocol.hot_state import TICK_S, ClockOffset, HotPublisher, HotTable, Load, quantise, restore
-from roost.gossip.protocol.messages import ColdDelta, ColdEntry, HotRecord
-from roost.gossip.protocol.versions import LOW_BITS, expand, is_newer, low, successor
+from roost.gossip.protocol.state.hot_state import TICK_S, ClockOffset, HotPublisher, HotTable, Load, quantise, restore
+from roost.gossip.protocol.state.versions import LOW_BITS, expand, is_newer, low, successor
+from roost.gossip.wire.frame_format import frame_size
 
 PACKET = 1_200
 
@@ -147,9 +147,9 @@ def full(state: ColdState, held: int = 0) -> ColdDelta:
 def test_a_replica_follows_its_owner_by_deltas() -> None:
     owner, replica = ColdState(1), ColdState(1)
     owner.write({"a": b"1", "b": b"2"})
-    assert replica.apply(full(owner)) is Applied.NEWS
+    assert replica.apply(full(owner)) is DeltaResult.NEWS
     owner.write({"a": None, "c": b"3"})
-    assert replica.apply(full(owner, replica.version)) is Applied.NEWS
+    assert replica.apply(full(owner, replica.version)) is DeltaResult.NEWS
     assert replica.items() == owner.items() == {"b": b"2", "c": b"3"}
 
 
@@ -157,7 +157,7 @@ def test_a_delta_that_begins_above_what_is_held_is_a_gap() -> None:
     owner, replica = ColdState(1), ColdState(1)
     owner.write({"a": b"1"})
     owner.write({"b": b"2"})
-    assert replica.apply(full(owner, 1)) is Applied.GAP
+    assert replica.apply(full(owner, 1)) is DeltaResult.GAP
     assert replica.version == 0
 
 
@@ -169,7 +169,7 @@ def test_one_who_missed_a_forgotten_deletion_is_reset() -> None:
     assert owner.collect({"a": 3})
     delta = full(owner, replica.version)
     assert delta.is_complete
-    assert replica.apply(delta) is Applied.NEWS
+    assert replica.apply(delta) is DeltaResult.NEWS
     assert replica.items() == {"b": b"2"}
     assert replica.entries() == owner.entries()
 
@@ -208,8 +208,8 @@ def test_a_write_beyond_a_limit_is_refused_whole(changes: dict[str, bytes]) -> N
 
 def test_a_replica_refuses_more_than_an_owner_may_write() -> None:
     entries = tuple(ColdEntry(f"k{i}", i + 1, bytes(512)) for i in range(200))
-    assert ColdState(1).apply(ColdDelta(1, 0, 200, 0, True, entries)) is Applied.OVERSIZED
-    assert ColdState(1).apply(ColdDelta(1, 0, 200, 0, False, entries)) is Applied.OVERSIZED
+    assert ColdState(1).apply(ColdDelta(1, 0, 200, 0, True, entries)) is DeltaResult.OVERSIZED
+    assert ColdState(1).apply(ColdDelta(1, 0, 200, 0, False, entries)) is DeltaResult.OVERSIZED
 
 
 steps = st.lists(
@@ -236,17 +236,17 @@ def test_replicas_that_gossip_in_any_order_end_up_equal_to_their_owner(script: l
             if delta is not None:
                 delayed.append((target, delta))
                 before = states[target].version
-                assert states[target].apply(delayed[source % len(delayed)][1]) in set(Applied) - {Applied.OVERSIZED}
+                assert states[target].apply(delayed[source % len(delayed)][1]) in set(DeltaResult) - {DeltaResult.OVERSIZED}
                 assert states[target].version >= before
     for replica in states[1:]:
         for _, delta in delayed:
             replica.apply(delta)
         if replica.version < owner.version:
-            assert replica.apply(full(owner, replica.version)) is Applied.NEWS
+            assert replica.apply(full(owner, replica.version)) is DeltaResult.NEWS
         assert replica.items() == owner.items()
         assert replica.version == owner.version
         assert replica.size_bytes == owner.size_bytes
-        assert replica.apply(full(owner)) is Applied.STALE if owner.version else True
+        assert replica.apply(full(owner)) is DeltaResult.STALE if owner.version else True
 
 
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=12))

@@ -11,9 +11,9 @@ from worker_world import generate, world
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelLoadFailed
-from roost.cluster.worker_state import Failing
-from roost.placement.failures import FIRST_BACKOFF_S, JITTER
-from roost.worker.checks import REMEMBERED_S, Checks
+from roost.cluster.worker_state import ModelFailure
+from roost.placement.state.failures import FIRST_BACKOFF_S, JITTER
+from roost.worker.requests.preflight import REMEMBERED_S, PreflightChecks
 
 SPEC = ModelSpec("a", "simulated", "published", 1)
 
@@ -36,7 +36,7 @@ async def test_a_model_that_cannot_load_puts_nobody_out() -> None:
         with pytest.raises(ModelLoadFailed, match="its file is cut"):
             await made.runtime.load("broken")
         assert made.engine.loads == {"good": 1}
-        assert made.runtime.core.failures.told == {"broken": Failing(1, 0, "its file is cut")}  # it was looked at once within a second
+        assert made.runtime.core.failures.told == {"broken": ModelFailure(1, 0, "its file is cut")}  # it was looked at once within a second
         assert [residency.name for residency in made.runtime.core.cache.resident] == ["good"]
         assert made.runtime.core.slots.unfinished == 0
 
@@ -52,7 +52,7 @@ async def test_a_conversation_with_a_model_that_has_none_loads_nothing() -> None
 
 async def test_a_model_that_was_mended_is_loaded() -> None:
     clock, engine = Clock(), SteeredEngine()
-    checks = Checks({"simulated": engine}, clock=clock)
+    checks = PreflightChecks({"simulated": engine}, clock=clock)
     engine.refusing["a"] = "its server is down"
     with pytest.raises(ModelLoadFailed):
         await checks.look(SPEC)
@@ -68,7 +68,7 @@ async def test_a_model_that_was_mended_is_loaded() -> None:
 
 async def test_an_entry_that_was_changed_is_looked_at_again_at_once() -> None:
     engine = SteeredEngine()
-    checks = Checks({"simulated": engine}, clock=Clock())
+    checks = PreflightChecks({"simulated": engine}, clock=Clock())
     engine.refusing["a"] = "x"
     with pytest.raises(ModelLoadFailed):
         await checks.look(SPEC)
@@ -78,7 +78,7 @@ async def test_an_entry_that_was_changed_is_looked_at_again_at_once() -> None:
 
 async def test_all_who_want_a_model_share_one_look() -> None:
     engine = SteeredEngine()
-    checks = Checks({"simulated": engine}, clock=Clock())
+    checks = PreflightChecks({"simulated": engine}, clock=Clock())
     looks = [asyncio.create_task(checks.look(SPEC)) for _ in range(5)]
     await asyncio.sleep(0)
     looks[0].cancel()
@@ -88,7 +88,7 @@ async def test_all_who_want_a_model_share_one_look() -> None:
 
 async def test_an_engine_that_is_not_there_is_named() -> None:
     with pytest.raises(ModelLoadFailed, match="no engine named simulated"):
-        await Checks({}, clock=Clock()).look(SPEC)
+        await PreflightChecks({}, clock=Clock()).look(SPEC)
 
 
 async def test_a_prompt_that_cannot_fit_loads_nothing_and_puts_nobody_out() -> None:

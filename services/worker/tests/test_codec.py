@@ -17,10 +17,10 @@ from roost.worker.codec import (
     generation_request_to_wire,
     standing_to_wire,
 )
-from roost.worker.core.standing import GenerationPhase, Standing
+from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
-from roost.worker.generated import UNKNOWN_REASON, Generated
-from roost.worker.generation import Accepted, Completed, GenerationRequest, PhaseTimes, Started
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationRequest, PhaseTimes, StartedEvent
+from roost.worker.requests.resume_point import UNKNOWN_REASON, Generated
 
 names = st.text(st.characters(codec="utf-8", categories=["L", "N", "P"]), min_size=1, max_size=20)
 texts = st.text(st.characters(codec="utf-8"), max_size=50)
@@ -108,13 +108,15 @@ def test_what_was_approximate_needs_no_reason_to_stay_so() -> None:
 
 
 def test_what_a_generation_is_told_of_itself() -> None:
-    accepted = generation_event_to_wire(Accepted("r", "w", CacheResult.HIT, 3, seed=0, fingerprint="engine=x", resumed_from=7)).accepted
+    accepted = generation_event_to_wire(
+        AcceptedEvent("r", "w", CacheResult.HIT, 3, seed=0, fingerprint="engine=x", resumed_from=7)
+    ).accepted
     assert (accepted.HasField("seed"), accepted.seed, accepted.fingerprint, accepted.resumed_from) == (True, 0, "engine=x", 7)
-    assert not generation_event_to_wire(Accepted("r", "w", CacheResult.HIT, 3)).accepted.HasField("seed")
-    started = generation_event_to_wire(Started("engine=x", "a reason")).started
+    assert not generation_event_to_wire(AcceptedEvent("r", "w", CacheResult.HIT, 3)).accepted.HasField("seed")
+    started = generation_event_to_wire(StartedEvent("engine=x", "a reason")).started
     assert (started.exactness, started.approximate_because) == (worker_pb2.EXACTNESS_APPROXIMATE, "a reason")
-    completed = Completed(FinishReason.STOP, 1, 2, PhaseTimes(0.0, 0.0, 0.0, 0.0), CacheResult.HIT, resumes=2)
+    completed = CompletedEvent(FinishReason.STOP, 1, 2, PhaseTimes(0.0, 0.0, 0.0, 0.0), CacheResult.HIT, resumes=2)
     completion = generation_event_to_wire(completed).completion
     assert (completion.resumes, completion.exactness) == (2, worker_pb2.EXACTNESS_EXACT)
-    progress = standing_to_wire(Standing(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)).progress
+    progress = standing_to_wire(RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)).progress
     assert progress == worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_LOADING, fraction=0.25, eta_s=3.0)

@@ -18,13 +18,13 @@ from tiny_llama import TinyLlama
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import InvalidField, ModelLoadFailed
-from roost.worker.converting.llama_shape import llama_shape
-from roost.worker.converting.pre_tokenizer import RULES, pre_tokenizer
-from roost.worker.converting.published import Unfit
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.llamacpp import LlamaCppEngine
-from roost.worker.making import Cancelled
-from roost.worker.model_store import ModelStore
+from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.store.builder import Cancelled
+from roost.worker.store.convert.llama_shape import llama_shape
+from roost.worker.store.convert.model_config import UnsupportedModel
+from roost.worker.store.convert.pre_tokenizer import RULES, pre_tokenizer
+from roost.worker.store.model_store import ModelStore
 
 SOURCE = "hf:someone/tiny"
 PROMPT = "the cat sat on the mat and looked at the dog, which slept on"
@@ -151,7 +151,7 @@ def test_a_hub_that_cannot_be_reached_is_told_with_what_needs_none(hub: StubHub,
     ids=lambda changes: next(iter(changes)),
 )
 def test_a_shape_that_is_not_known_in_full_is_refused(changes: dict[str, object]) -> None:
-    with pytest.raises(Unfit):
+    with pytest.raises(UnsupportedModel):
         llama_shape({**TinyLlama().config(), **changes})
 
 
@@ -168,7 +168,7 @@ def test_a_rule_for_cutting_text_is_known_exactly_or_not_at_all(rule: str) -> No
     assert pre_tokenizer(tokenizer) == rule
     for step in RULES[rule]:
         changed = [*RULES[rule], step]
-        with pytest.raises(Unfit, match="cuts text by a rule other than"):
+        with pytest.raises(UnsupportedModel, match="cuts text by a rule other than"):
             pre_tokenizer({**tokenizer, "pre_tokenizer": {"type": "Sequence", "pretokenizers": changed}})
 
 

@@ -12,11 +12,11 @@ from worker_world import DEADLINE_S, World, world
 
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
 from roost.v1 import worker_pb2
-from roost.worker.delivery import LEAVE_S, SILENCE_S, Deliveries
 from roost.worker.engines.interface import ResumePolicy
-from roost.worker.generated import Generated
-from roost.worker.generation import GenerationRequest
-from roost.worker.states import States
+from roost.worker.requests.delivery import LEAVE_S, SILENCE_S, Deliveries
+from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.kv_transfer import KvTransfer
+from roost.worker.requests.resume_point import Generated
 
 G = b"g" * 16
 
@@ -65,7 +65,7 @@ class Post:
     deliveries: Deliveries
     tasks: asyncio.TaskGroup
     now: list[float]
-    states: States
+    states: KvTransfer
     readers: list[Reader] = field(default_factory=list)
 
     def begin(self, stops_after: int = 1_000_000, **fields: object) -> tuple[asyncio.Task[None], Reader]:
@@ -84,7 +84,7 @@ class Post:
 async def post(*, slots: int = 2, reader_timeout_s: float = 60.0) -> AsyncIterator[Post]:
     now = [0.0]
     async with world(slots=slots) as here, asyncio.TaskGroup() as tasks:
-        states = States("worker-1", (), None, here.metrics, clock=lambda: now[0], limit_bytes=1_000)
+        states = KvTransfer("worker-1", (), None, here.metrics, clock=lambda: now[0], limit_bytes=1_000)
         deliveries = Deliveries(
             here.runtime, states, here.metrics, clock=lambda: now[0], reader_timeout_s=reader_timeout_s, handover_s=0.05
         )

@@ -12,8 +12,8 @@ from stub_hub import StubHub, stub_hub
 
 from roost.cluster.catalogue import Catalogue, ModelSpec, parse_catalogue
 from roost.cluster.errors import ModelLoadFailed
-from roost.worker.fetch_child import main
-from roost.worker.model_store import ModelStore, prepare_models
+from roost.worker.store.download_child import main
+from roost.worker.store.model_store import ModelStore, prepare_models
 
 SOURCE = "hf:someone/tiny-GGUF/tiny.Q4_0.gguf"
 

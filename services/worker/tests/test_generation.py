@@ -11,8 +11,8 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField
 from roost.worker.engines.interface import Resume, ResumePolicy
-from roost.worker.generated import MAX_TOKENS, Generated
-from roost.worker.generation import GenerationRequest
+from roost.worker.requests.generation import GenerationRequest
+from roost.worker.requests.resume_point import MAX_TOKENS, Generated
 
 SPEC = ModelSpec(name="m", engine="simulated", source="published", size_bytes=1, default_max_tokens=7, max_tokens=64)
 

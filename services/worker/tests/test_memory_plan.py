@@ -14,17 +14,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
-from roost.worker.engines.gguf_header import Array, BadGguf, Header, parts_of, read_header, read_shape
+from roost.worker.engines.gguf.header import Array, BadGguf, Header, parts_of, read_header, read_shape
+from roost.worker.engines.gguf.memory import MemoryNeeds, cache_bytes, needs_of
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.llama_memory import Needs, cache_bytes, needs_of
-from roost.worker.engines.llama_server import LlamaServerModel
-from roost.worker.engines.llamacpp import LlamaCppModel
+from roost.worker.engines.llama_server.engine import LlamaServerModel
+from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
-from roost.worker.memory_plan import MemoryPlan, fitted, needs_in
-from roost.worker.model_store import ModelStore
+from roost.worker.store.memory_plan import MemoryPlan, fitted, needs_in
+from roost.worker.store.model_store import ModelStore
 
 MB = 1_000_000
-NEEDS = Needs(weights=253 * MB, context=300 * MB, process=95 * MB)
+NEEDS = MemoryNeeds(weights=253 * MB, context=300 * MB, process=95 * MB)
 
 
 def spec(**changes: object) -> ModelSpec:
@@ -58,7 +58,7 @@ def test_as_many_contexts_are_made_as_the_budget_holds(budget_mb: int, parallel:
 def test_a_model_counts_with_all_it_needs_or_has_the_budget_for_itself(
     weights: int, context: int, process: int, parallel: int, budget: int
 ) -> None:
-    needs = Needs(weights, context, process)
+    needs = MemoryNeeds(weights, context, process)
     planned = fitted(spec(max_parallel=parallel), needs, budget)
     assert 1 <= planned.max_parallel <= parallel
     assert planned.memory_bytes in (needs.total(planned.max_parallel), budget)

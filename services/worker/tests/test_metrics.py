@@ -6,14 +6,14 @@ import re
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from roost.cluster.worker_state import CacheResult, GpuSource, ModelStatus, Phase, WorkerState
-from roost.service.labels import MOST_LABELS
+from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, ModelStatus, WorkerState
+from roost.service.telemetry.labels import MOST_LABELS
+from roost.worker.core.cache.residency import Lease, Residency
 from roost.worker.core.effects import Close, Grant
 from roost.worker.core.jobs import Job
-from roost.worker.core.residency import Lease, Residency
 from roost.worker.engines.interface import FinishReason
-from roost.worker.generation import Completed, PhaseTimes
 from roost.worker.metrics import LOOKUP_RESULTS, WorkerMetrics
+from roost.worker.requests.generation import CompletedEvent, PhaseTimes
 
 GOLDEN = """\
 roost_busy_slots 1.0
@@ -88,7 +88,7 @@ def exposition(registry: CollectorRegistry) -> str:
 def state(source: GpuSource = GpuSource.BUSY_SLOTS) -> WorkerState:
     return WorkerState(
         node_id="w",
-        models={"a": ModelStatus("a", Phase.READY, 40)},
+        models={"a": ModelStatus("a", ModelPhase.READY, 40)},
         queue_depth=3,
         queue_by_priority=(2, 0, 0, 0, 0, 0, 0, 0, 0, 1),
         gpu_utilization=0.5,
@@ -118,7 +118,7 @@ def test_the_exposition_is_what_dashboards_rely_on() -> None:
     metrics.first_token("a", CacheResult.HIT, 0.5)
     metrics.generated("a")
     times = PhaseTimes(queued_s=0.0, load_s=0.0, prefill_s=0.5, decode_s=2.5)
-    metrics.completed("a", Completed(FinishReason.LENGTH, 7, 21, times, CacheResult.HIT, resumes=1), tokens_here=11)
+    metrics.completed("a", CompletedEvent(FinishReason.LENGTH, 7, 21, times, CacheResult.HIT, resumes=1), tokens_here=11)
     for is_exact in (True, True, False):
         metrics.resumed("a", is_exact=is_exact)
     metrics.migrated("room", is_handed_over=True)

@@ -11,9 +11,9 @@ from steered_engine import MB, catalogue_of
 from worker_world import World, generate, world
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.cluster.worker_state import GpuSource, Phase
+from roost.cluster.worker_state import GpuSource, ModelPhase
+from roost.worker.control.reporter import Clocks, Reporter
 from roost.worker.gpu import GpuMeter
-from roost.worker.report import Clocks, Reporter
 
 
 def reporter_of(here: World) -> Reporter:
@@ -38,7 +38,7 @@ async def test_a_retiring_model_is_not_said_to_be_ready_and_a_waiting_load_says_
         await waiting.until_accepted()
         state = reporter_of(here).state()
         assert list(state.models) == ["b"]
-        assert (state.models["b"].phase, state.models["b"].size_bytes, state.models["b"].queued) == (Phase.LOADING, 0, 1)
+        assert (state.models["b"].phase, state.models["b"].size_bytes, state.models["b"].queued) == (ModelPhase.LOADING, 0, 1)
         assert state.models["b"].ready_in_s >= 80 / 250
         assert (state.memory_used_bytes, state.busy_slots, state.queue_depth) == (80_000_000, 1, 1)
         here.engine.let_tokens()

@@ -13,7 +13,7 @@ from tiny_coordinator import listening
 from tiny_sidecar import sidecar_listening
 from worker_world import DEADLINE_S, answers_of, serving, settings_for
 
-from roost.service.report_changes import ReportReader
+from roost.service.codec.report_deltas import ReportReader
 from roost.v1 import coordinator_pb2, state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.app import worker
 

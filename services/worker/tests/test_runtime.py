@@ -21,10 +21,10 @@ from roost.cluster.errors import (
     UnknownModel,
     WorkerDraining,
 )
-from roost.cluster.worker_state import CacheResult, Failing
+from roost.cluster.worker_state import CacheResult, ModelFailure
 from roost.worker.engines.interface import FinishReason
-from roost.worker.generated import Generated
-from roost.worker.generation import Started
+from roost.worker.requests.generation import StartedEvent
+from roost.worker.requests.resume_point import Generated
 
 
 async def test_a_request_is_accepted_then_gets_numbered_tokens_then_its_completion() -> None:
@@ -246,7 +246,7 @@ async def test_a_failed_load_fails_all_who_wait_and_the_next_request_tries_again
             with pytest.raises(ModelLoadFailed, match=r"a\.gguf is missing"):
                 await each.completed()
         assert (here.runtime.core.cache.used_bytes, here.runtime.core.slots.unfinished) == (0, 0)
-        assert here.runtime.core.failures.told == {"a": Failing(1, 0, "a.gguf is missing")}
+        assert here.runtime.core.failures.told == {"a": ModelFailure(1, 0, "a.gguf is missing")}
         del here.engine.failing["a"]
         await generate(here.runtime).completed()
         assert here.runtime.core.failures.told == {}
@@ -567,11 +567,11 @@ async def test_an_accepted_request_hears_what_its_text_depends_on() -> None:
         cold = generate(here.runtime, temperature=0.8)
         await cold.completed()
         assert cold.accepted.fingerprint == "", "the model was not loaded yet"
-        assert [event for event in cold.events if isinstance(event, Started)] == [Started("engine=steered;model=a", "")]
+        assert [event for event in cold.events if isinstance(event, StartedEvent)] == [StartedEvent("engine=steered;model=a", "")]
         warm = generate(here.runtime, temperature=0.8)
         await warm.completed()
         assert warm.accepted.fingerprint == "engine=steered;model=a"
-        assert not [event for event in warm.events if isinstance(event, Started)]
+        assert not [event for event in warm.events if isinstance(event, StartedEvent)]
         drawn = [here.engine.asked[at].seed for at in (0, 1)]
         assert [cold.accepted.seed, warm.accepted.seed] == drawn
         assert None not in drawn
@@ -594,7 +594,7 @@ async def test_a_generation_goes_on_after_what_was_told_and_counts_as_a_whole() 
         completed = await generation.completed()
         assert generation.accepted.resumed_from == 2
         assert [(token.index, token.id) for token in generation.tokens] == [(2, 102), (3, 103)]
-        assert [event for event in generation.events if isinstance(event, Started)] == [Started("engine=steered;model=a", "")]
+        assert [event for event in generation.events if isinstance(event, StartedEvent)] == [StartedEvent("engine=steered;model=a", "")]
         assert (completed.prompt_tokens, completed.completion_tokens) == (3, 4)
         assert (completed.resumes, completed.approximate_because) == (2, "")
         assert here.count("roost_tokens_generated_total", model="a") == 4 + 2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.service.machine import machine_memory_bytes, model_memory_bytes
+from roost.service.process.memory_limit import machine_memory_bytes, model_memory_bytes
 from roost.service.settings import BadSettings, command_line, parse_settings, settings_table
 from roost.worker.settings import WorkerSettings
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.errors import StaleCoordinator
-from roost.worker.lines import LastTerm
+from roost.worker.control.peers import LastTerm
 
 
 def test_a_coordinator_that_was_followed_by_another_commands_nothing() -> None:

@@ -12,10 +12,10 @@ import typer
 
 from roost.cli.exits import exit_codes_help
 from roost.cli.options import PANELS
-from roost.cli.running import say, written
+from roost.cli.runner import say, written
 from roost.cli.version import version_line
-from roost.service.beginning import collect_garbage
-from roost.service.variables import FAMILY, bare
+from roost.service.environment import FAMILY, bare
+from roost.service.process.early_signals import collect_garbage
 
 VERBS = "roost.verbs"  # entry points: a verb's name, and the function that adds it to a Typer, with others of its family
 START_HERE = """Start here:

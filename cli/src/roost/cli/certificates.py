@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from roost.cluster.errors import InvalidField
-from roost.service.access.roles import Role
+from roost.service.auth.roles import Role
 from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, write_file
 
 AUTHORITY: Final = "authority"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from roost.service.beginning import import_quickly
+from roost.service.process.early_signals import import_quickly
 
 _EXIT_NOT_INSTALLED = 1
 

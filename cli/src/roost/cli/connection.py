@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from roost.cli.options import DEFAULT_TARGETS, Coordinators, TlsAuthority, TlsCertificate, TlsKey, TokenFile
 from roost.client.client import RoostClient
 from roost.client.gossip import GossipClient
-from roost.client.targets import DEFAULT_SIDECAR
+from roost.client.transport.targets import DEFAULT_SIDECAR
 from roost.cluster.errors import InvalidField
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles, channel_credentials
 
 RECONNECT_S = 1.0  # a watcher that lost whom it asked asks again this often

@@ -17,7 +17,7 @@ _NEEDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
         "roost.gateway": ("gateway", (*_SERVICE, "httptools", "starlette", "uvicorn", "uvloop")),
         "roost.worker": ("worker", (*_SERVICE, "httpx", "httpx_sse", "pynvml")),
         "roost.cli.simulate": ("sim", ("matplotlib", "scipy")),
-        "roost.cli.experiments": ("sim", ("matplotlib", "scipy")),
+        "roost.lab.experiments": ("sim", ("matplotlib", "scipy")),
     }
 )
 

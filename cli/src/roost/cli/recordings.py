@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Final
 
 from roost.client.errors import NotRecorded
-from roost.client.explaining import ExplainedDecision, explained_from_wire
-from roost.placement.recording import earlier
-from roost.placement.recording.comparing import Both, compare
-from roost.placement.recording.events import Beginning, Event, Origin
-from roost.placement.recording.reading import BadRecording, Reader
+from roost.client.explain import ExplainedDecision, explained_from_wire
+from roost.placement.config import SchedulerConfig
+from roost.placement.explain.records import DecisionRecords, RecordsOf
+from roost.placement.recording import format1
+from roost.placement.recording.compare import ResultPair, compare
+from roost.placement.recording.events import Event, Origin, RecordingHeader
+from roost.placement.recording.reader import BadRecording, RecordingReader
 from roost.placement.recording.replay import Verified, verify
-from roost.placement.records import DecisionRecords, RecordsOf
 from roost.placement.registry import policy_factory
-from roost.placement.terms import Terms
-from roost.service.scheduler.explaining import record_to_wire
+from roost.service.scheduler.explain_codec import record_to_wire
 from roost.v1 import scheduler_pb2
 
 MOST_EXPLAINED: Final = 1_000  # decisions on requests of one name; the last ones are shown
@@ -31,7 +31,7 @@ class ReplayedFile:
     """One file, replayed with its own policy. `note` says how it ended where it did not end as it should."""
 
     path: Path
-    terms: Terms
+    terms: SchedulerConfig
     origin: Origin
     verified: Verified
     note: str
@@ -42,9 +42,9 @@ class ComparedFile:
     """One file, with what both policies made of its requests."""
 
     path: Path
-    terms: Terms
+    terms: SchedulerConfig
     origin: Origin
-    asked: list[Both]
+    asked: list[ResultPair]
     note: str
 
 
@@ -72,7 +72,7 @@ def compare_file(path: Path, policy: str) -> ComparedFile:
         return ComparedFile(path, opened.terms, opened.origin, asked, opened.note)
 
 
-def terms_of(path: Path) -> Terms:
+def terms_of(path: Path) -> SchedulerConfig:
     """What the file's decider went by. Raises BadRecording."""
     with _opened(path) as opened:
         next(opened.happened())
@@ -100,20 +100,20 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
 class _Opened:
     """A file that is being read. `terms` and `origin` are known after its first event, `note` after its last."""
 
-    terms: Terms
+    terms: SchedulerConfig
     origin: Origin
 
     def __init__(self, lines: Iterator[str]) -> None:
         self._lines = lines
-        self._reader = Reader()
+        self._reader = RecordingReader()
 
     @property
     def note(self) -> str:
         return self._reader.note
 
-    def happened(self) -> Iterator[Beginning | Event | earlier.Event]:
+    def happened(self) -> Iterator[RecordingHeader | Event | format1.Event]:
         for each in self._reader.read(self._lines):
-            if isinstance(each, Beginning):
+            if isinstance(each, RecordingHeader):
                 self.terms, self.origin = each.terms, each.origin
             yield each
 

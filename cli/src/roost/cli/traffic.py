@@ -15,7 +15,7 @@ from roost.client.client import RoostClient
 from roost.client.requests import GenerateOptions
 from roost.client.results import ClusterState, Completed, Token
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.worker_entry import fits, room_bytes
+from roost.cluster.tracking.worker_entry import fits, room_bytes
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.placement.rng import Rng
 
@@ -85,7 +85,7 @@ class TrafficCounts:
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
 
 
-class Popularity:
+class ModelMix:
     """Chooses models by Zipf's law."""
 
     def __init__(self, models: Sequence[str], exponent: float) -> None:
@@ -110,7 +110,7 @@ class Traffic:
         self._client = client
         self._options = options
         self._rng = rng
-        self._popularity = Popularity(options.models, options.zipf)
+        self._popularity = ModelMix(options.models, options.zipf)
         self._under_way = 0
 
     async def run(self) -> None:

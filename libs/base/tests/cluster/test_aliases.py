@@ -10,15 +10,15 @@ import pytest
 from roost.cluster.catalogue import CatalogueError, CatalogueModel, LiveCatalogue, parse_catalogue
 from roost.cluster.errors import UnknownModel
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered
-from roost.placement.facts import Reported
-from roost.placement.recording.worker_json import catalogue_from_json, catalogue_to_json
+from roost.placement.effects import AnswerEffect
+from roost.placement.inputs import Reported
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
 
 ENTRY = 'source = "path:x.gguf"\n'
 LLAMA = CatalogueModel("llama-3.1-8b", "llama-server", 5, aliases=("llama3", "chat"))
@@ -69,20 +69,20 @@ def test_a_model_that_stays_only_because_it_is_in_use_leaves_its_aliases_to_othe
 def test_a_name_of_its_own_is_never_an_alias_whatever_other_catalogues_say() -> None:
     view = ClusterView(catalogue=[LLAMA])
     assert view.meant("llama3") == "llama-3.1-8b"
-    view.apply(WorkerState("w", epoch=1, models={"llama3": ModelStatus("llama3", Phase.READY)}), 0.0, is_streamed=True)
+    view.apply(WorkerState("w", epoch=1, models={"llama3": ModelStatus("llama3", ModelPhase.READY)}), 0.0, is_streamed=True)
     assert view.meant("llama3") == "llama3"
     with pytest.raises(UnknownModel, match="did you mean chat"):
         view.check_known("chatt")
 
 
 def test_who_asks_by_an_alias_is_served_by_the_model_even_if_it_was_not_known_yet() -> None:
-    decider = Decider(ClusterView(), Terms("c", "expected-wait"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("c", "expected-wait"), rng=random.Random(1))
     waits = decider.ask(PlacementRequest("r", "llama3", may_queue=True), 0.0)
     assert isinstance(waits, Ticket)
-    ready = {LLAMA.name: ModelStatus(LLAMA.name, Phase.READY, 5)}
+    ready = {LLAMA.name: ModelStatus(LLAMA.name, ModelPhase.READY, 5)}
     state = WorkerState("w", ready, epoch=1, sequence=1, memory_capacity_bytes=9, slots=2, catalogue=(LLAMA,))
     decider.hear(Reported(state, is_streamed=True, stream=1), 0.1)
-    (answered,) = (effect for effect in decider.effects() if isinstance(effect, Answered))
+    (answered,) = (effect for effect in decider.effects() if isinstance(effect, AnswerEffect))
     asked, previewed = decider.ask(PlacementRequest("r2", "chat"), 0.2), decider.preview(PlacementRequest("r3", "llama3"), 0.3)
     assert [each.worker_id for each in (answered.result, asked, previewed) if isinstance(each, Decision)] == ["w"] * 3
 

@@ -10,7 +10,7 @@ import pytest
 from roost.cluster.catalogue import Catalogue, CatalogueError, ModelSpec, default_catalogue_text, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
-from roost.cluster.toml_lines import TomlLines
+from roost.cluster.models.toml_lines import TomlLines
 
 SIMULATED = 'engine = "simulated"\nsource = "published"\nsize = "1GB"\n'
 

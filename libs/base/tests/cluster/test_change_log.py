@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from roost.cluster.change_log import MAX_NAMES, ChangeLog
+from roost.cluster.tracking.change_log import MAX_NAMES, ChangeLog
 
 
 def test_each_reader_hears_of_what_changed_since_it_read_last_and_of_no_name_twice() -> None:

@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from roost.cluster.errors import NoCapacity, NoWorkers, UnknownModel, UnknownWorker
-from roost.cluster.silence import STOOD_STILL_S
-from roost.cluster.view import Applied, ClusterView, LivenessChange, WorkerEntry
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelStatus, Phase, WorkerState
+from roost.cluster.tracking.silence import STOOD_STILL_S
+from roost.cluster.view import ClusterView, LivenessChange, ReportResult, WorkerEntry
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
 LIVE, SUSPECT, DEAD = Liveness.LIVE, Liveness.SUSPECT, Liveness.DEAD
 LLAMA = CatalogueModel("llama-7b", "simulated", 13_000)
 PHI = CatalogueModel("phi-2", "simulated", 5_000)
-PINNED = {"phi-2": ModelStatus("phi-2", Phase.READY, 5_000, is_pinned=True)}
+PINNED = {"phi-2": ModelStatus("phi-2", ModelPhase.READY, 5_000, is_pinned=True)}
 
 
 def report(
@@ -26,9 +26,9 @@ def report(
     sequence: int = 1,
     stream: int = 0,
     is_streamed: bool = True,
-    resident: dict[str, Phase] | None = None,
+    resident: dict[str, ModelPhase] | None = None,
     **fields: object,
-) -> Applied:
+) -> ReportResult:
     models = {name: ModelStatus(name, phase, 7) for name, phase in (resident or {}).items()}
     state = WorkerState(node_id, **{"models": models, "epoch": epoch, "sequence": sequence} | fields)  # type: ignore[arg-type]
     return view.apply(state, now, is_streamed=is_streamed, stream=stream)
@@ -48,7 +48,7 @@ def report(
 )
 def test_a_draining_worker_that_ends_its_stream_has_left(*, is_draining: bool, epoch: int, stream: int, has_left: bool) -> None:
     view = ClusterView()
-    report(view, epoch=2, stream=3, is_draining=is_draining, resident={"llama-7b": Phase.READY})
+    report(view, epoch=2, stream=3, is_draining=is_draining, resident={"llama-7b": ModelPhase.READY})
     assert view.leave("w", epoch, stream) is has_left
     assert ("w" not in view.entries) is has_left
     assert sum(view.counts().values()) == (0 if has_left else 1)
@@ -283,7 +283,7 @@ def test_a_worker_comes_back_from_the_dead() -> None:
 
 def test_a_long_dead_worker_is_forgotten() -> None:
     view = ClusterView(forget_after_s=60.0)
-    report(view, resident={"only-here": Phase.READY})
+    report(view, resident={"only-here": ModelPhase.READY})
     view.advance(11.0)
     assert view.advance(61.0) == [LivenessChange("w", DEAD, None, 61.0)]
     assert dict(view.entries) == {}
@@ -325,7 +325,7 @@ def test_in_a_full_table_those_without_a_stream_make_way_for_one_that_streams_th
 def test_models_of_every_catalogue_and_those_seen_resident_are_known() -> None:
     view = ClusterView(catalogue=[LLAMA])
     report(view, catalogue=(PHI,))
-    report(view, 0.0, "simple", epoch=0, resident={"seen": Phase.LOADING})
+    report(view, 0.0, "simple", epoch=0, resident={"seen": ModelPhase.LOADING})
     assert list(view.catalogue()) == ["llama-7b", "phi-2", "seen"]
     assert view.catalogue()["seen"] == CatalogueModel("seen", "", 7)
     for name in view.catalogue():
@@ -415,8 +415,8 @@ def test_a_hint_follows_what_is_known() -> None:
         pytest.param({"catalogue": (LLAMA,), "memory_capacity_bytes": 12_999}, False, id="larger than its memory"),
         pytest.param({"catalogue": (LLAMA,), "memory_capacity_bytes": 13_000}, True, id="just fits"),
         pytest.param({"memory_capacity_bytes": 12_999}, False, id="no catalogue, larger than its memory"),
-        pytest.param({"catalogue": (), "resident": {"llama-7b": Phase.READY}}, True, id="has it"),
-        pytest.param({"memory_capacity_bytes": 1, "resident": {"llama-7b": Phase.LOADING}}, True, id="is loading it"),
+        pytest.param({"catalogue": (), "resident": {"llama-7b": ModelPhase.READY}}, True, id="has it"),
+        pytest.param({"memory_capacity_bytes": 1, "resident": {"llama-7b": ModelPhase.LOADING}}, True, id="is loading it"),
         pytest.param({"memory_capacity_bytes": 18_000, "models": PINNED}, True, id="just fits beside what is pinned"),
         pytest.param({"memory_capacity_bytes": 17_999, "models": PINNED}, False, id="does not fit beside what is pinned"),
         pytest.param({"memory_capacity_bytes": 5_000, "models": PINNED}, False, id="everything is pinned"),
@@ -443,9 +443,9 @@ def test_totals_are_over_live_workers() -> None:
 
 def test_residency_names_live_workers_in_order() -> None:
     view = ClusterView()
-    report(view, 0.0, "b", resident={"m": Phase.READY})
-    report(view, 0.0, "a", resident={"m": Phase.READY, "n": Phase.LOADING})
-    report(view, 0.0, "lost", resident={"m": Phase.READY})
+    report(view, 0.0, "b", resident={"m": ModelPhase.READY})
+    report(view, 0.0, "a", resident={"m": ModelPhase.READY, "n": ModelPhase.LOADING})
+    report(view, 0.0, "lost", resident={"m": ModelPhase.READY})
     view.stream_lost("lost", 1, 0.1)
     found = view.residency()
     assert (found["m"].ready_on, found["m"].loading_on) == (["a", "b"], [])
@@ -514,7 +514,7 @@ def test_counts_and_liveness_always_follow_from_what_was_heard(steps: list[tuple
             view.stream_lost(name, epoch, now)
         else:
             catalogue = [None, (PHI,), ()][number % 3]
-            resident = {"seen": Phase.READY} if number % 2 else {}
+            resident = {"seen": ModelPhase.READY} if number % 2 else {}
             report(view, now, name, epoch=epoch, sequence=number, is_streamed=what == "report", catalogue=catalogue, resident=resident)
         counted = [entry.liveness for entry in view.entries.values()]
         assert view.counts() == {liveness: counted.count(liveness) for liveness in Liveness}

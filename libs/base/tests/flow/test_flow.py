@@ -24,13 +24,13 @@ from roost.cluster.errors import (
     WorkerDraining,
 )
 from roost.flow.backoff import Backoff
-from roost.flow.deciders import Deciders
-from roost.flow.effects import Ask, Call, Effect, Emit, Fail, Pause
+from roost.flow.config import MAX_RESUMES, RETURN_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
+from roost.flow.effects import CallScheduler, CallWorker, Effect, Emit, Fail, Pause
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt
+from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
-from roost.flow.heard import Decided, Declined, Heard, Lost, Refused, Unreachable
-from roost.flow.setbacks import setback_of
-from roost.flow.steps import (
+from roost.flow.schedulers import SchedulerPool
+from roost.flow.stream_events import (
     Accepted,
     Completed,
     Exactness,
@@ -44,9 +44,9 @@ from roost.flow.steps import (
     Token,
     Usage,
 )
-from roost.flow.table import TABLE, Happening, NoRow, State, diagram, rows_table
-from roost.flow.terms import MAX_RESUMES, RETURN_S, SILENCE_S, WAITING_SILENCE_S, Terms
-from roost.flow.told import Told
+from roost.flow.transcript import ResumeState
+from roost.flow.transitions import TABLE, FlowState, InvalidTransition, Trigger, diagram, rows_table
+from roost.flow.worker_failures import failure_kind_of
 
 
 @dataclass(frozen=True)
@@ -56,38 +56,38 @@ class To:
 
 AFlow = Flow[str, To]
 AnEffect = Effect[str, To]
-AnEvent = Heard[To]
+AnEvent = FlowEvent[To]
 ACCEPTED = Accepted("r1", "a", None, 0)
 COMPLETED = Completed(FinishReason.STOP, Usage(1, 1), Timings(), None)
 HEL, LO = Token(0, 1, "Hel"), Token(1, 2, "lo")
 UNREACHABLE = Unreachable(Failure("d1", "Connection refused"))
 
 
-def flow_of(terms: Terms | None = None, targets: tuple[str, ...] = ("d1",), *, served_s: float = 0.0, seed: int = 1) -> AFlow:
-    flow: AFlow = Flow(terms or Terms(20.0), Deciders(targets), random.Random(seed), 0.0, served_s=served_s)
-    assert isinstance(flow.begin(), Ask)
+def flow_of(terms: FlowConfig | None = None, targets: tuple[str, ...] = ("d1",), *, served_s: float = 0.0, seed: int = 1) -> AFlow:
+    flow: AFlow = Flow(terms or FlowConfig(20.0), SchedulerPool(targets), random.Random(seed), 0.0, served_s=served_s)
+    assert isinstance(flow.begin(), CallScheduler)
     return flow
 
 
-def first_ask(terms: Terms, targets: tuple[str, ...] = ("d1",), *, served_s: float = 0.0) -> Ask[str]:
-    flow: AFlow = Flow(terms, Deciders(targets), random.Random(1), 0.0, served_s=served_s)
+def first_ask(terms: FlowConfig, targets: tuple[str, ...] = ("d1",), *, served_s: float = 0.0) -> CallScheduler[str]:
+    flow: AFlow = Flow(terms, SchedulerPool(targets), random.Random(1), 0.0, served_s=served_s)
     ask = flow.begin()
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, CallScheduler)
     return ask
 
 
-def declined(error: RoostError, wish_s: float = 0.0) -> Declined:
-    return Declined(error, setback_of(error), wish_s)
+def declined(error: RoostError, wish_s: float = 0.0) -> WorkerRejected:
+    return WorkerRejected(error, failure_kind_of(error), wish_s)
 
 
-def asked_again(flow: AFlow, heard: AnEvent, now: float) -> tuple[Ask[str], float]:
+def asked_again(flow: AFlow, heard: AnEvent, now: float) -> tuple[CallScheduler[str], float]:
     """What it asks after the pause that this causes, and when."""
     pause = flow.hear(heard, now)
     assert isinstance(pause, Pause)
     at = flow.next_timer()
     assert at == pytest.approx(now + pause.wait_s)
     ask = flow.handle_timer(at)
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, CallScheduler)
     return ask, at
 
 
@@ -102,11 +102,11 @@ def error_of(effect: AnEffect) -> RoostError:
 def test_a_generation_is_decided_called_and_handed_on_step_by_step() -> None:
     flow = flow_of()
     call = flow.hear(Decided(To("a")), 0.5)
-    assert call == Call(To("a"), attempt=1, previous="", waited_s=0.5, answer_s=SILENCE_S, timeout_s=19.5)
+    assert call == CallWorker(To("a"), attempt=1, previous="", waited_s=0.5, answer_s=SILENCE_S, timeout_s=19.5)
     steps: list[Accepted | Token | Completed] = [ACCEPTED, Token(0, 7, "Hi"), Token(1, 8, "!"), COMPLETED]
     assert [flow.hear(step, 1.0) for step in steps] == [Emit(step) for step in steps]
     assert flow.is_over
-    assert flow.state is State.DONE
+    assert flow.state is FlowState.DONE
 
 
 @pytest.mark.parametrize(
@@ -116,17 +116,17 @@ def test_only_plain_text_is_resumed(delta, is_resumed):
     flow = flow_of()
     for event in (Decided(To("a")), ACCEPTED, HEL, Token(1, -1, "", delta)):
         flow.hear(event, 1.0)
-    effect = flow.hear(Lost("gone"), 1.0)
+    effect = flow.hear(WorkerLost("gone"), 1.0)
     assert isinstance(effect, Pause) if is_resumed else isinstance(error_of(effect), GenerationInterrupted)
 
 
 def test_a_decider_is_told_by_when_it_must_have_begun_only_where_the_caller_set_a_bound() -> None:
-    asks = [first_ask(Terms(20.0, is_told=is_told), served_s=3.0) for is_told in (True, False)]
+    asks = [first_ask(FlowConfig(20.0, is_told=is_told), served_s=3.0) for is_told in (True, False)]
     assert [ask.deadline_s for ask in asks] == [17.0, 0.0]
 
 
 def test_a_generation_that_is_known_to_take_longer_than_there_is_time_still_has_half_of_it() -> None:
-    assert first_ask(Terms(4.0, is_told=True), served_s=300.0).deadline_s == 2.0
+    assert first_ask(FlowConfig(4.0, is_told=True), served_s=300.0).deadline_s == 2.0
 
 
 # --- deciders -------------------------------------------------------------------------------------
@@ -135,13 +135,13 @@ def test_a_generation_that_is_known_to_take_longer_than_there_is_time_still_has_
 def test_each_decider_is_asked_in_turn_and_then_all_again_after_a_pause() -> None:
     flow = flow_of(targets=("d1", "d2"))
     second = flow.hear(UNREACHABLE, 0.1)
-    assert isinstance(second, Ask)
+    assert isinstance(second, CallScheduler)
     assert second.target == "d2"
     pause = flow.hear(Unreachable(Failure("d2", "no answer")), 0.2)
     assert isinstance(pause, Pause)
     assert str(pause.cause) == "no answer from d1: Connection refused; d2: no answer"
     first_again = flow.handle_timer(flow.next_timer())
-    assert isinstance(first_again, Ask)
+    assert isinstance(first_again, CallScheduler)
     assert first_again.target == "d1"
 
 
@@ -151,13 +151,13 @@ def test_a_decider_that_says_nothing_is_left_for_the_next_one_and_each_has_twice
     while len(asked) < 6:
         at = flow.next_timer()
         effect = flow.handle_timer(at)
-        if isinstance(effect, Ask):
+        if isinstance(effect, CallScheduler):
             asked.append((effect.target, round(flow.next_timer() - at, 6)))
     assert asked == [("d2", 0.25), ("d1", 0.5), ("d2", 0.5), ("d1", 1.0), ("d2", 1.0), ("d1", 2.0)]
 
 
 def test_the_only_decider_is_not_left_so_soon() -> None:
-    assert flow_of(Terms(20.0, answer_s=9.0)).next_timer() == 9.0
+    assert flow_of(FlowConfig(20.0, answer_s=9.0)).next_timer() == 9.0
 
 
 def test_a_decider_lets_a_request_wait_for_as_long_as_it_says_so() -> None:
@@ -166,13 +166,13 @@ def test_a_decider_lets_a_request_wait_for_as_long_as_it_says_so() -> None:
         assert flow.hear(waits, now) == Emit(waits)
     assert flow.next_timer() == 2.1 + WAITING_SILENCE_S
     next_ask = flow.handle_timer(flow.next_timer())
-    assert isinstance(next_ask, Ask)
+    assert isinstance(next_ask, CallScheduler)
     assert next_ask.target == "d2"
 
 
 @given(st.integers(0, 2**32), st.floats(0.5, 700))
 def test_deciders_that_do_not_answer_are_asked_until_the_deadline_and_never_after(seed: int, timeout_s: float) -> None:
-    flow = flow_of(Terms(timeout_s), seed=seed)
+    flow = flow_of(FlowConfig(timeout_s), seed=seed)
     now, pauses = 0.0, []
     while isinstance(effect := flow.hear(UNREACHABLE, now), Pause):
         pauses.append((now, effect.wait_s))
@@ -184,22 +184,22 @@ def test_deciders_that_do_not_answer_are_asked_until_the_deadline_and_never_afte
 
 
 def test_a_decider_that_comes_back_serves_the_request() -> None:
-    flow = flow_of(Terms(20.0, is_told=True))
+    flow = flow_of(FlowConfig(20.0, is_told=True))
     ask, now = asked_again(flow, UNREACHABLE, 1.0)
     assert (ask.excluded, ask.may_wait) == (frozenset(), True)
     assert ask.deadline_s == pytest.approx(20.0 - now)
-    assert isinstance(flow.hear(Decided(To("a")), now), Call)
+    assert isinstance(flow.hear(Decided(To("a")), now), CallWorker)
 
 
 @pytest.mark.parametrize("refusal", [NoCapacity("1000 requests wait", 1.0), NoWorkers("none came", 1.0)])
 def test_a_decider_without_room_or_workers_is_asked_when_it_wishes_until_the_deadline(refusal: RoostError) -> None:
-    flow = flow_of(Terms(600.0, max_attempts=1))
+    flow = flow_of(FlowConfig(600.0, max_attempts=1))
     now, waits = 0.0, []
-    while isinstance(effect := flow.hear(Refused(refusal), now), Pause):
+    while isinstance(effect := flow.hear(SchedulerRejected(refusal), now), Pause):
         waits.append(effect.wait_s)
         now = flow.next_timer()
         ask = flow.handle_timer(now)
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, CallScheduler)
         assert ask.may_wait == isinstance(refusal, NoCapacity), "nobody waits twice for a worker that did not come"
     assert error_of(effect) is refusal
     assert now > 598.0
@@ -208,12 +208,12 @@ def test_a_decider_without_room_or_workers_is_asked_when_it_wishes_until_the_dea
 
 def test_a_wish_that_leaves_no_time_ends_it_at_once_in_the_deciders_words() -> None:
     refusal = NoCapacity("1000 requests wait", 5.0)
-    assert error_of(flow_of(Terms(2.0)).hear(Refused(refusal), 0.1)) is refusal
+    assert error_of(flow_of(FlowConfig(2.0)).hear(SchedulerRejected(refusal), 0.1)) is refusal
 
 
 @pytest.mark.parametrize("refusal", [UnknownModel("x"), InvalidField("model", "is bad"), DeadlineImpossible(1.0, 9.0)])
 def test_what_a_decider_refuses_for_good_is_told_at_once(refusal: RoostError) -> None:
-    assert error_of(flow_of().hear(Refused(refusal), 0.1)) is refusal
+    assert error_of(flow_of().hear(SchedulerRejected(refusal), 0.1)) is refusal
 
 
 # --- workers --------------------------------------------------------------------------------------
@@ -221,7 +221,7 @@ def test_what_a_decider_refuses_for_good_is_told_at_once(refusal: RoostError) ->
 
 @pytest.mark.parametrize(
     "trouble",
-    [Lost("Socket closed"), declined(WorkerDraining("a")), declined(EngineFailed("m", "died")), declined(NoCapacity("full", 9.0))],
+    [WorkerLost("Socket closed"), declined(WorkerDraining("a")), declined(EngineFailed("m", "died")), declined(NoCapacity("full", 9.0))],
 )
 @pytest.mark.parametrize("is_accepted", [False, True])
 def test_a_worker_that_fails_before_the_first_token_is_left_out_and_nobody_waits(trouble: AnEvent, *, is_accepted: bool) -> None:
@@ -233,14 +233,14 @@ def test_a_worker_that_fails_before_the_first_token_is_left_out_and_nobody_waits
     assert (ask.excluded, ask.may_wait) == (frozenset({"a"}), False)
     assert now < 0.3, "a worker's wish concerns it alone"
     call = flow.hear(Decided(To("b")), now)
-    assert isinstance(call, Call)
+    assert isinstance(call, CallWorker)
     assert (call.attempt, call.previous.startswith("a: ")) == (2, True)
 
 
 def test_workers_are_called_as_often_as_was_said_and_each_failure_is_named() -> None:
-    flow, now = flow_of(Terms(20.0, max_attempts=2)), 0.0
+    flow, now = flow_of(FlowConfig(20.0, max_attempts=2)), 0.0
     flow.hear(Decided(To("a")), now)
-    _, now = asked_again(flow, Lost("Socket closed"), now)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), now)
     flow.hear(Decided(To("b")), now)
     error = error_of(flow.hear(declined(WorkerDraining("b")), now))
     assert isinstance(error, NoWorkerTookIt)
@@ -251,7 +251,7 @@ def test_workers_are_called_as_often_as_was_said_and_each_failure_is_named() -> 
 
 @pytest.mark.parametrize(("first", "told_s"), [(NoCapacity("its queue is full", 5.0), 7.0), (WorkerDraining("a"), 0.0)])
 def test_when_to_come_again_is_told_where_all_workers_were_only_busy(first: RoostError, told_s: float) -> None:
-    flow, now = flow_of(Terms(20.0, max_attempts=2)), 0.0
+    flow, now = flow_of(FlowConfig(20.0, max_attempts=2)), 0.0
     flow.hear(Decided(To("a")), now)
     _, now = asked_again(flow, declined(first), now)
     flow.hear(Decided(To("b")), now)
@@ -263,8 +263,8 @@ def test_when_to_come_again_is_told_where_all_workers_were_only_busy(first: Roos
 def test_who_was_left_out_is_let_in_again_when_there_is_nobody_else() -> None:
     flow = flow_of()
     flow.hear(Decided(To("a")), 0.0)
-    _, now = asked_again(flow, Lost("Socket closed"), 0.0)
-    again, later = asked_again(flow, Refused(NoWorkers("every worker is excluded", 1.0)), now)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.0)
+    again, later = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert (again.excluded, again.may_wait) == (frozenset(), True)
     assert later - now >= 1.0
 
@@ -273,8 +273,8 @@ def test_a_pause_tells_what_the_workers_said_and_not_that_they_are_left_out() ->
     flow, now = flow_of(), 0.0
     for _ in range(2):
         flow.hear(Decided(To("a")), now)
-        _, now = asked_again(flow, Lost("the server answered 500"), now)
-        pause = flow.hear(Refused(NoWorkers("1 worker known: 1 excluded", 1.0)), now)
+        _, now = asked_again(flow, WorkerLost("the server answered 500"), now)
+        pause = flow.hear(SchedulerRejected(NoWorkers("1 worker known: 1 excluded", 1.0)), now)
         assert isinstance(pause, Pause)
         assert str(pause.cause) == "no worker took the request (a: the server answered 500); there is nobody else"
         now = flow.next_timer()
@@ -286,7 +286,7 @@ def test_a_busy_workers_wish_is_waited_for_only_when_nobody_else_is_left() -> No
     flow.hear(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(NoCapacity("full", 5.0), 5.0), 0.0)
     assert now < 0.1
-    _, later = asked_again(flow, Refused(NoWorkers("every worker is excluded", 1.0)), now)
+    _, later = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert 5.0 <= later - now <= 6.25
 
 
@@ -295,24 +295,26 @@ def test_a_model_that_one_worker_cannot_load_is_asked_of_another() -> None:
     flow.hear(Decided(To("a")), 0.0)
     ask, now = asked_again(flow, declined(ModelLoadFailed("m", "corrupt")), 0.0)
     assert ask.excluded == {"a"}
-    assert isinstance(flow.hear(Decided(To("b")), now), Call)
+    assert isinstance(flow.hear(Decided(To("b")), now), CallWorker)
 
 
 def test_a_model_that_nobody_can_load_is_told_in_the_workers_words() -> None:
     flow, failure = flow_of(), ModelLoadFailed("m", "corrupt")
     flow.hear(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
-    assert error_of(flow.hear(Refused(NoWorkers("every worker is excluded", 1.0)), now)) is failure
+    assert error_of(flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is failure
 
 
 def test_where_one_cannot_load_and_another_that_failed_before_will_be_tried_again_it_is_waited_for() -> None:
     flow, failure = flow_of(), ModelLoadFailed("m", "its server hangs")
     flow.hear(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
-    ask, now = asked_again(flow, Refused(NoWorkers("b is tried again in 1.5 s: 2 requests in a row failed there", 1.5, will_try=True)), now)
+    ask, now = asked_again(
+        flow, SchedulerRejected(NoWorkers("b is tried again in 1.5 s: 2 requests in a row failed there", 1.5, will_try=True)), now
+    )
     assert ask.excluded == {"a"}
     assert now >= 1.5
-    assert isinstance(flow.hear(Decided(To("b")), now), Call)
+    assert isinstance(flow.hear(Decided(To("b")), now), CallWorker)
 
 
 @pytest.mark.parametrize("wish_s", [1.5, RETURN_S + 1.0])
@@ -320,7 +322,7 @@ def test_nobody_is_waited_for_long_where_all_that_were_asked_cannot_load(wish_s:
     flow, failure = flow_of(), ModelLoadFailed("m", "corrupt")
     flow.hear(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
-    while isinstance(effect := flow.hear(Refused(NoWorkers("b is tried again some time", wish_s, will_try=True)), now), Pause):
+    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("b is tried again some time", wish_s, will_try=True)), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
     assert error_of(effect) is failure
@@ -332,8 +334,8 @@ def test_a_worker_that_cannot_load_stays_left_out_when_others_are_let_in() -> No
     flow.hear(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(ModelLoadFailed("m", "corrupt")), 0.0)
     flow.hear(Decided(To("b")), now)
-    _, now = asked_again(flow, Lost("Socket closed"), now)
-    ask, _ = asked_again(flow, Refused(NoWorkers("every worker is excluded", 1.0)), now)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), now)
+    ask, _ = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert ask.excluded == {"a"}
 
 
@@ -356,13 +358,13 @@ def test_a_prompt_that_one_worker_cannot_hold_is_tried_on_others_and_refused_in_
     flow.hear(Decided(To("a")), 0.0)
     ask, now = asked_again(flow, declined(refusal), 0.1)
     assert ask.excluded == {"a"}
-    assert error_of(flow.hear(Refused(NoWorkers("every worker is excluded", 1.0)), now)) is refusal
+    assert error_of(flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is refusal
 
 
 # --- after the first token ------------------------------------------------------------------------
 
 
-def streaming(terms: Terms | None = None, accepted: Accepted = ACCEPTED) -> AFlow:
+def streaming(terms: FlowConfig | None = None, accepted: Accepted = ACCEPTED) -> AFlow:
     """Two tokens are told."""
     flow = flow_of(terms)
     for heard in (Decided(To("a")), accepted, HEL, LO):
@@ -372,7 +374,7 @@ def streaming(terms: Terms | None = None, accepted: Accepted = ACCEPTED) -> AFlo
 
 def resumed(flow: AFlow, exactness: Exactness = Exactness.EXACT, why: str = "", *, worker_id: str = "b") -> AnEffect:
     """Another worker goes on."""
-    _, now = asked_again(flow, Lost("Socket closed"), 0.2)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
     flow.hear(Decided(To(worker_id)), now)
     flow.hear(replace(ACCEPTED, worker_id=worker_id, seed=9, fingerprint="of another", resumed_from=flow.told), now)
     return flow.hear(Started("of another", exactness, why), now)
@@ -381,7 +383,7 @@ def resumed(flow: AFlow, exactness: Exactness = Exactness.EXACT, why: str = "", 
 @pytest.mark.parametrize(
     "trouble",
     [
-        Lost("Socket closed"),
+        WorkerLost("Socket closed"),
         declined(EngineFailed("m", "died")),
         declined(ServerStopping("worker a")),
         declined(StaleAttempt(1, 2)),
@@ -394,9 +396,9 @@ def test_a_stream_whose_worker_fails_goes_on_elsewhere_from_the_last_token(troub
     ask, now = asked_again(flow, trouble, 0.2)
     assert (ask.excluded, ask.may_wait) == (frozenset({"a"}), False)
     call = flow.hear(Decided(To("b")), now)
-    assert isinstance(call, Call)
+    assert isinstance(call, CallWorker)
     assert (call.attempt, call.seed) == (2, 7)
-    assert call.told == Told((HEL, LO), "engine=e", 0, Exactness.UNKNOWN, "")
+    assert call.told == ResumeState((HEL, LO), "engine=e", 0, Exactness.UNKNOWN, "")
     flow.hear(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
     assert flow.hear(Started("engine=e", Exactness.EXACT), now) == Emit(Resumed("a", "b", 2, Exactness.EXACT))
     assert flow.hear(Token(2, 3, "!"), now) == Emit(Token(2, 3, "!"))
@@ -408,7 +410,7 @@ def test_a_stream_that_was_handed_over_says_so_and_its_next_worker_hears_how_lon
     _, now = asked_again(flow, declined(HandedOver("a")), 0.2)
     assert now == 0.2  # nothing is wrong, so nobody waits
     call = flow.hear(Decided(To("b")), now + 0.5)
-    assert isinstance(call, Call)
+    assert isinstance(call, CallWorker)
     assert call.told is not None
     assert call.told.handed_over_s == pytest.approx(now + 0.5 - 0.2)
     assert call.told.handed_over_by == "a"
@@ -417,7 +419,7 @@ def test_a_stream_that_was_handed_over_says_so_and_its_next_worker_hears_how_lon
 
 
 def test_a_caller_that_tries_once_is_served_by_the_next_worker_where_it_is_handed_on_while_it_waits() -> None:
-    flow = flow_of(Terms(20.0, max_attempts=1))
+    flow = flow_of(FlowConfig(20.0, max_attempts=1))
     flow.hear(Decided(To("a")), 0.0)
     flow.hear(ACCEPTED, 0.1)
     ask, now = asked_again(flow, declined(HandedOver("a")), 1.0)
@@ -447,12 +449,12 @@ def test_seed_and_fingerprint_are_those_of_the_worker_that_told_the_first_token(
         flow.hear(replace(ACCEPTED, seed=ord(worker_id)), 0.1)
         flow.hear(Started(f"of {worker_id}", Exactness.EXACT), 0.1)
         if worker_id == "a":
-            asked_again(flow, Lost("Socket closed"), 0.1)
+            asked_again(flow, WorkerLost("Socket closed"), 0.1)
     flow.hear(HEL, 0.2)
     resumed(flow, worker_id="c")
-    _, now = asked_again(flow, Lost("Socket closed"), 0.6)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.6)
     call = flow.hear(Decided(To("d")), now)
-    assert isinstance(call, Call)
+    assert isinstance(call, CallWorker)
     assert call.told is not None
     assert (call.seed, call.told.fingerprint, call.told.resumes) == (ord("b"), "of b", 1)
 
@@ -461,27 +463,27 @@ def test_what_was_approximate_once_is_told_to_whoever_goes_on_next() -> None:
     flow = streaming()
     assert resumed(flow, Exactness.APPROXIMATE, "other weights") == Emit(Resumed("a", "b", 2, Exactness.APPROXIMATE, "other weights"))
     flow.hear(Token(2, 3, "!"), 0.4)
-    _, now = asked_again(flow, Lost("Socket closed"), 0.5)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.5)
     call = flow.hear(Decided(To("c")), now)
-    assert isinstance(call, Call)
-    assert call.told == Told((HEL, LO, Token(2, 3, "!")), "", 1, Exactness.APPROXIMATE, "other weights")
+    assert isinstance(call, CallWorker)
+    assert call.told == ResumeState((HEL, LO, Token(2, 3, "!")), "", 1, Exactness.APPROXIMATE, "other weights")
 
 
 def test_a_token_without_an_id_leaves_only_the_text_to_go_on_from() -> None:
-    told = Told((HEL, Token(1, -1, "lo")), "", 0, Exactness.UNKNOWN, "")
+    told = ResumeState((HEL, Token(1, -1, "lo")), "", 0, Exactness.UNKNOWN, "")
     assert (told.ids, told.text) == ((), "Hello")
-    assert Told((HEL, LO), "", 0, Exactness.UNKNOWN, "").ids == (1, 2)
+    assert ResumeState((HEL, LO), "", 0, Exactness.UNKNOWN, "").ids == (1, 2)
 
 
 def test_a_worker_that_would_begin_anew_is_not_listened_to_and_stays_left_out() -> None:
     flow = streaming()
-    _, now = asked_again(flow, Lost("Socket closed"), 0.2)
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
     flow.hear(Decided(To("old")), now)
     ask, now = asked_again(flow, ACCEPTED, now)
     assert ask.excluded == {"a", "old"}
-    ask, now = asked_again(flow, Refused(NoWorkers("every worker is excluded", 1.0)), now)
+    ask, now = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert ask.excluded == {"old"}
-    while isinstance(effect := flow.hear(Refused(NoWorkers("every worker is excluded", 1.0)), now), Pause):
+    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
     assert isinstance(error_of(effect), GenerationInterrupted)
@@ -489,16 +491,16 @@ def test_a_worker_that_would_begin_anew_is_not_listened_to_and_stays_left_out() 
 
 
 def test_who_wants_exact_text_goes_on_with_no_worker_that_says_it_would_not_be() -> None:
-    flow = streaming(Terms(20.0, resume=ResumePolicy.EXACT))
+    flow = streaming(FlowConfig(20.0, resume=ResumePolicy.EXACT))
     assert isinstance(resumed(flow, Exactness.APPROXIMATE, "other weights"), Pause)
-    assert flow.state is State.WAITING
-    flow = streaming(Terms(20.0, resume=ResumePolicy.EXACT))
+    assert flow.state is FlowState.WAITING
+    flow = streaming(FlowConfig(20.0, resume=ResumePolicy.EXACT))
     assert isinstance(resumed(flow), Emit)
 
 
-@pytest.mark.parametrize("trouble", [Lost("Socket closed"), declined(EngineFailed("m", "died"))])
+@pytest.mark.parametrize("trouble", [WorkerLost("Socket closed"), declined(EngineFailed("m", "died"))])
 def test_what_is_never_to_be_continued_ends_with_the_text_so_far(trouble: AnEvent) -> None:
-    error = error_of(streaming(Terms(20.0, resume=ResumePolicy.NEVER)).hear(trouble, 0.2))
+    error = error_of(streaming(FlowConfig(20.0, resume=ResumePolicy.NEVER)).hear(trouble, 0.2))
     assert isinstance(error, GenerationInterrupted)
     assert (error.text, error.worker_id) == ("Hello", "a")
 
@@ -511,8 +513,8 @@ def test_what_no_worker_would_continue_ends_with_the_text_so_far() -> None:
 
 
 def test_after_the_first_token_other_workers_are_asked_however_many_attempts_there_were_but_not_without_end() -> None:
-    flow, now, calls = streaming(Terms(600.0, max_attempts=1)), 0.2, 0
-    while isinstance(effect := flow.hear(Lost("Socket closed"), now), Pause):
+    flow, now, calls = streaming(FlowConfig(600.0, max_attempts=1)), 0.2, 0
+    while isinstance(effect := flow.hear(WorkerLost("Socket closed"), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
         flow.hear(Decided(To(f"w{calls}")), now)
@@ -524,8 +526,8 @@ def test_after_the_first_token_other_workers_are_asked_however_many_attempts_the
 
 def test_a_stream_that_finds_nobody_ends_by_its_deadline_with_the_text_so_far() -> None:
     flow, effect = streaming(), None
-    _, now = asked_again(flow, Lost("Socket closed"), 0.2)
-    while isinstance(effect := flow.hear(Refused(NoWorkers("none is left", 1.0)), now), Pause):
+    _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
+    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("none is left", 1.0)), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
     error = error_of(effect)
@@ -559,9 +561,9 @@ def test_a_worker_that_speaks_every_second_and_falls_silent_is_lost(sign: AnEven
     assert isinstance(flow.hear(Progress(Phase.DECODE), 2.0), Emit)
     assert flow.next_timer() == 2.0 + SILENCE_S
     assert isinstance(flow.handle_timer(2.0 + SILENCE_S), Pause)
-    assert flow.state is (State.RESUMING if has_token else State.WAITING)
+    assert flow.state is (FlowState.RESUMING if has_token else FlowState.WAITING)
     ask = flow.handle_timer(flow.next_timer())
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, CallScheduler)
     assert ask.excluded == {"a"}
 
 
@@ -573,7 +575,7 @@ def test_a_worker_that_never_says_how_it_stands_may_be_silent_until_the_deadline
 
 
 def test_while_the_caller_is_busy_no_worker_is_silent() -> None:
-    flow = flow_of(Terms(60.0))
+    flow = flow_of(FlowConfig(60.0))
     for heard in (Decided(To("a")), replace(ACCEPTED, seed=1), HEL):
         flow.hear(heard, 0.1)
     flow.listens(30.0)
@@ -585,7 +587,7 @@ def test_a_gap_in_the_tokens_is_a_loss() -> None:
     flow.hear(Decided(To("a")), 0.0)
     flow.hear(ACCEPTED, 0.0)
     asked_again(flow, Token(5, 1, "x"), 0.1)
-    assert flow.state is State.ASKING
+    assert flow.state is FlowState.ASKING
 
 
 # --- time -----------------------------------------------------------------------------------------
@@ -630,7 +632,7 @@ def test_a_deadline_while_nobody_answers_names_who_did_not() -> None:
 )
 def test_terms_that_cannot_be_kept_are_named(terms: dict[str, float], field: str) -> None:
     with pytest.raises(InvalidField) as caught:
-        Terms(**terms)  # type: ignore[arg-type]
+        FlowConfig(**terms)  # type: ignore[arg-type]
     assert caught.value.field == field
 
 
@@ -643,19 +645,19 @@ def test_a_wait_is_bounded_and_never_shorter_than_a_wish_within_bounds(retry: in
 def test_while_no_decider_answers_workers_that_are_known_are_called_but_not_with_the_last_attempts() -> None:
     known = {"a", "b", "c", "d"}
     flow: AFlow = Flow(
-        Terms(20.0, max_attempts=4),
-        Deciders(("d1", "d2")),
+        FlowConfig(20.0, max_attempts=4),
+        SchedulerPool(("d1", "d2")),
         random.Random(1),
         0.0,
         recall=lambda left_out: next((To(each) for each in sorted(known - left_out)), None),
     )
     flow.begin()
     called: list[str] = []
-    assert isinstance(flow.hear(UNREACHABLE, 0.0), Ask)
-    while isinstance(effect := flow.hear(UNREACHABLE, 0.0), Call):
+    assert isinstance(flow.hear(UNREACHABLE, 0.0), CallScheduler)
+    while isinstance(effect := flow.hear(UNREACHABLE, 0.0), CallWorker):
         called.append(effect.decision.worker_id)
         asked_again(flow, declined(NoCapacity("full", 1.0)), 0.0)
-        assert isinstance(flow.hear(UNREACHABLE, 0.0), Ask)
+        assert isinstance(flow.hear(UNREACHABLE, 0.0), CallScheduler)
     assert called == ["a", "b"]
     assert isinstance(effect, Pause)
 
@@ -664,15 +666,15 @@ def test_while_no_decider_answers_workers_that_are_known_are_called_but_not_with
 
 
 def test_what_cannot_happen_is_an_error_that_names_state_and_event() -> None:
-    with pytest.raises(NoRow, match="a generation that is ASKING cannot hear 'token'"):
+    with pytest.raises(InvalidTransition, match="a generation that is ASKING cannot hear 'token'"):
         flow_of().hear(Token(0, 1, "x"), 0.0)
 
 
 def test_every_state_can_be_reached_and_left_but_the_last_two() -> None:
-    reached = {State.ASKING} | {row.to for row in TABLE.values()}
+    reached = {FlowState.ASKING} | {row.to for row in TABLE.values()}
     left = {state for state, _ in TABLE}
-    assert reached == set(State)
-    assert set(State) - left == {State.DONE, State.FAILED}
+    assert reached == set(FlowState)
+    assert set(FlowState) - left == {FlowState.DONE, FlowState.FAILED}
 
 
 def test_the_diagram_and_the_rows_show_the_whole_table() -> None:
@@ -683,17 +685,17 @@ def test_the_diagram_and_the_rows_show_the_whole_table() -> None:
     assert rows_table().count("\n") == len(TABLE) + 1
 
 
-HEARD: dict[Happening, AnEvent] = {
-    Happening.DECIDED: Decided(To("a")),
-    Happening.REFUSED: Refused(NoWorkers("none")),
-    Happening.DENIED: declined(InvalidField("x", "y")),
-    Happening.UNREACHABLE: UNREACHABLE,
-    Happening.ACCEPTED: ACCEPTED,
-    Happening.STARTED: Started("engine=e", Exactness.EXACT),
-    Happening.PROGRESS: Progress(Phase.DECODE),
-    Happening.COMPLETED: COMPLETED,
-    Happening.DECLINED: declined(WorkerDraining("a")),
-    Happening.LOST: Lost("Socket closed"),
+HEARD: dict[Trigger, AnEvent] = {
+    Trigger.DECIDED: Decided(To("a")),
+    Trigger.REFUSED: SchedulerRejected(NoWorkers("none")),
+    Trigger.DENIED: declined(InvalidField("x", "y")),
+    Trigger.UNREACHABLE: UNREACHABLE,
+    Trigger.ACCEPTED: ACCEPTED,
+    Trigger.STARTED: Started("engine=e", Exactness.EXACT),
+    Trigger.PROGRESS: Progress(Phase.DECODE),
+    Trigger.COMPLETED: COMPLETED,
+    Trigger.DECLINED: declined(WorkerDraining("a")),
+    Trigger.LOST: WorkerLost("Socket closed"),
 }
 
 
@@ -702,23 +704,23 @@ def test_every_story_ends_by_its_deadline_with_an_answer_or_an_error_and_tells_e
     story: list[int], most: int, deciders: int, seed: int
 ) -> None:
     policy = (ResumePolicy.FAST, ResumePolicy.EXACT, ResumePolicy.NEVER)[seed % 3]
-    flow = flow_of(Terms(3.0, max_attempts=most, resume=policy), tuple(f"d{number}" for number in range(deciders)), seed=seed)
+    flow = flow_of(FlowConfig(3.0, max_attempts=most, resume=policy), tuple(f"d{number}" for number in range(deciders)), seed=seed)
     now, effect = 0.0, None
     told: list[int] = []
     for number in story:
         possible = [happening for state, happening in TABLE if state is flow.state]
         happening = possible[number % len(possible)]
-        if happening in {Happening.ALL_TRIED, Happening.RECALLED, Happening.GAVE_UP}:
+        if happening in {Trigger.ALL_TRIED, Trigger.RECALLED, Trigger.GAVE_UP}:
             continue
-        if happening in {Happening.PAUSE_OVER, Happening.DEADLINE}:
+        if happening in {Trigger.PAUSE_OVER, Trigger.DEADLINE}:
             now = flow.next_timer()
             effect = flow.handle_timer(now)
-        elif happening is Happening.TOKEN:
+        elif happening is Trigger.TOKEN:
             effect = flow.hear(Token(len(told), 1, "x"), now)
-        elif happening is Happening.ACCEPTED:
+        elif happening is Trigger.ACCEPTED:
             effect = flow.hear(replace(ACCEPTED, seed=1 if number % 3 else None, resumed_from=len(told)), now)
-        elif happening is Happening.DENIED and flow.state is State.ASKING:
-            effect = flow.hear(Refused(UnknownModel("x")), now)
+        elif happening is Trigger.DENIED and flow.state is FlowState.ASKING:
+            effect = flow.hear(SchedulerRejected(UnknownModel("x")), now)
         else:
             effect = flow.hear(HEARD[happening], now)
         if isinstance(effect, Emit) and isinstance(effect.step, Token):
@@ -727,5 +729,5 @@ def test_every_story_ends_by_its_deadline_with_an_answer_or_an_error_and_tells_e
         if flow.is_over:
             break
     assert told == list(range(len(told)))
-    assert flow.is_over == (flow.state in {State.DONE, State.FAILED})
-    assert isinstance(effect, Fail) == (flow.state is State.FAILED)
+    assert flow.is_over == (flow.state in {FlowState.DONE, FlowState.FAILED})
+    assert isinstance(effect, Fail) == (flow.state is FlowState.FAILED)

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 import pytest
 
 from roost.cluster.errors import InvalidField, NoWorkers
-from roost.flow.deciders import Deciders
-from roost.flow.effects import Fail, GoOn
+from roost.flow.config import RETURN_S, SILENCE_S, FlowConfig
+from roost.flow.effects import Continue, Fail
+from roost.flow.events import Decided, SchedulerRejected, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
-from roost.flow.heard import Decided, Declined, Lost, Refused
-from roost.flow.setbacks import setback_of
+from roost.flow.schedulers import SchedulerPool
 from roost.flow.silence_limit import LAST_WORKER_SILENCE_S, MAX_SCALE
-from roost.flow.steps import Accepted, Phase, Progress, ResumePolicy, Token
-from roost.flow.terms import RETURN_S, SILENCE_S, Terms
+from roost.flow.stream_events import Accepted, Phase, Progress, ResumePolicy, Token
+from roost.flow.worker_failures import failure_kind_of
 
 ACCEPTED = Accepted("r1", "a", None, 0, seed=1)
 TOO_LONG = InvalidField("prompt", "is too long")
@@ -25,7 +25,7 @@ class To:
 
 
 def calling(timeout_s=600.0, **terms):
-    flow = Flow(Terms(timeout_s, **terms), Deciders(("d1",)), random.Random(1), 0.0)
+    flow = Flow(FlowConfig(timeout_s, **terms), SchedulerPool(("d1",)), random.Random(1), 0.0)
     flow.begin()
     flow.hear(Decided(To("a")), 0.0)
     return flow
@@ -71,15 +71,15 @@ def test_a_request_without_a_further_attempt_cannot_fail_over():
 
 def test_a_heartbeat_before_acceptance_restarts_the_limit_and_is_not_passed_on():
     flow = calling()
-    assert flow.hear(Progress(Phase.UNKNOWN), 1.0) == GoOn()
+    assert flow.hear(Progress(Phase.UNKNOWN), 1.0) == Continue()
     assert flow.next_timer() == 1.0 + SILENCE_S
 
 
 @pytest.mark.parametrize("rejecting", ["a", "b"])
 def test_an_invalid_request_stays_invalid_after_a_worker_was_lost(rejecting):
     flow = calling()
-    flow.hear(Lost("timed out"), 0.0)
+    flow.hear(WorkerLost("timed out"), 0.0)
     _, now = after_pause(flow, Decided(To(rejecting)))
-    flow.hear(Declined(TOO_LONG, setback_of(TOO_LONG)), now)
-    effect, _ = after_pause(flow, Refused(NoWorkers("all excluded")))
+    flow.hear(WorkerRejected(TOO_LONG, failure_kind_of(TOO_LONG)), now)
+    effect, _ = after_pause(flow, SchedulerRejected(NoWorkers("all excluded")))
     assert effect == Fail(TOO_LONG)

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from placement_cases import UNEQUAL, Case, idle_workers, timings, worker
 
-import roost.placement.candidate as room
-from roost.placement.candidate import Candidate
+import roost.placement.state.candidate as room
 from roost.placement.placer import Placer
-from roost.placement.policies.policy import Choice, Waiting
+from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
 
 ROOM = Path(room.__file__).parent
 ASKED_OFTEN = 20
@@ -31,8 +31,8 @@ class Chance(random.Random):
 
 @pytest.mark.parametrize("policy", policy_names())
 @pytest.mark.parametrize("plane", ["central", "gossip"])
-@pytest.mark.parametrize("waiting", [None, Waiting(3, 0.5, 4.0, can_tell=True)])
-def test_asking_changes_nothing_however_often(policy: str, plane: str, waiting: Waiting | None) -> None:
+@pytest.mark.parametrize("waiting", [None, QueueState(3, 0.5, 4.0, can_tell=True)])
+def test_asking_changes_nothing_however_often(policy: str, plane: str, waiting: QueueState | None) -> None:
     """Who is asked over and over takes the same turns as who is asked once."""
 
     def turns(times: int) -> list[str]:

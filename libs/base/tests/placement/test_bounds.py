@@ -8,17 +8,17 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, MODELS, timings, worker
 
-from roost.cluster.known_models import KnownModels
-from roost.cluster.leaving import Leaving
+from roost.cluster.models.known_models import KnownModels
+from roost.cluster.victims import Victims
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Effect, Load, MakeWay
-from roost.placement.facts import Reported, TimePassed
-from roost.placement.recording.worker_json import catalogue_from_json, catalogue_to_json
+from roost.placement.effects import Effect, LoadEffect, MigrateEffect
+from roost.placement.inputs import Reported, TimePassed
+from roost.placement.recording.state_json import catalogue_from_json, catalogue_to_json
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 LOADS = timings(llama_7b=(10.0, 0.1), phi_2=(10.0, 0.1))
 
@@ -31,7 +31,7 @@ def room(node_id: str, *ready: str, **fields: object) -> WorkerState:
 def decider(*workers: WorkerState, least: int = 0, most: int = 0, **terms: object) -> Decider:
     """Of llama-7b there should be so many copies."""
     wanted = tuple(replace(each, min_copies=least, max_copies=most) if each.name == "llama-7b" else each for each in MODELS)
-    made = Decider(ClusterView(catalogue=wanted), Terms("c1", can_tell=True, **terms), rng=random.Random(1))  # type: ignore[arg-type]
+    made = Decider(ClusterView(catalogue=wanted), SchedulerConfig("c1", can_tell=True, **terms), rng=random.Random(1))  # type: ignore[arg-type]
     for state in workers:
         made.hear(Reported(state, is_streamed=True, stream=1), 0.0)
     made.effects()
@@ -41,12 +41,12 @@ def decider(*workers: WorkerState, least: int = 0, most: int = 0, **terms: objec
 def begun(of: Decider, now: float) -> list[Effect]:
     """What it has workers do, as time passes."""
     of.hear(TimePassed(), now)
-    return [effect._replace(why="") for effect in of.effects() if isinstance(effect, Load | MakeWay)]
+    return [effect._replace(why="") for effect in of.effects() if isinstance(effect, LoadEffect | MigrateEffect)]
 
 
 def test_a_model_that_too_few_workers_have_is_loaded_although_nobody_asks() -> None:
     made = decider(room("w1", "llama-7b"), room("w2"), room("w3"), least=2)
-    assert begun(made, 1.0) == [Load("w2", "llama-7b")]
+    assert begun(made, 1.0) == [LoadEffect("w2", "llama-7b")]
     made.hear(Reported(room("w2", loading={"llama-7b": 1.0}, sequence=2), is_streamed=True, stream=1), 1.1)
     assert begun(made, 10.0) == []
 
@@ -57,19 +57,19 @@ def test_what_leaves_for_it_is_not_in_use_and_not_to_be_kept_itself() -> None:
     busy = replace(busy, models={"phi-2": status})
     assert begun(decider(busy, least=1), 1.0) == []
     spare = room("w2", "phi-2", memory_capacity_bytes=13 * GB)
-    assert begun(decider(busy, spare, least=1), 1.0) == [Load("w2", "llama-7b", leaving=Leaving(spare_copies=("phi-2",)))]
+    assert begun(decider(busy, spare, least=1), 1.0) == [LoadEffect("w2", "llama-7b", leaving=Victims(spare_copies=("phi-2",)))]
 
 
 def test_of_too_many_copies_the_one_that_does_least_goes() -> None:
     made = decider(room("w1", "llama-7b"), room("w2", "llama-7b"), most=1)
-    assert begun(made, 1.0) == [MakeWay("w1", "llama-7b")]
+    assert begun(made, 1.0) == [MigrateEffect("w1", "llama-7b")]
 
 
 @pytest.mark.parametrize(("most", "homes"), [(0, {"w1", "w2"}), (1, {"w1"})], ids=["no bound", "at most one"])
 def test_a_crowd_makes_no_copy_beyond_the_most(most: int, homes: set[str]) -> None:
     made = decider(room("w1", "llama-7b"), room("w2"), most=most)
     answers = [made.ask(PlacementRequest(f"r{number}", "llama-7b", may_queue=False), 0.1) for number in range(6)]
-    told = [effect.node_id for effect in made.effects() if isinstance(effect, Load)]
+    told = [effect.node_id for effect in made.effects() if isinstance(effect, LoadEffect)]
     assert {answer.worker_id for answer in answers if isinstance(answer, Decision)} | set(told) == homes
 
 

@@ -16,20 +16,19 @@ from recorded_histories import History
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.cluster.view import SETTLE_S, ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, WorkerState
-from roost.placement.cost import Cost
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.decision import Decision
-from roost.placement.dispatcher import RETRY_S
-from roost.placement.effects import Answered
-from roost.placement.facts import Reported, SilenceJudged
-from roost.placement.plans.copies import Copies
-from roost.placement.plans.plan import Wish
+from roost.placement.decision import Cost, Decision
+from roost.placement.effects import AnswerEffect
+from roost.placement.inputs import Reported, SilenceJudged
+from roost.placement.plans.plan import PlannedLoad
 from roost.placement.plans.registry import PLANS
-from roost.placement.policies.policy import Patience
+from roost.placement.plans.replicas import Replicate
+from roost.placement.policies.policy import Deferral
+from roost.placement.queueing.dispatcher import RETRY_S
 from roost.placement.registry import POLICIES, policy_names
 from roost.placement.request import PlacementRequest
-from roost.placement.reservations import TOLD_FOR_S
-from roost.placement.terms import Terms
+from roost.placement.state.reservations import TOLD_FOR_S
 
 HISTORIES = sorted((Path(__file__).parent / "histories").glob("*.txt"))
 
@@ -42,7 +41,7 @@ def test_a_history_comes_out_as_it_is_written_down(file: Path) -> None:
 
 def decider_of(*states: WorkerState, policy: str = "weighted-score", max_workers: int = 100) -> Decider:
     view = ClusterView(catalogue=MODELS, max_workers=max_workers)
-    decider = Decider(view, Terms("c", policy), rng=random.Random(1))
+    decider = Decider(view, SchedulerConfig("c", policy), rng=random.Random(1))
     for state in states:
         decider.hear(Reported(state, is_streamed=True, stream=1), 0.0)
     decider.effects()
@@ -99,17 +98,17 @@ def test_one_worker_too_many_is_refused() -> None:
 )
 def test_terms_that_cannot_be_are_refused_by_name(field: str, value: object) -> None:
     with pytest.raises(InvalidField, match=field):
-        Terms("d", **{field: value})  # type: ignore[arg-type]
+        SchedulerConfig("d", **{field: value})  # type: ignore[arg-type]
 
 
 def test_the_aging_of_the_terms_orders_who_waits() -> None:
     orders = {}
     for aging_s in (0.1, 1000.0):
-        decider = Decider(ClusterView(catalogue=MODELS), Terms("d", aging_s=aging_s), rng=random.Random(1))
+        decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("d", aging_s=aging_s), rng=random.Random(1))
         decider.ask(PlacementRequest("old", "llama-7b", 0, may_queue=True), 0.0)
         decider.ask(PlacementRequest("high", "llama-7b", 5, may_queue=True), 5.0)
         decider.hear(Reported(worker("w", "llama-7b", slots=2, timings=timings(llama_7b=(0.1, 2.0))), is_streamed=True), 6.0)
-        orders[aging_s] = [each.ticket.request.request_id for each in decider.effects() if isinstance(each, Answered)]
+        orders[aging_s] = [each.ticket.request.request_id for each in decider.effects() if isinstance(each, AnswerEffect)]
     assert orders == {0.1: ["old", "high"], 1000.0: ["high", "old"]}
 
 
@@ -141,28 +140,28 @@ def test_each_says_what_it_prefers_and_when_it_behaves_badly(registry: dict[str,
 
 def test_a_copy_is_asked_for_once_until_its_worker_could_have_told() -> None:
     case, cost = Case("expected-wait", [worker("v"), worker("w")]), (0.0,)
-    copies = Copies(case.placer.ground)
-    patience = Patience(0.1, cost, "w")  # type: ignore[arg-type]  # what it costs does not matter
+    copies = Replicate(case.placer.ground)
+    patience = Deferral(0.1, cost, "w")  # type: ignore[arg-type]  # what it costs does not matter
     request = PlacementRequest("r", "a")
     told = [copies.waits(request, patience, now) for now in (0.0, 0.5 * TOLD_FOR_S, TOLD_FOR_S, 1.5 * TOLD_FOR_S)]
     assert [wish and wish[:2] for wish in told] == [("w", "a"), None, ("w", "a"), None]
-    assert copies.waits(PlacementRequest("r", "b"), patience, 0.5) == Wish("w", "b", "waiting costs its requests more than a load")
+    assert copies.waits(PlacementRequest("r", "b"), patience, 0.5) == PlannedLoad("w", "b", "waiting costs its requests more than a load")
     assert copies.waits(request, replace(patience, copy_to=""), 9.0) is None
 
 
 def test_the_next_copy_is_asked_for_once_the_last_one_is_ready_and_others_had_its_slots() -> None:
     case = Case("expected-wait", [worker("v"), worker("w")])
-    copies, patience, request = Copies(case.placer.ground), Patience(0.1, Cost(1.0), "w"), PlacementRequest("r", "llama-7b")
+    copies, patience, request = Replicate(case.placer.ground), Deferral(0.1, Cost(1.0), "w"), PlacementRequest("r", "llama-7b")
     assert copies.waits(request, patience, 0.0)
     case.view.apply(worker("w", "llama-7b", sequence=2), 0.1, is_streamed=True)
-    assert copies.waits(request, replace(patience, copy_to="v"), 0.1) == Wish(
+    assert copies.waits(request, replace(patience, copy_to="v"), 0.1) == PlannedLoad(
         "v", "llama-7b", "waiting costs its requests more than a load"
     )
 
 
 def answered(decider: Decider) -> list[str]:
     """What became of those who waited: the worker and the deed, or the reason of a refusal."""
-    results = [each.result for each in decider.effects() if isinstance(each, Answered)]
+    results = [each.result for each in decider.effects() if isinstance(each, AnswerEffect)]
     return [f"{each.action.value} on {each.worker_id}" if isinstance(each, Decision) else each.reason for each in results]
 
 
@@ -170,7 +169,7 @@ def answered(decider: Decider) -> list[str]:
 def test_a_decider_that_was_away_has_nothing_loaded_before_whoever_has_it_may_have_reported(wanted: str) -> None:
     """`own` is a model that only the second worker's catalogue has."""
     own = CatalogueModel("own", "simulated", 10)
-    decider = Decider(ClusterView(), Terms("d"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
     decider.ask(PlacementRequest("r", wanted, may_queue=True), 0.0)
     decider.hear(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
     decider.ask(PlacementRequest("s", wanted, may_queue=True), 0.2)
@@ -192,7 +191,7 @@ def test_after_an_outage_of_the_network_nothing_is_loaded_on_the_first_worker_th
 
 
 def test_what_nobody_has_is_loaded_as_soon_as_all_workers_may_have_come_back() -> None:
-    decider = Decider(ClusterView(), Terms("d"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
     decider.ask(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
     decider.ask(PlacementRequest("r", "nonsense", may_queue=True), 0.0)
     decider.hear(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
@@ -208,7 +207,7 @@ def test_what_nobody_has_is_loaded_as_soon_as_all_workers_may_have_come_back() -
 
 
 def test_in_a_cluster_that_begins_nobody_waits_for_more_workers() -> None:
-    decider = Decider(ClusterView(), Terms("d"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
     decider.ask(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
     decider.hear(Reported(worker("first", sequence=1), is_streamed=True), 0.1)
     assert answered(decider) == ["cold_start on first"]

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.placement.demand import Demand, cost_of_absence_s
+from roost.placement.cost.demand import Demand, cost_of_absence_s
 
 
 def poisson(demand: Demand, model: str, rate: float, until_s: float, rng: random.Random) -> None:

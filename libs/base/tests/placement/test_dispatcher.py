@@ -13,20 +13,20 @@ from hypothesis import strategies as st
 from placement_cases import GB, Case, timings, worker
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
-from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
+from roost.placement.cost.eviction import BEGINS_WITHIN_S
 from roost.placement.decision import Action, Decision
-from roost.placement.dispatcher import RETRY_S, Dispatcher
+from roost.placement.queueing.dispatcher import RETRY_S, Dispatcher
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.queueing.starvation import MOST_CYCLES
 from roost.placement.request import PlacementRequest
-from roost.placement.rooms import BEGINS_WITHIN_S
-from roost.placement.turns import MOST_CYCLES
-from roost.placement.waiting_line import Ticket
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
 
 
 def holding(node_id: str, model: str, *, sequence: int = 1, **fields: object) -> WorkerState:
     """A worker whose memory is full of one model."""
-    models = {model: ModelStatus(model, Phase.READY, 13 * GB)}
+    models = {model: ModelStatus(model, ModelPhase.READY, 13 * GB)}
     memory = {"memory_capacity_bytes": 13 * GB, "memory_used_bytes": 13 * GB}
     return worker(node_id, **{"models": models, "timings": MEASURED, "sequence": sequence} | memory | fields)
 

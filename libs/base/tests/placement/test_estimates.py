@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, Phase, WorkerState
-from roost.placement.estimates import DEFAULT_LOAD_BANDWIDTH, DEFAULT_LOAD_TIME_S, DEFAULT_SERVICE_TIME_S
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
+from roost.placement.cost.estimates import DEFAULT_LOAD_BANDWIDTH, DEFAULT_LOAD_TIME_S, DEFAULT_SERVICE_TIME_S
 
 READY = ("llama-7b",)
 TWO_SECONDS = timings(llama_7b=(2.0, 6.0))
@@ -23,7 +23,7 @@ def resident(*statuses: ModelStatus) -> dict[str, ModelStatus]:
 
 
 def ready(name: str = "llama-7b", **fields: Any) -> ModelStatus:
-    return ModelStatus(name, Phase.READY, **fields)
+    return ModelStatus(name, ModelPhase.READY, **fields)
 
 
 def wait_s(state: WorkerState, *others: WorkerState, priority: int = 0, now: float = 0.0, model: str = "llama-7b") -> float:
@@ -58,8 +58,8 @@ def test_only_requests_of_the_same_or_a_higher_priority_are_ahead(priority: int,
 
 def test_requests_that_wait_for_another_models_load_are_passed() -> None:
     models = {
-        "llama-7b": ModelStatus("llama-7b", Phase.READY),
-        "phi-2": ModelStatus("phi-2", Phase.LOADING, queued=5, ready_in_s=9.0),
+        "llama-7b": ModelStatus("llama-7b", ModelPhase.READY),
+        "phi-2": ModelStatus("phi-2", ModelPhase.LOADING, queued=5, ready_in_s=9.0),
     }
     assert wait_s(worker("w", models=models, queue_depth=5)) == 0.0
 
@@ -67,7 +67,7 @@ def test_requests_that_wait_for_another_models_load_are_passed() -> None:
 @pytest.mark.parametrize(("priority", "expected_s"), [(0, 4.0), (5, 2.0), (9, 2.0)])
 def test_of_mixed_priorities_only_those_ahead_can_be_passed(priority: int, expected_s: float) -> None:
     """Three of priority 0 wait for a load, one of priority 0 and none of a higher one for the slot."""
-    models = resident(ready(queued=1, in_flight=1), ModelStatus("phi-2", Phase.LOADING, queued=3, ready_in_s=9.0))
+    models = resident(ready(queued=1, in_flight=1), ModelStatus("phi-2", ModelPhase.LOADING, queued=3, ready_in_s=9.0))
     by_priority = (4, 0, 0, 0, 0, 0, 0, 0, 0, 0)
     state = worker("w", models=models, busy_slots=1, queue_depth=4, queue_by_priority=by_priority, timings=TWO_SECONDS)
     assert wait_s(state, priority=priority) == expected_s
@@ -75,7 +75,7 @@ def test_of_mixed_priorities_only_those_ahead_can_be_passed(priority: int, expec
 
 def test_requests_of_other_priorities_that_wait_for_a_load_do_not_hide_those_ahead() -> None:
     """Of priority 9 two wait for the slot; the three that wait for a load are of priority 0."""
-    models = resident(ready(queued=2, in_flight=1), ModelStatus("phi-2", Phase.LOADING, queued=3, ready_in_s=9.0))
+    models = resident(ready(queued=2, in_flight=1), ModelStatus("phi-2", ModelPhase.LOADING, queued=3, ready_in_s=9.0))
     by_priority = (3, 0, 0, 0, 0, 0, 0, 0, 0, 2)
     state = worker("w", models=models, busy_slots=1, queue_depth=5, queue_by_priority=by_priority, timings=TWO_SECONDS)
     assert wait_s(state, priority=9) == 6.0
@@ -89,8 +89,8 @@ def test_a_simple_reporter_with_a_queue_has_no_idle_slot() -> None:
 
 def test_slow_and_fast_models_count_by_what_is_there() -> None:
     models = {
-        "llama-7b": ModelStatus("llama-7b", Phase.READY, in_flight=1),
-        "phi-2": ModelStatus("phi-2", Phase.READY, queued=3),
+        "llama-7b": ModelStatus("llama-7b", ModelPhase.READY, in_flight=1),
+        "phi-2": ModelStatus("phi-2", ModelPhase.READY, queued=3),
     }
     state = worker("w", models=models, queue_depth=3, busy_slots=1, timings=timings(llama_7b=(5.0, 0.0), phi_2=(1.0, 0.0)))
     assert wait_s(state) == pytest.approx(4 * (5.0 + 3 * 1.0) / 4)
@@ -131,7 +131,7 @@ def test_the_rest_of_a_load_shrinks_as_the_report_grows_old() -> None:
 
 
 def test_a_model_whose_size_nobody_stated_takes_the_default() -> None:
-    holder = worker("v", models={"seen": ModelStatus("seen", Phase.READY)}, epoch=0, sequence=0, catalogue=None)
+    holder = worker("v", models={"seen": ModelStatus("seen", ModelPhase.READY)}, epoch=0, sequence=0, catalogue=None)
     assert wait_s(worker("w", epoch=0, sequence=0, catalogue=None), holder, model="seen") == DEFAULT_LOAD_TIME_S
 
 
@@ -216,7 +216,7 @@ def test_requests_that_wait_for_another_models_place_are_passed() -> None:
 
 
 def test_after_its_load_a_model_with_one_place_serves_one_by_one() -> None:
-    status = ModelStatus("llama-7b", Phase.LOADING, queued=3, ready_in_s=4.0, max_parallel=1)
+    status = ModelStatus("llama-7b", ModelPhase.LOADING, queued=3, ready_in_s=4.0, max_parallel=1)
     assert wait_s(worker("w", models=resident(status), slots=4, queue_depth=3, timings=TWO_SECONDS)) == 4.0 + 3 * 2.0
 
 
@@ -227,23 +227,23 @@ HELD = [
     pytest.param([ready("phi-2", size_bytes=8 * GB)], {"memory_used_bytes": 8 * GB}, 6.0, id="what has to leave is idle"),
     pytest.param([ready("phi-2", size_bytes=8 * GB, in_flight=1)], {"memory_used_bytes": 8 * GB}, 8.0, id="in use"),
     pytest.param([ready("phi-2", size_bytes=8 * GB, queued=1)], {"memory_used_bytes": 8 * GB}, 8.0, id="queued"),
-    pytest.param([ModelStatus("phi-2", Phase.LOADING, 8 * GB, ready_in_s=3.0)], {}, 9.0, id="loading, for nobody"),
-    pytest.param([ModelStatus("phi-2", Phase.LOADING, 8 * GB, ready_in_s=3.0, queued=1)], {}, 11.0, id="loading, and then in use"),
+    pytest.param([ModelStatus("phi-2", ModelPhase.LOADING, 8 * GB, ready_in_s=3.0)], {}, 9.0, id="loading, for nobody"),
+    pytest.param([ModelStatus("phi-2", ModelPhase.LOADING, 8 * GB, ready_in_s=3.0, queued=1)], {}, 11.0, id="loading, and then in use"),
     pytest.param(
-        [ready("phi-2", size_bytes=4 * GB, in_flight=1), ModelStatus("x", Phase.LOADING, 4 * GB, ready_in_s=9.0)],
+        [ready("phi-2", size_bytes=4 * GB, in_flight=1), ModelStatus("x", ModelPhase.LOADING, 4 * GB, ready_in_s=9.0)],
         {"memory_used_bytes": 8 * GB},
         8.0,
         id="the soonest is enough",
     ),
     pytest.param(
-        [ready("phi-2", size_bytes=2 * GB, in_flight=1), ModelStatus("x", Phase.LOADING, 16 * GB, ready_in_s=9.0)],
+        [ready("phi-2", size_bytes=2 * GB, in_flight=1), ModelStatus("x", ModelPhase.LOADING, 16 * GB, ready_in_s=9.0)],
         {"memory_used_bytes": 18 * GB},
         15.0,
         id="the soonest is not enough",
     ),
     pytest.param([], {"memory_used_bytes": 8 * GB}, 8.0, id="on its way out, and not listed"),
     pytest.param(
-        [ModelStatus("phi-2", Phase.LOADING, 0, ready_in_s=3.0), ready("x", size_bytes=6 * GB, in_flight=1)],
+        [ModelStatus("phi-2", ModelPhase.LOADING, 0, ready_in_s=3.0), ready("x", size_bytes=6 * GB, in_flight=1)],
         {},
         8.0,
         id="waits for memory itself",
@@ -263,7 +263,7 @@ def test_a_load_waits_for_memory(statuses: list[ModelStatus], fields: dict[str, 
 
 
 def test_the_wait_for_memory_shrinks_as_the_report_grows_old() -> None:
-    models = resident(ModelStatus("phi-2", Phase.LOADING, 8 * GB, ready_in_s=3.0))
+    models = resident(ModelStatus("phi-2", ModelPhase.LOADING, 8 * GB, ready_in_s=3.0))
     state = worker("w", models=models, memory_capacity_bytes=20 * GB, timings=TWO_SECONDS)
     assert wait_s(state, now=2.0) == pytest.approx(1.0 + 6.0)
     assert wait_s(state, now=5.0) == pytest.approx(6.0)

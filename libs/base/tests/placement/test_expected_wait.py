@@ -10,14 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
-from roost.cluster.worker_state import Changes, Failing, ModelStatus, ModelTiming, Phase, WorkerState
-from roost.placement.candidate import Candidate
-from roost.placement.costs import SET_BACK_COUNTS
+from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
+from roost.placement.cost.costs import SET_BACK_COUNTS
 from roost.placement.decision import Action
-from roost.placement.policies.expected_wait import ExpectedWait
-from roost.placement.policies.holders import HolderKeys
-from roost.placement.policies.policy import Patience, Waiting
+from roost.placement.policies.expected_wait.policy import ExpectedWait
+from roost.placement.policies.expected_wait.ready_workers import ReadyWorkerKeys
+from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
 
 SERVE, COLD_START = Action.SERVE, Action.COLD_START
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
@@ -77,7 +77,7 @@ def test_the_least_expected_wait_wins(workers: list[tuple[str, str, dict[str, ob
 def full(node_id: str, *ready: str) -> WorkerState:
     """A worker whose memory is full of these models."""
     size = 13 * GB // len(ready)
-    models = {name: ModelStatus(name, Phase.READY, size) for name in ready}
+    models = {name: ModelStatus(name, ModelPhase.READY, size) for name in ready}
     fields = {"models": models, "timings": MEASURED, "memory_capacity_bytes": 13 * GB, "memory_used_bytes": 13 * GB, "slots": 8}
     return worker(node_id, **fields)
 
@@ -112,10 +112,10 @@ def test_the_parts_of_a_cost_are_told_apart() -> None:
         pytest.param("phi-2", {}, 10, id="the worker could serve them"),
         pytest.param("llama-7b", {}, 0, id="the load is for them"),
         pytest.param("elsewhere", {}, 0, id="it cannot load their model"),
-        pytest.param("phi-2", {"phi-2": Failing(lost_calls=3)}, 0, id="their model fails there"),
+        pytest.param("phi-2", {"phi-2": ModelFailure(lost_calls=3)}, 0, id="their model fails there"),
     ],
 )
-def test_slots_that_stand_idle_during_a_load_set_other_lines_back(line_for: str, failing: dict[str, Failing], set_back: int) -> None:
+def test_slots_that_stand_idle_during_a_load_set_other_lines_back(line_for: str, failing: dict[str, ModelFailure], set_back: int) -> None:
     placer = Case("expected-wait", [replace(full("w", "phi-2"), failing=failing), full("another", "other")]).placer
     placer.demand.told("another sidecar", (("phi-2", 40.0),))  # four of its eight slots
     fleet, costs, _ = placer.ground
@@ -194,7 +194,7 @@ def clusters(draw: st.DrawFn) -> list[WorkerState]:
         states.append(
             worker(
                 f"w{number}",
-                models={name: ModelStatus(name, Phase.READY, 5 * GB, in_flight=min(1, busy), max_parallel=parallel) for name in ready},
+                models={name: ModelStatus(name, ModelPhase.READY, 5 * GB, in_flight=min(1, busy), max_parallel=parallel) for name in ready},
                 slots=slots,
                 busy_slots=busy,
                 queue_depth=draw(st.integers(0, 9)),
@@ -235,7 +235,7 @@ def test_in_a_small_cluster_the_choice_is_what_a_scan_over_all_workers_would_fin
     assert isinstance(policy, ExpectedWait)
     for _ in range(decisions):
         request = PlacementRequest("r", "llama-7b", priority)
-        found = policy._best(request, {}, Waiting(), policy._best_ready(request, {}))
+        found = policy._best(request, {}, QueueState(), policy._best_ready(request, {}))
         assert found is not None
         everyone = [each for each in map(fleet.get, case.view.entries) if each is not None]
         with_it = [each for each in everyone if _has(each)]
@@ -249,12 +249,12 @@ def test_a_report_has_only_those_models_looked_at_whose_requests_may_start_earli
     names = [f"model-{number}" for number in range(50)]
     holder = worker("w", *names, slots=4)
     case = Case("expected-wait", [holder])
-    keys, candidate = HolderKeys(case.placer.ground.costs.estimates), case.placer.fleet.get("w")
+    keys, candidate = ReadyWorkerKeys(case.placer.ground.costs.estimates), case.placer.fleet.get("w")
     assert candidate is not None
 
     def report(sequence: int, *measured: str) -> set[str]:
         timings = {name: ModelTiming(1.0, 1.0) for name in measured}
-        changes = Changes(sequence - 1, measured, measured, holder.models, timings, 0)
+        changes = ReportDelta(sequence - 1, measured, measured, holder.models, timings, 0)
         state = replace(holder, sequence=sequence, timings=timings, changes=changes, catalogue=None)
         case.view.apply(state, float(sequence), is_streamed=True)
         return set(keys.lowered(candidate))
@@ -304,8 +304,8 @@ def test_a_copy_is_made_when_lines_for_other_models_keep_its_holder_busy(others:
     case = Case("expected-wait", states)
     if others:
         case.placer.demand.waits("phi-2", others)
-    patience = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(backlog=1, can_tell=True), 0.0)
-    assert isinstance(patience, Patience)
+    patience = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(backlog=1, can_tell=True), 0.0)
+    assert isinstance(patience, Deferral)
     assert patience.copy_to == copy_to
 
 
@@ -314,8 +314,8 @@ def test_a_copy_is_made_when_lines_for_other_models_keep_its_holder_busy(others:
 def test_a_slot_that_others_will_have_a_load_for_in_a_moment_is_left_to_them(left_s: float, chosen: str, *, waits_here: bool) -> None:
     """An answer takes three seconds, and a copy one; who waits for a load of nine seconds loses next to nothing."""
     measured = {"timings": timings(phi_2=(3.0, 1.0), llama_7b=(3.0, 9.0)), "slots": 1}
-    loading = ModelStatus("llama-7b", Phase.LOADING, 5 * GB, ready_in_s=left_s, queued=0 if waits_here else 1)
-    models = {"phi-2": ModelStatus("phi-2", Phase.READY, 5 * GB), "llama-7b": loading}
+    loading = ModelStatus("llama-7b", ModelPhase.LOADING, 5 * GB, ready_in_s=left_s, queued=0 if waits_here else 1)
+    models = {"phi-2": ModelStatus("phi-2", ModelPhase.READY, 5 * GB), "llama-7b": loading}
     case = Case("expected-wait", [worker("loads", models=models, queue_depth=loading.queued, **measured), worker("idle", **measured)])
     if waits_here:
         case.placer.demand.waits("llama-7b")
@@ -335,8 +335,8 @@ def test_a_model_does_not_go_where_a_copy_is_being_loaded_for_those_who_wait() -
 def test_where_every_worker_has_the_model_none_runs_out_of_requests_between_two_reports(others: list[str], *, is_bound: bool) -> None:
     measured = {"timings": timings(llama_7b=(0.2, 2.0)), "slots": 4, "busy_slots": 4}
     states = [worker("a", "llama-7b", queue_depth=2, **measured), worker("b", *others, queue_depth=9, **measured)]
-    found = Case("expected-wait", states).placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(can_tell=True), 0.0)
-    assert isinstance(found, Patience) is not is_bound
+    found = Case("expected-wait", states).placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(can_tell=True), 0.0)
+    assert isinstance(found, Deferral) is not is_bound
 
 
 @pytest.mark.parametrize(("waited_s", "copy_to"), [(0.0, ""), (0.5, ""), (3.0, "b")])
@@ -344,9 +344,9 @@ def test_who_has_waited_for_longer_than_a_slot_should_take_has_a_copy_made(waite
     """The next answer should end in half a second, and a load takes two: what has not come for three is not half a second away."""
     measured = {"timings": timings(llama_7b=(0.5, 2.0)), "slots": 1}
     case = Case("expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", measured)))
-    waiting = Waiting(waited_s=waited_s, weight=1.0, can_tell=True)
+    waiting = QueueState(waited_s=waited_s, weight=1.0, can_tell=True)
     patience = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), waiting, 0.0)
-    assert isinstance(patience, Patience)
+    assert isinstance(patience, Deferral)
     assert patience.copy_to == copy_to
 
 
@@ -364,8 +364,8 @@ def test_a_load_into_full_memory_is_told_which_copies_others_have_too(elsewhere:
 @pytest.mark.parametrize(("service_s", "copy_to"), [(1.5, "b"), (0.3, "")])
 def test_a_copy_is_loaded_beside_a_wait_that_may_well_outlast_it(service_s: float, copy_to: str) -> None:
     case = Case("expected-wait", [worker("a", "llama-7b", busy_slots=1, timings=timings(llama_7b=(service_s, 2.0))), worker("b")])
-    found = case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting(can_tell=True))
-    assert isinstance(found, Patience)
+    found = case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(can_tell=True))
+    assert isinstance(found, Deferral)
     assert found.copy_to == copy_to
 
 
@@ -374,7 +374,7 @@ def test_a_load_is_not_put_off_for_others_to_share_it_where_few_are_expected(ask
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * asked):
         case.placer.asked(PlacementRequest("r", model), now)
-    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting()), Patience) == waits
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState()), Deferral) == waits
 
 
 @pytest.mark.parametrize(("elsewhere_per_s", "waits"), [(0.0, True), (10.0, False)])
@@ -383,7 +383,7 @@ def test_those_who_have_asked_other_deciders_meanwhile_have_waited_for_the_load_
     for now in (0.0, *[100.0] * 150):
         case.placer.asked(PlacementRequest("r", "phi-2"), now)
     case.placer.demand.told("another sidecar", (("llama-7b", elsewhere_per_s),))
-    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), Waiting(waited_s=1.0)), Patience) == waits
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(waited_s=1.0)), Deferral) == waits
 
 
 @pytest.mark.parametrize(("queued", "chosen"), [(6, "holder"), (30, "crowded")])
@@ -398,7 +398,7 @@ def test_a_model_whose_queue_is_many_loads_long_is_copied_even_to_where_it_will_
 
 @pytest.mark.parametrize(("capacity_gb", "busy"), [(13, 0.0), (26, 0.5)])
 def test_a_model_is_crowded_by_those_that_stay_and_not_by_the_one_whose_place_it_takes(capacity_gb: int, busy: float) -> None:
-    models = {name: ModelStatus(name, Phase.READY, 13 * GB) for name in ("llama-7b", "phi-2")}
+    models = {name: ModelStatus(name, ModelPhase.READY, 13 * GB) for name in ("llama-7b", "phi-2")}
     memory = {"timings": MEASURED, "memory_used_bytes": 13 * GB, "memory_capacity_bytes": capacity_gb * GB}
     case = Case("expected-wait", [worker(name, models={name: status}, **memory) for name, status in models.items()])
     case.placer.demand.told("another sidecar", (("llama-7b", 5.0), ("phi-2", 5.0)))
@@ -414,8 +414,8 @@ def test_a_line_that_has_waited_for_long_takes_the_next_slot_of_a_worker_that_ha
     """Else it waits for copy after copy, while the lines of the worker's other models have all its slots."""
     measured = {"timings": timings(llama_7b=(0.05, 2.0)), "slots": 1}
     case = Case("expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", measured | other)))
-    decision = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(waited_s=9.0, can_tell=True), 0.0)
-    assert not isinstance(decision, Patience)
+    decision = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(waited_s=9.0, can_tell=True), 0.0)
+    assert not isinstance(decision, Deferral)
     assert (decision.worker_id, decision.action) == ("a", SERVE)
 
 
@@ -433,8 +433,8 @@ def test_a_line_for_short_answers_may_take_each_place_at_a_worker_that_one_for_l
     state = worker("a", "llama-7b", "phi-2", slots=8, busy_slots=8, timings=timings(llama_7b=(1.6, 3.0), phi_2=(0.05, 3.0)))
     case = Case("expected-wait", [replace(state, models={**state.models, "llama-7b": replace(state.models["llama-7b"], in_flight=8)})])
     case.placer.demand.waits(model, 20)
-    found = case.placer.decide_or_wait(PlacementRequest("r", model), Waiting(waited_s=1.0, is_one_tenant=True), 0.0)
-    assert not isinstance(found, Patience)
+    found = case.placer.decide_or_wait(PlacementRequest("r", model), QueueState(waited_s=1.0, is_one_tenant=True), 0.0)
+    assert not isinstance(found, Deferral)
 
 
 @pytest.mark.parametrize(("running", "queued", "memory_s"), [(1, 0, 0.1), (8, 0, 0.31), (8, 16, 0.51)])
@@ -454,23 +454,23 @@ def test_who_waits_alone_is_bound_to_a_busy_slot_only_where_slots_are_scarce(oth
         "expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", {"busy_slots": others_busy, **measured}))
     )
     case.placer.demand.waits("llama-7b")
-    found = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), Waiting(is_one_tenant=True), 0.0)
-    assert isinstance(found, Patience) is not is_bound
+    found = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(is_one_tenant=True), 0.0)
+    assert isinstance(found, Deferral) is not is_bound
 
 
 @pytest.mark.parametrize(
     ("workers", "waiting", "waits"),
     [
-        pytest.param(20, Waiting(), True, id="one of twenty is soon free"),
-        pytest.param(2, Waiting(), False, id="one of two is hardly sooner"),
-        pytest.param(20, Waiting(waited_s=3.0), False, id="it has waited for as long as for one"),
-        pytest.param(20, Waiting(is_for_load=True), False, id="a sidecar hears of slots too late"),
-        pytest.param(20, Waiting(is_due=True), False, id="its turn has come"),
+        pytest.param(20, QueueState(), True, id="one of twenty is soon free"),
+        pytest.param(2, QueueState(), False, id="one of two is hardly sooner"),
+        pytest.param(20, QueueState(waited_s=3.0), False, id="it has waited for as long as for one"),
+        pytest.param(20, QueueState(is_for_load=True), False, id="a sidecar hears of slots too late"),
+        pytest.param(20, QueueState(is_due=True), False, id="its turn has come"),
     ],
 )
 def test_where_all_slots_are_taken_a_short_load_waits_for_whichever_worker_is_free_first(
-    workers: int, waiting: Waiting, *, waits: bool
+    workers: int, waiting: QueueState, *, waits: bool
 ) -> None:
     measured = {"timings": timings(llama_7b=(3.0, 0.3), phi_2=(3.0, 0.3)), "slots": 1, "busy_slots": 1}
     case = Case("expected-wait", [worker(f"w{number}", "phi-2", **measured) for number in range(workers)])
-    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), waiting), Patience) == waits
+    assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), waiting), Deferral) == waits

@@ -13,48 +13,48 @@ from placement_cases import Case, worker
 
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import Failing, WorkerState
-from roost.placement import facts
+from roost.cluster.worker_state import ModelFailure, WorkerState
+from roost.placement import inputs
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered
-from roost.placement.failures import HALF_OPEN_AFTER, JITTER, LONGEST_BACKOFF_S, Failures, backoff_s, strikes
-from roost.placement.records import DecisionRecords
+from roost.placement.effects import AnswerEffect
+from roost.placement.explain.records import DecisionRecords
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
+from roost.placement.state.failures import HALF_OPEN_AFTER, JITTER, LONGEST_BACKOFF_S, FailureTracker, backoff_s, strikes
 
 MODEL = "llama-7b"
 
 
-def failing(loads: int = 0, calls: int = 0) -> dict[str, Failing]:
-    return {MODEL: Failing(loads, calls, "no such file")}
+def failing(loads: int = 0, calls: int = 0) -> dict[str, ModelFailure]:
+    return {MODEL: ModelFailure(loads, calls, "no such file")}
 
 
 @pytest.mark.parametrize(
     ("told", "at_most_s"),
     [
-        (Failing(), 0.0),
-        (Failing(1), 1.0),
-        (Failing(2), 2.0),
-        (Failing(5), 16.0),
-        (Failing(9), 256.0),
-        (Failing(10), 300.0),
-        (Failing(2**32 - 1), 300.0),
-        (Failing(0, HALF_OPEN_AFTER - 1), 0.0),
-        (Failing(0, HALF_OPEN_AFTER), 1.0),
-        (Failing(0, HALF_OPEN_AFTER + 3), 8.0),
-        (Failing(1, HALF_OPEN_AFTER), 2.0),
+        (ModelFailure(), 0.0),
+        (ModelFailure(1), 1.0),
+        (ModelFailure(2), 2.0),
+        (ModelFailure(5), 16.0),
+        (ModelFailure(9), 256.0),
+        (ModelFailure(10), 300.0),
+        (ModelFailure(2**32 - 1), 300.0),
+        (ModelFailure(0, HALF_OPEN_AFTER - 1), 0.0),
+        (ModelFailure(0, HALF_OPEN_AFTER), 1.0),
+        (ModelFailure(0, HALF_OPEN_AFTER + 3), 8.0),
+        (ModelFailure(1, HALF_OPEN_AFTER), 2.0),
     ],
 )
-def test_the_backoff_doubles_from_a_second_to_five_minutes(told: Failing, at_most_s: float) -> None:
+def test_the_backoff_doubles_from_a_second_to_five_minutes(told: ModelFailure, at_most_s: float) -> None:
     assert backoff_s(strikes(told)) == at_most_s
 
 
-def told_in_turn(reports: Sequence[tuple[int, int]], seed: int) -> Failures:
+def told_in_turn(reports: Sequence[tuple[int, int]], seed: int) -> FailureTracker:
     """A worker tells each second how many loads failed, and calls were lost, in a row."""
-    failures, rng = Failures(), random.Random(seed)
+    failures, rng = FailureTracker(), random.Random(seed)
     for second, (loads, calls) in enumerate(reports):
         told = failing(loads, calls) if loads or calls else {}
         failures.heard(worker("w", failing=told), float(second), rng)
@@ -66,23 +66,23 @@ counts = st.tuples(st.integers(0, 12), st.integers(0, 12))
 
 @given(st.lists(counts, min_size=1, max_size=20), st.integers(0, 2**32))
 def test_whatever_was_told_a_bar_is_of_the_last_report_and_never_longer_than_its_backoff(reports: list[tuple[int, int]], seed: int) -> None:
-    failures, last = told_in_turn(reports, seed), Failing(*reports[-1])
+    failures, last = told_in_turn(reports, seed), ModelFailure(*reports[-1])
     passed = failures.told(MODEL)
     assert bool(passed) is bool(strikes(last))
     for each in passed:
-        assert each.until <= len(reports) - 1 + backoff_s(max(strikes(Failing(*report)) for report in reports))
+        assert each.until <= len(reports) - 1 + backoff_s(max(strikes(ModelFailure(*report)) for report in reports))
         assert each.until >= backoff_s(strikes(last)) * (1.0 - JITTER)
 
 
 @given(st.lists(counts, min_size=1, max_size=20), st.integers(0, 2**32))
 def test_failures_go_on_from_what_was_written_down(reports: list[tuple[int, int]], seed: int) -> None:
-    failures, again = told_in_turn(reports, seed), Failures()
+    failures, again = told_in_turn(reports, seed), FailureTracker()
     again.go_on(failures.snapshot())
     assert (again.told(MODEL), again.snapshot()) == (failures.told(MODEL), failures.snapshot())
 
 
 def test_a_report_that_says_the_same_again_bars_nobody_anew() -> None:
-    failures, rng = Failures(), random.Random(1)
+    failures, rng = FailureTracker(), random.Random(1)
     failures.heard(worker("w", failing=failing(1)), 0.0, rng)
     first = failures.told(MODEL)
     failures.heard(worker("w", failing=failing(1)), 0.9, rng)
@@ -91,22 +91,22 @@ def test_a_report_that_says_the_same_again_bars_nobody_anew() -> None:
 
 def test_what_a_later_life_does_not_tell_is_forgotten_and_so_is_a_worker_that_has_gone() -> None:
     view = ClusterView()
-    decider = Decider(view, Terms("d"), rng=random.Random(1))
-    decider.hear(facts.Reported(worker("a", failing=failing(3)), is_streamed=True), 0.0)
+    decider = Decider(view, SchedulerConfig("d"), rng=random.Random(1))
+    decider.hear(inputs.Reported(worker("a", failing=failing(3)), is_streamed=True), 0.0)
     assert [each.node_id for each in decider.placer.failures.told(MODEL)] == ["a"]
-    decider.hear(facts.Reported(worker("a", epoch=2), is_streamed=True), 0.1)
+    decider.hear(inputs.Reported(worker("a", epoch=2), is_streamed=True), 0.1)
     assert decider.placer.failures.by_model == {}
-    decider.hear(facts.Reported(worker("a", epoch=2, sequence=2, failing=failing(1)), is_streamed=True), 0.2)
-    decider.hear(facts.Forgotten("a"), 0.3)
+    decider.hear(inputs.Reported(worker("a", epoch=2, sequence=2, failing=failing(1)), is_streamed=True), 0.2)
+    decider.hear(inputs.Forgotten("a"), 0.3)
     assert decider.placer.failures.by_model == {}
 
 
 @pytest.mark.parametrize("policy", policy_names())
 @pytest.mark.parametrize("plane", ["central", "gossip"])
 def test_no_policy_asks_a_worker_whose_load_failed_before_its_backoff_is_over(policy: str, plane: str) -> None:
-    decider = Decider(ClusterView(), Terms("d", policy, is_view_shared=plane == "gossip"), rng=random.Random(3))
+    decider = Decider(ClusterView(), SchedulerConfig("d", policy, is_view_shared=plane == "gossip"), rng=random.Random(3))
     for state in (worker("bad", failing=failing(1)), worker("good", busy_slots=1, queue_depth=3)):
-        decider.hear(facts.Reported(state, is_streamed=True), 0.0)
+        decider.hear(inputs.Reported(state, is_streamed=True), 0.0)
     early = {ask(decider, 0.5 * number / 20).worker_id for number in range(20)}
     assert early == {"good"}
     others = {ask(decider, 0.6, model="phi-2").worker_id for _ in range(20)}
@@ -148,25 +148,25 @@ def test_a_worker_that_loses_calls_is_half_open_after_three_and_open_to_all_when
 
 
 def test_who_may_be_well_is_asked_where_nobody_else_is() -> None:
-    silent = {MODEL: Failing(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)}
+    silent = {MODEL: ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)}
     case = Case("affinity", [worker("slow", MODEL, failing=silent), worker("far", queue_depth=20, busy_slots=1)])
     assert [case.decide(now=now).worker_id for now in (0.1, 0.2)] == ["far", "far"]
     assert [case.decide(now=now, excluded=frozenset({"far"})).worker_id for now in (0.3, 0.4)] == ["slow", "slow"]
 
 
-def answers(decider: Decider) -> list[Answered]:
-    return [effect for effect in decider.effects() if isinstance(effect, Answered)]
+def answers(decider: Decider) -> list[AnswerEffect]:
+    return [effect for effect in decider.effects() if isinstance(effect, AnswerEffect)]
 
 
 def alone(loads: int, **terms: object) -> Decider:
-    decider = Decider(ClusterView(), Terms("d", **terms), rng=random.Random(1), records=DecisionRecords())  # type: ignore[arg-type]
-    decider.hear(facts.Reported(worker("only", failing=failing(loads)), is_streamed=True), 0.0)
+    decider = Decider(ClusterView(), SchedulerConfig("d", **terms), rng=random.Random(1), records=DecisionRecords())  # type: ignore[arg-type]
+    decider.hear(inputs.Reported(worker("only", failing=failing(loads)), is_streamed=True), 0.0)
     return decider
 
 
 def test_who_may_wait_waits_for_the_one_whose_backoff_ends_first() -> None:
     decider = alone(3)
-    decider.hear(facts.Reported(worker("sooner", failing=failing(1)), is_streamed=True), 0.0)
+    decider.hear(inputs.Reported(worker("sooner", failing=failing(1)), is_streamed=True), 0.0)
     ticket = decider.ask(PlacementRequest("r", MODEL, may_queue=True), 0.0)
     assert isinstance(ticket, Ticket)
     decider.handle_timer(0.0)
@@ -202,7 +202,7 @@ def test_a_backoff_that_ends_after_the_deadline_or_the_longest_wait_is_not_waite
 def test_who_waits_hears_at_once_when_the_next_try_is_too_far_off() -> None:
     decider = alone(1)
     decider.ask(PlacementRequest("r", MODEL, may_queue=True, deadline_s=5.0), 0.0)
-    decider.hear(facts.Reported(worker("only", sequence=2, failing=failing(6)), is_streamed=True), 0.1)
+    decider.hear(inputs.Reported(worker("only", sequence=2, failing=failing(6)), is_streamed=True), 0.1)
     (answered,) = answers(decider)
     assert isinstance(answered.result, NoWorkers)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
@@ -214,7 +214,7 @@ def test_who_waits_goes_at_once_to_a_worker_that_forgets_its_failures() -> None:
     decider.ask(PlacementRequest("r", MODEL, may_queue=True), 0.0)
     decider.handle_timer(0.0)
     assert answers(decider) == []
-    decider.hear(facts.Reported(worker("only", sequence=2), is_streamed=True), 0.2)
+    decider.hear(inputs.Reported(worker("only", sequence=2), is_streamed=True), 0.2)
     (answered,) = answers(decider)
     assert isinstance(answered.result, Decision)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
@@ -222,7 +222,7 @@ def test_who_waits_goes_at_once_to_a_worker_that_forgets_its_failures() -> None:
 
 
 def test_while_nobody_is_there_a_request_waits_as_before() -> None:
-    decider = Decider(ClusterView(), Terms("d"), rng=random.Random(1))
+    decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
     with pytest.raises(NoWorkers):
         decider.ask(PlacementRequest("r", MODEL), 0.0)
     assert decider.placer.failures.barred_for_s(PlacementRequest("r", MODEL), decider.placer.fleet, 0.0) == math.inf
@@ -230,7 +230,7 @@ def test_while_nobody_is_there_a_request_waits_as_before() -> None:
 
 def test_a_decision_tells_who_was_passed_over_for_it() -> None:
     decider = alone(2)
-    decider.hear(facts.Reported(worker("good"), is_streamed=True), 0.0)
+    decider.hear(inputs.Reported(worker("good"), is_streamed=True), 0.0)
     ask(decider, 0.1)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
     assert [each.node_id for each in record.passed_over] == ["only"]

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.placement.foresight.gaps import Gaps, Holding
+from roost.placement.forecast.idle_gaps import IdleGaps, KeepAliveCosts
 
 WORTH_S = 60.0  # of a cold start
 
 
-def learned(*gaps_s: float, others_s: tuple[float, ...] = ()) -> Gaps:
-    gaps = Gaps()
+def learned(*gaps_s: float, others_s: tuple[float, ...] = ()) -> IdleGaps:
+    gaps = IdleGaps()
     for gap_s in others_s:
         gaps.ended("other", gap_s)
     for gap_s in gaps_s:
@@ -23,14 +23,14 @@ def learned(*gaps_s: float, others_s: tuple[float, ...] = ()) -> Gaps:
     return gaps
 
 
-def held_for_s(gaps: Gaps, idle_s: float = 0.0) -> float:
+def held_for_s(gaps: IdleGaps, idle_s: float = 0.0) -> float:
     return gaps.holding("a", idle_s, WORTH_S).for_s
 
 
 def test_a_model_that_nothing_is_known_of_is_held_for_as_long_as_a_cold_start_is_worth() -> None:
-    assert Gaps().holding("a", 0.0, WORTH_S) == Holding(WORTH_S, WORTH_S)
+    assert IdleGaps().holding("a", 0.0, WORTH_S) == KeepAliveCosts(WORTH_S, WORTH_S)
     assert held_for_s(learned(1_000.0, 1_000.0), idle_s=20.0) == WORTH_S - 20.0
-    assert held_for_s(Gaps(), idle_s=100.0) == 0.0
+    assert held_for_s(IdleGaps(), idle_s=100.0) == 0.0
 
 
 def test_a_model_that_comes_back_soon_is_held_until_then_and_one_that_stays_away_goes_at_once() -> None:
@@ -39,7 +39,7 @@ def test_a_model_that_comes_back_soon_is_held_until_then_and_one_that_stays_away
 
 
 def test_a_model_that_was_never_away_for_so_long_is_not_expected_back() -> None:
-    assert learned(*[20.0] * 10).holding("a", 100.0, WORTH_S) == Holding()
+    assert learned(*[20.0] * 10).holding("a", 100.0, WORTH_S) == KeepAliveCosts()
 
 
 def test_what_all_models_do_counts_for_one_that_was_seldom_seen() -> None:

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case, timings, worker
 
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
-from roost.placement.plans.copies import Copies
-from roost.placement.policies.policy import Choice, Patience, Waiting
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
+from roost.placement.plans.replicas import Replicate
+from roost.placement.policies.policy import Choice, Deferral, QueueState
 from roost.placement.request import PlacementRequest
 
 MODEL, OTHER = "llama-7b", "phi-2"
 REQUEST = PlacementRequest("r", MODEL)
-NEW = Waiting(can_tell=True, is_new=True)
+NEW = QueueState(can_tell=True, is_new=True)
 MEASURED = timings(llama_7b=(2.0, 3.0), phi_2=(2.0, 3.0))
 
 
@@ -28,12 +28,12 @@ def idle(count: int, **fields: object) -> list[WorkerState]:
 
 def loading(node_id: str, model: str, *ready: str, left_s: float, queued: int = 0, **fields: object) -> WorkerState:
     """It has so many requests for the model that it is loading."""
-    status = ModelStatus(model, Phase.LOADING, 5 * GB, ready_in_s=left_s, queued=queued)
+    status = ModelStatus(model, ModelPhase.LOADING, 5 * GB, ready_in_s=left_s, queued=queued)
     state = machine(node_id, *ready, queue_depth=queued, **fields)
     return replace(state, models={**state.models, model: status})
 
 
-def answer(states: list[WorkerState], waiting: Waiting = NEW, **lines: int) -> str:
+def answer(states: list[WorkerState], waiting: QueueState = NEW, **lines: int) -> str:
     """What becomes of a request, in words; idle workers are not told apart."""
     placer = Case("expected-wait", states).placer
     for model, count in lines.items():
@@ -75,17 +75,17 @@ def test_the_second_of_a_line_has_a_copy_of_its_own_unless_the_first_ones_has_a_
 
 def test_who_has_a_copy_coming_has_no_second_one_made() -> None:
     states = [machine("holder", MODEL, busy_slots=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
-    assert answer(states, Waiting(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+    assert answer(states, QueueState(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
 
 
 def test_nor_before_the_worker_has_reported_that_it_loads() -> None:
     placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
     first = placer.choose(REQUEST, NEW)
-    assert isinstance(first, Patience)
+    assert isinstance(first, Deferral)
     placer.told_to_load(first.copy_to, MODEL, 0.0)
     placer.demand.waits(MODEL)
-    again = placer.choose(REQUEST, Waiting(can_tell=True))
-    assert isinstance(again, Patience)
+    again = placer.choose(REQUEST, QueueState(can_tell=True))
+    assert isinstance(again, Deferral)
     assert (first.is_hedge, again.is_hedge) == (True, False)
 
 
@@ -113,13 +113,13 @@ def test_the_slot_of_a_load_that_ends_before_the_answer_would_is_left_to_who_wai
 
 def test_who_has_left_such_a_slot_waits_for_its_copy_and_asks_for_no_other() -> None:
     states = [loading("promised", OTHER, MODEL, left_s=0.2, queued=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
-    assert answer(states, Waiting(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+    assert answer(states, QueueState(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
 
 
 @pytest.mark.parametrize("is_hedge", [True, False])
 def test_a_hedge_is_begun_though_a_copy_was_asked_for_a_moment_ago(*, is_hedge: bool) -> None:
     placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
-    patience, copies = placer.choose(REQUEST, NEW), Copies(placer.ground)
-    assert isinstance(patience, Patience)
+    patience, copies = placer.choose(REQUEST, NEW), Replicate(placer.ground)
+    assert isinstance(patience, Deferral)
     assert copies.waits(REQUEST, patience, 0.0) is not None
     assert (copies.waits(REQUEST, replace(patience, is_hedge=is_hedge), 0.1) is not None) == is_hedge

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from placement_cases import worker
 
 from roost.cluster.view import ClusterView
-from roost.placement.candidate import Candidate
-from roost.placement.load_index import LoadIndex, lightest
-from roost.placement.reservations import Tally
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.load_index import LoadIndex, lightest
+from roost.placement.state.reservations import ReservationTotals
 
 
 def candidates(count: int) -> list[Candidate]:
     view = ClusterView()
-    return [Candidate(view.apply(worker(f"w{n}"), 0.0, is_streamed=True).entry, Tally()) for n in range(count)]
+    return [Candidate(view.apply(worker(f"w{n}"), 0.0, is_streamed=True).entry, ReservationTotals()) for n in range(count)]
 
 
 def queue_depth(candidate: Candidate) -> float:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.plans.migration import MODEL_RESTS_S, PAUSE_S, Migration
 from roost.placement.request import PlacementRequest
@@ -19,7 +19,7 @@ NOW = 10.0
 
 def holder(node_id: str, *, running: int = 0, model: str = "popular", slots: int = 4) -> WorkerState:
     """A worker whose memory one model fills, with so many requests for it."""
-    status = ModelStatus(model, Phase.READY, 10 * GB, in_flight=running)
+    status = ModelStatus(model, ModelPhase.READY, 10 * GB, in_flight=running)
     timings = {each.name: ModelTiming(ANSWER_S, LOAD_S) for each in MODELS}
     return WorkerState(
         node_id,

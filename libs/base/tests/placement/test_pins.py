@@ -6,7 +6,7 @@ import pytest
 from placement_cases import GB, MODELS, Case, worker
 
 from roost.cluster.errors import ModelTooLarge, NoWorkers
-from roost.cluster.worker_state import ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.registry import policy_names
 
 every_policy = pytest.mark.parametrize("policy", policy_names())
@@ -14,7 +14,7 @@ every_policy = pytest.mark.parametrize("policy", policy_names())
 
 def pinning(node_id: str, *, pinned: bool = True, sequence: int = 1, capacity: int = 17 * GB, **fields: object) -> WorkerState:
     """A worker that has phi-2 (5 GB) and has room for llama-7b (13 GB) only without it."""
-    models = {"phi-2": ModelStatus("phi-2", Phase.READY, 5 * GB, is_pinned=pinned)}
+    models = {"phi-2": ModelStatus("phi-2", ModelPhase.READY, 5 * GB, is_pinned=pinned)}
     return worker(node_id, **{"models": models, "sequence": sequence, "memory_capacity_bytes": capacity} | fields)
 
 
@@ -33,8 +33,8 @@ def test_a_worker_whose_pins_leave_enough_is_chosen(policy: str) -> None:
 @every_policy
 def test_what_is_resident_already_can_be_asked_for_whatever_is_pinned(policy: str) -> None:
     models = {
-        "phi-2": ModelStatus("phi-2", Phase.READY, 5 * GB, is_pinned=True),
-        "llama-7b": ModelStatus("llama-7b", Phase.LOADING, 0, ready_in_s=1.0),
+        "phi-2": ModelStatus("phi-2", ModelPhase.READY, 5 * GB, is_pinned=True),
+        "llama-7b": ModelStatus("llama-7b", ModelPhase.LOADING, 0, ready_in_s=1.0),
     }
     assert Case(policy, [worker("w", models=models, memory_capacity_bytes=17 * GB)]).decide().worker_id == "w"
 

@@ -14,13 +14,13 @@ from placement_cases import MODELS, worker
 from roost.cluster.prefix import BLOCK_BYTES, BLOCK_TOKENS, MAX_BLOCKS, prefix_blocks
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.facts import Reported
-from roost.placement.prefixes import MAX_HOLDERS, Prefixes, ReadThere
-from roost.placement.recording.worker_json import request_from_json, request_to_json, state_from_json, state_to_json
+from roost.placement.inputs import Reported
+from roost.placement.recording.state_json import request_from_json, request_to_json, state_from_json, state_to_json
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
+from roost.placement.state.prefixes import MAX_HOLDERS, CachedPrefix, PrefixIndex
 
 MODEL = "llama-7b"
 TOKEN_S = 0.001
@@ -33,7 +33,7 @@ class Cluster:
 
     def __init__(self, workers: int = 4, *, token_s: float = TOKEN_S, service_s: float = 1.0, shared: bool = False) -> None:
         self.timings = {MODEL: ModelTiming(service_s, 3.0, token_s)}
-        self.decider = Decider(ClusterView(catalogue=MODELS), Terms("c", is_view_shared=shared), rng=random.Random(3))
+        self.decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("c", is_view_shared=shared), rng=random.Random(3))
         self.states = {f"w{number}": worker(f"w{number}", MODEL, timings=self.timings, slots=2) for number in range(workers)}
         for state in self.states.values():
             self.hear(state)
@@ -107,11 +107,11 @@ def test_blocks_are_bounded() -> None:
 
 
 def test_what_is_known_is_bounded_and_the_newest_stays() -> None:
-    prefixes = Prefixes()
+    prefixes = PrefixIndex()
     for number in range(MAX_HOLDERS + 2):
         prefixes.sent("m", (1, 2), f"w{number}", float(number))
     known = prefixes.known("m", (1, 2, 3))
-    assert known["w9"] == ReadThere(2, 9.0)
+    assert known["w9"] == CachedPrefix(2, 9.0)
     assert len(known) == MAX_HOLDERS
     assert "w0" not in known
     for block in range(3, 70_000):

@@ -10,13 +10,13 @@ from placement_cases import MODELS, UNEQUAL, Case, idle_workers, timings, worker
 from roost.cluster.errors import DeadlineImpossible, ModelTooLarge, NoWorkers, UnknownModel
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.facts import Reported
-from roost.placement.records import DecisionRecords
+from roost.placement.explain.records import DecisionRecords
+from roost.placement.inputs import Reported
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 
 class Chance(random.Random):
@@ -30,7 +30,7 @@ class Chance(random.Random):
 
 
 def decider_of(policy: str) -> Decider:
-    terms = Terms(decider="d", policy=policy)
+    terms = SchedulerConfig(decider="d", policy=policy)
     decider = Decider(ClusterView(catalogue=MODELS), terms, rng=Chance(5), records=DecisionRecords())
     for state in UNEQUAL:
         decider.hear(Reported(state, is_streamed=True), 0.0)

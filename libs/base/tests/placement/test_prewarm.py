@@ -11,16 +11,16 @@ from placement_cases import GB, MODELS, Case, timings, worker
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.effects import Load
-from roost.placement.facts import Reported, TimePassed
-from roost.placement.foresight.forecast import LOOK_EVERY_S
-from roost.placement.plans.initiative import owner_of
-from roost.placement.plans.plan import Clearing, Step, Wish
+from roost.placement.effects import LoadEffect
+from roost.placement.forecast.forecaster import LOOK_EVERY_S
+from roost.placement.inputs import Reported, TimePassed
+from roost.placement.plans.background import owner_of
+from roost.placement.plans.plan import PlannedLoad, PlannedMigration, Step
 from roost.placement.plans.prewarm import Prewarm
 from roost.placement.plans.release import STEADY_S, Release
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 PERIOD_S, ROUNDS = 60.0, 12
 LOADS = timings(llama_7b=(0.1, 1.0), phi_2=(0.1, 1.0))
@@ -58,14 +58,14 @@ def steps(case: Case, after_s: float, waited_for: Sequence[str] = ()) -> list[St
 def test_a_model_that_is_asked_for_by_the_clock_is_loaded_shortly_before() -> None:
     case = Case("expected-wait", [worker("w", **FREE)])
     asked_by_the_clock(case)
-    assert [steps(case, after_s) for after_s in (10.0, 40.0, 56.0, 200.0)] == [[], [], [Wish("w", "llama-7b")], []]
+    assert [steps(case, after_s) for after_s in (10.0, 40.0, 56.0, 200.0)] == [[], [], [PlannedLoad("w", "llama-7b")], []]
     assert steps(case, 56.0, waited_for=("phi-2",)) == []
 
 
 def test_a_model_that_is_not_expected_makes_way_for_it() -> None:
     case = Case("expected-wait", [worker("w", "phi-2", **FULL)])
     asked_by_the_clock(case, "phi-2")
-    assert steps(case, 56.0) == [Clearing("w", "phi-2")]
+    assert steps(case, 56.0) == [PlannedMigration("w", "phi-2")]
 
 
 @pytest.mark.parametrize(
@@ -108,9 +108,9 @@ def test_of_sidecars_the_one_that_owns_the_model_has_it_loaded() -> None:
     assert [name for name, loads in began.items() if loads] == [owner_of("llama-7b", names)]
 
 
-def _begun_beside(name: str, names: Sequence[str]) -> list[Load]:
+def _begun_beside(name: str, names: Sequence[str]) -> list[LoadEffect]:
     """Everybody hears the same here."""
-    terms = Terms(f"g-{name}", is_view_shared=True, can_tell=True, beside=name, plans=("prewarm",))
+    terms = SchedulerConfig(f"g-{name}", is_view_shared=True, can_tell=True, beside=name, plans=("prewarm",))
     decider, begun, asks_at = Decider(ClusterView(catalogue=MODELS, dead_after_s=1e9), terms, rng=random.Random(1)), [], 0.0
     for each in names:
         decider.hear(Reported(worker(each, **FREE), is_streamed=True, stream=1), 0.0)
@@ -119,7 +119,7 @@ def _begun_beside(name: str, names: Sequence[str]) -> list[Load]:
             decider.ask(PlacementRequest("r", "llama-7b"), now)
             asks_at += PERIOD_S
         decider.hear(TimePassed(), now)
-        begun += [effect for effect in decider.effects() if isinstance(effect, Load)]
+        begun += [effect for effect in decider.effects() if isinstance(effect, LoadEffect)]
     return begun
 
 
@@ -132,7 +132,7 @@ def releases(case: Case, from_s: float, until_s: float) -> list[float]:
         case.placer.advance(now)
         learn(case, now)
         steps = [step._replace(why="") for step in plan.look((), now)]
-        assert steps in ([], [Clearing("w", "llama-7b")])
+        assert steps in ([], [PlannedMigration("w", "llama-7b")])
         found += [after_s] * len(steps)
     return found
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from roost.placement.queueing import mean_waiting
+from roost.placement.cost.queueing_theory import mean_waiting
 
 
 @pytest.mark.parametrize("slots", [1, 2, 4, 8, 32])

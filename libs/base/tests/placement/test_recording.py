@@ -19,17 +19,17 @@ from recorded_histories import CATALOGUE, History, happened
 
 from roost.cluster.errors import InvalidField
 from roost.placement.decision import Action, Decision
-from roost.placement.facts import Reported
-from roost.placement.recording import earlier
-from roost.placement.recording.comparing import compare
-from roost.placement.recording.events import Asked, Beginning, Heard, Refusal, TimerRang
-from roost.placement.recording.reading import BadRecording, Reader
+from roost.placement.explain.records import DecisionRecords
+from roost.placement.inputs import Reported
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.recording import format1
+from roost.placement.recording.compare import compare
+from roost.placement.recording.events import RecordedEvent, RecordedRejection, RecordedRequest, RecordedTimer, RecordingHeader
+from roost.placement.recording.reader import BadRecording, RecordingReader
 from roost.placement.recording.replay import Difference, verify
 from roost.placement.recording.summary import by_model, summary
-from roost.placement.recording.writing import Writer
-from roost.placement.records import DecisionRecords
+from roost.placement.recording.writer import RecordingWriter
 from roost.placement.registry import policy_names
-from roost.placement.tenants import Tenant
 
 SUPPORT = Path(__file__).parent / "support"
 RECORDINGS = Path(__file__).parent / "recordings"
@@ -81,15 +81,15 @@ def test_when_a_line_of_tenants_was_served_last_is_read_as_it_was_written() -> N
     text = next(each for each in history.files if '"is_stuck":' in each)
     text = re.sub(r'"is_stuck":\w+', r'\g<0>,"served_at":1.5', text)
     beginning = next(iter(happened(text)))
-    assert isinstance(beginning, Beginning)
-    assert text.startswith(Writer().first_lines(beginning))
+    assert isinstance(beginning, RecordingHeader)
+    assert text.startswith(RecordingWriter().first_lines(beginning))
 
 
 def test_what_was_recorded_in_format_1_goes_the_same_way_today() -> None:
     """By real processes: three workers of two slots, of which one is killed."""
     text = (RECORDINGS / "format-1-coordinator.jsonl").read_text()
     asked = compare(happened(text), random.Random, "expected-wait")
-    assert len(asked) == sum(isinstance(each, earlier.Placed) for each in happened(text)) > 20
+    assert len(asked) == sum(isinstance(each, format1.V1Placed) for each in happened(text)) > 20
     for each in asked:
         recorded, today = each.recorded.answer, each.other.answer
         assert isinstance(recorded, Decision)
@@ -111,10 +111,10 @@ def test_what_is_read_is_what_was_written(policy: str) -> None:
     history = History(policy, 3, file_events=100)
     history.go_on(400)
     for text in history.files:
-        writer, again = Writer(), ""
+        writer, again = RecordingWriter(), ""
         for each in happened(text):
-            assert not isinstance(each, earlier.KINDS)
-            again += writer.first_lines(each) if isinstance(each, Beginning) else writer.line(each)
+            assert not isinstance(each, format1.KINDS)
+            again += writer.first_lines(each) if isinstance(each, RecordingHeader) else writer.line(each)
         assert again == text
 
 
@@ -133,7 +133,7 @@ def test_another_process_hashes_names_otherwise_and_decides_the_same(policy: str
     file = tmp_path / "recording"
     file.write_text(texts[0])
     check = (
-        "import random, sys; from roost.placement.recording.reading import Reader; from roost.placement.recording.replay import verify;"
+        "import random, sys; from roost.placement.recording.reader import Reader; from roost.placement.recording.replay import verify;"
         "print(verify(Reader().read(open(sys.argv[1])), random.Random))"
     )
     results = {
@@ -160,7 +160,7 @@ def test_a_changed_decision_is_the_first_difference() -> None:
     changed = json.loads(lines[number])
     changed["answer"]["wait_s"] += 0.25
     lines[number] = json.dumps(changed) + "\n"
-    result = verify(Reader().read(lines), random.Random)
+    result = verify(RecordingReader().read(lines), random.Random)
     assert result.identical < result.decisions
     assert isinstance(result.difference, Difference)
     assert isinstance(result.difference.recorded, Decision)
@@ -171,7 +171,7 @@ def test_a_changed_decision_is_the_first_difference() -> None:
 
 def test_a_torn_last_line_is_left_out_and_noted() -> None:
     text = recorded()
-    reader = Reader()
+    reader = RecordingReader()
     whole = len(list(happened(text)))
     assert len(list(reader.read(text[:-9].splitlines(keepends=True)))) == whole - 1
     assert "not written to its end" in reader.note
@@ -201,7 +201,7 @@ def test_a_line_in_the_middle_that_cannot_be_read_is_named(line: str) -> None:
     lines = recorded().splitlines(keepends=True)
     lines[5] = line
     with pytest.raises(BadRecording) as refusal:
-        list(Reader().read(lines))
+        list(RecordingReader().read(lines))
     assert "line 6: " in str(refusal.value)
 
 
@@ -212,15 +212,15 @@ def test_a_recording_that_ends_within_its_beginning_is_refused() -> None:
 
 
 def test_a_report_that_repeats_the_last_one_is_short() -> None:
-    writer = Writer()
+    writer = RecordingWriter()
     history = History("random", 1)
     beginning = next(happened(history.files[0]))
-    assert isinstance(beginning, Beginning)
+    assert isinstance(beginning, RecordingHeader)
     writer.first_lines(beginning)
     state = worker("w", "llama-7b", "phi-2", catalogue=CATALOGUE)
-    first = writer.line(Heard(Reported(state, is_streamed=True, stream=1), 1.0))
-    second = writer.line(Heard(Reported(replace(state, sequence=2, catalogue=None), is_streamed=True, stream=1), 2.0))
-    again = writer.line(Heard(Reported(replace(state, sequence=3), is_streamed=True, stream=1), 3.0))
+    first = writer.line(RecordedEvent(Reported(state, is_streamed=True, stream=1), 1.0))
+    second = writer.line(RecordedEvent(Reported(replace(state, sequence=2, catalogue=None), is_streamed=True, stream=1), 2.0))
+    again = writer.line(RecordedEvent(Reported(replace(state, sequence=3), is_streamed=True, stream=1), 3.0))
     assert "llama-7b" in first
     assert second == '{"op":"report","node_id":"w","sequence":2,"stream":1,"now":2.0}\n'
     assert again == '{"op":"report","node_id":"w","sequence":3,"catalogue":0,"stream":1,"now":3.0}\n'
@@ -231,14 +231,14 @@ def test_a_report_that_repeats_the_last_one_is_short() -> None:
 def test_every_request_has_a_fate_under_both_policies(policy: str, other: str) -> None:
     text = recorded(policy, 8, 600)
     asked = compare(happened(text), random.Random, other)
-    assert len(asked) == sum(isinstance(each, Asked) for each in happened(text))
+    assert len(asked) == sum(isinstance(each, RecordedRequest) for each in happened(text))
     told = summary(asked)
     for side in (told.recorded, told.other):
         assert side.served + side.cold_starts + side.refused + side.gave_up + side.still_waiting == len(asked)
     assert sum(each.asked for each in by_model(asked).values()) == len(asked)
-    recorded_answers = [each.answer for each in happened(text) if isinstance(each, Asked)]
-    recorded_answers += [answer for each in happened(text) if isinstance(each, Heard | TimerRang) for _, answer in each.answers]
-    assert told.recorded.refused == sum(isinstance(answer, Refusal) for answer in recorded_answers)
+    recorded_answers = [each.answer for each in happened(text) if isinstance(each, RecordedRequest)]
+    recorded_answers += [answer for each in happened(text) if isinstance(each, RecordedEvent | RecordedTimer) for _, answer in each.answers]
+    assert told.recorded.refused == sum(isinstance(answer, RecordedRejection) for answer in recorded_answers)
     assert told.recorded.served == sum(isinstance(answer, Decision) and answer.action is Action.SERVE for answer in recorded_answers)
 
 
@@ -259,7 +259,7 @@ def test_a_replay_explains_what_was_decided() -> None:
     text = recorded(steps=300)
     records = DecisionRecords(10_000)
     verify(happened(text), random.Random, records=records)
-    placed = next(each for each in happened(text) if isinstance(each, Asked) and isinstance(each.answer, Decision))
+    placed = next(each for each in happened(text) if isinstance(each, RecordedRequest) and isinstance(each.answer, Decision))
     (record,) = records.of(placed.request.request_id)
     assert record.result == placed.answer
     assert record.considered[0].entry.node_id == placed.answer.worker_id

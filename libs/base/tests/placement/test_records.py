@@ -11,10 +11,10 @@ from placement_cases import GB, MODELS, timings, worker
 
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.decision import Decision
+from roost.placement.explain.records import MOST_CONSIDERED, DecisionRecords, RecordsOf
 from roost.placement.placer import Placer
-from roost.placement.records import MOST_CONSIDERED, DecisionRecords, RecordsOf
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
 
@@ -37,7 +37,7 @@ def records_of(placer: Placer) -> DecisionRecords:
 
 
 def test_a_decision_is_remembered_with_what_was_seen_and_what_it_would_have_cost() -> None:
-    busy = {"llama-7b": ModelStatus("llama-7b", Phase.READY, 13 * GB, in_flight=1, queued=2)}
+    busy = {"llama-7b": ModelStatus("llama-7b", ModelPhase.READY, 13 * GB, in_flight=1, queued=2)}
     placer = placer_of(
         worker("busy", models=busy, busy_slots=1, queue_depth=2, timings=timings(llama_7b=(2.0, 60.0))),
         worker("idle", timings=timings(llama_7b=(2.0, 60.0))),

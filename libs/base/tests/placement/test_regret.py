@@ -6,8 +6,8 @@ import pytest
 from placement_cases import UNEQUAL, Case, timings, worker
 
 from roost.placement.decision import Decision
+from roost.placement.explain.regret import regret_s
 from roost.placement.registry import policy_names
-from roost.placement.regret import regret_s
 from roost.placement.request import PlacementRequest
 
 REQUEST = PlacementRequest("r", "llama-7b")

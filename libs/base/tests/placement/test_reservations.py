@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.placement.decision import Action
-from roost.placement.reservations import TOLD_FOR_S, Reservation, Reservations
+from roost.placement.state.reservations import TOLD_FOR_S, Reservation, Reservations
 from roost.placement.statistics import PlacementStatistics
 
 WHAT = ["make", "load", "begun", "drop", "expire", "before", "forget"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from placement_cases import Case, worker
 
 from roost.cluster.worker_state import ENOUGH_SAMPLES, ModelTiming
-from roost.placement.service_times import ServiceTimes
+from roost.placement.cost.service_times import ServiceTimes
 
 FEW = 3
 NOTHING = MappingProxyType[str, ModelTiming]({})

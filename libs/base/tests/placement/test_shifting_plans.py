@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from placement_cases import GB, Case
 
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
-from roost.placement.plans.plan import Clearing, Step
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.placement.plans.plan import PlannedMigration, Step
 from roost.placement.plans.rebalance import Rebalance
 from roost.placement.plans.scale_in import ScaleIn
 from roost.placement.request import PlacementRequest
@@ -26,7 +26,7 @@ def holder(node_id: str, *, queued: int = 0, answer_s: float = 30.0, slots: int 
         slots=slots,
         busy_slots=sum(running.values()),
         queue_depth=queued,
-        models={name: ModelStatus(name, Phase.READY, GB, in_flight=count) for name, count in running.items()},
+        models={name: ModelStatus(name, ModelPhase.READY, GB, in_flight=count) for name, count in running.items()},
         timings={name: ModelTiming(answer_s, 1.0) for name in "ab"},
         memory_capacity_bytes=10 * GB,
         memory_used_bytes=len(running) * GB,
@@ -41,7 +41,7 @@ def rebalanced(*states: WorkerState) -> list[Step]:
 
 
 def test_a_model_that_runs_elsewhere_too_leaves_the_longest_queue() -> None:
-    assert rebalanced(holder("w0", queued=3, a=3, b=1), holder("w1", queued=1, a=4), holder("w2", a=0)) == [Clearing("w0", "a")]
+    assert rebalanced(holder("w0", queued=3, a=3, b=1), holder("w1", queued=1, a=4), holder("w2", a=0)) == [PlannedMigration("w0", "a")]
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ FEW = holder("w0", a=1), holder("w1", a=1, b=0), holder("w2", a=1, b=0)
 
 
 def test_the_last_of_those_that_do_least_is_freed_of_what_others_have_too() -> None:
-    assert scaled_in(*FEW) == [Clearing("w2", "a"), Clearing("w2", "b")]
-    assert scaled_in(holder("w0", a=0, b=0), *FEW[1:]) == [Clearing("w0", "a"), Clearing("w0", "b")]
+    assert scaled_in(*FEW) == [PlannedMigration("w2", "a"), PlannedMigration("w2", "b")]
+    assert scaled_in(holder("w0", a=0, b=0), *FEW[1:]) == [PlannedMigration("w0", "a"), PlannedMigration("w0", "b")]
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ import pytest
 from placement_cases import GB, MODELS, Case, timings, worker
 
 from roost.cluster.worker_state import CatalogueModel, WorkerState
-from roost.placement.cost import Cost
-from roost.placement.demand import WINDOW_S
-from roost.placement.plans.plan import Wish
-from roost.placement.plans.rents import CROWDED, FADES_IN_S, LOOK_AGAIN_S
-from roost.placement.plans.spare_memory import PRICE_LOADS, SpareMemory
-from roost.placement.policies.policy import Choice, Patience
+from roost.placement.cost.demand import WINDOW_S
+from roost.placement.decision import Cost
+from roost.placement.plans.plan import PlannedLoad
+from roost.placement.plans.queueing_delay import CROWDED, FADES_IN_S, LOOK_AGAIN_S
+from roost.placement.plans.spare_replicas import PRICE_LOADS, SpareReplicas
+from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 
 LOAD_S = 0.4
@@ -33,14 +33,14 @@ class Ground:
 
     def __init__(self, *states: WorkerState) -> None:
         self.case = Case("expected-wait", states)
-        self.plan = SpareMemory(self.case.placer.ground)
+        self.plan = SpareReplicas(self.case.placer.ground)
         assert self.asked(PRICE_S / 1000, BEGAN) is None
 
     def asked(  # as many as there are sides to a wait
         self, waits_s: float, now: float = LASTS, *, model: str = "llama-7b", priority: int = 0, copy_to: str = "", backlog: int = 0
-    ) -> Wish | None:
+    ) -> PlannedLoad | None:
         self.case.placer.advance(now)
-        choice = Patience(0.1, Cost(waits_s), copy_to)
+        choice = Deferral(0.1, Cost(waits_s), copy_to)
         wish = next(iter(self.plan.asked(PlacementRequest("r", model, priority), choice, backlog, now)), None)
         if wish is not None:
             self.case.placer.told_to_load(wish.node_id, wish.model, now)

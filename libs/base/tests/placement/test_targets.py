@@ -9,14 +9,14 @@ import pytest
 
 from roost.cluster.errors import InvalidField, ModelTooLarge, NoWorkers, UnknownModel, UnknownWorker
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, Phase, WorkerState
-from roost.placement.targets import LoadTargets, LoadWish, load_targets
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
+from roost.placement.load_targets import LoadRequest, LoadTargets, load_targets
 
 MODEL = CatalogueModel("sim-a", "simulated", 100)
 READY, LOADING, PINNED = (
-    ModelStatus("sim-a", Phase.READY),
-    ModelStatus("sim-a", Phase.LOADING),
-    ModelStatus("sim-a", Phase.READY, is_pinned=True),
+    ModelStatus("sim-a", ModelPhase.READY),
+    ModelStatus("sim-a", ModelPhase.LOADING),
+    ModelStatus("sim-a", ModelPhase.READY, is_pinned=True),
 )
 
 
@@ -30,7 +30,7 @@ def worker(
 
 
 def targets(
-    workers: Iterable[WorkerState], wish: LoadWish, *, reserved: Callable[[str], int] = lambda _: 0, streamless: str = ""
+    workers: Iterable[WorkerState], wish: LoadRequest, *, reserved: Callable[[str], int] = lambda _: 0, streamless: str = ""
 ) -> LoadTargets:
     view = ClusterView(catalogue=[MODEL])
     for state in workers:
@@ -41,17 +41,17 @@ def targets(
 @pytest.mark.parametrize(
     ("workers", "wish", "expected"),
     [
-        ([worker("a", queue=1), worker("b")], LoadWish("sim-a"), LoadTargets((), ("b",))),
-        ([worker("a", READY, queue=9), worker("b")], LoadWish("sim-a"), LoadTargets(("a",), ())),
-        ([worker("a", READY), worker("b", queue=3), worker("c", busy=1)], LoadWish("sim-a", 2), LoadTargets(("a",), ("c",))),
-        ([worker("a", LOADING, queue=3), worker("b")], LoadWish("sim-a"), LoadTargets((), ("a",))),
-        ([worker("a", READY), worker("b", PINNED)], LoadWish("sim-a", is_pinned=True), LoadTargets(("b",), ())),
-        ([worker("a", READY)], LoadWish("sim-a", is_pinned=True), LoadTargets((), ("a",))),
-        ([worker("a", used=900), worker("b", used=100)], LoadWish("sim-a"), LoadTargets((), ("b",))),
-        ([worker("a", capacity=50), worker("b", queue=5)], LoadWish("sim-a"), LoadTargets((), ("b",))),
-        ([worker("a", draining=True), worker("b", queue=5)], LoadWish("sim-a"), LoadTargets((), ("b",))),
-        ([worker("a", READY), worker("b")], LoadWish("sim-a", worker_id="b"), LoadTargets((), ("b",))),
-        ([worker("a", READY), worker("b")], LoadWish("sim-a", worker_id="a"), LoadTargets(("a",), ())),
+        ([worker("a", queue=1), worker("b")], LoadRequest("sim-a"), LoadTargets((), ("b",))),
+        ([worker("a", READY, queue=9), worker("b")], LoadRequest("sim-a"), LoadTargets(("a",), ())),
+        ([worker("a", READY), worker("b", queue=3), worker("c", busy=1)], LoadRequest("sim-a", 2), LoadTargets(("a",), ("c",))),
+        ([worker("a", LOADING, queue=3), worker("b")], LoadRequest("sim-a"), LoadTargets((), ("a",))),
+        ([worker("a", READY), worker("b", PINNED)], LoadRequest("sim-a", is_pinned=True), LoadTargets(("b",), ())),
+        ([worker("a", READY)], LoadRequest("sim-a", is_pinned=True), LoadTargets((), ("a",))),
+        ([worker("a", used=900), worker("b", used=100)], LoadRequest("sim-a"), LoadTargets((), ("b",))),
+        ([worker("a", capacity=50), worker("b", queue=5)], LoadRequest("sim-a"), LoadTargets((), ("b",))),
+        ([worker("a", draining=True), worker("b", queue=5)], LoadRequest("sim-a"), LoadTargets((), ("b",))),
+        ([worker("a", READY), worker("b")], LoadRequest("sim-a", worker_id="b"), LoadTargets((), ("b",))),
+        ([worker("a", READY), worker("b")], LoadRequest("sim-a", worker_id="a"), LoadTargets(("a",), ())),
     ],
     ids=[
         "least-loaded",
@@ -67,33 +67,33 @@ def targets(
         "named-ready",
     ],
 )
-def test_the_workers_that_are_chosen(workers: list[WorkerState], wish: LoadWish, expected: LoadTargets) -> None:
+def test_the_workers_that_are_chosen(workers: list[WorkerState], wish: LoadRequest, expected: LoadTargets) -> None:
     assert targets(workers, wish) == expected
 
 
 def test_decisions_on_their_way_count_as_load() -> None:
-    assert targets([worker("a"), worker("b")], LoadWish("sim-a"), reserved={"a": 3, "b": 1}.__getitem__) == LoadTargets((), ("b",))
+    assert targets([worker("a"), worker("b")], LoadRequest("sim-a"), reserved={"a": 3, "b": 1}.__getitem__) == LoadTargets((), ("b",))
 
 
 def test_a_worker_without_a_stream_is_not_chosen() -> None:
-    assert targets([worker("a"), worker("b", queue=9)], LoadWish("sim-a"), streamless="a") == LoadTargets((), ("b",))
+    assert targets([worker("a"), worker("b", queue=9)], LoadRequest("sim-a"), streamless="a") == LoadTargets((), ("b",))
 
 
 def test_too_few_workers_are_an_error_that_counts_them() -> None:
     with pytest.raises(NoWorkers, match=r"wanted on 3 worker\(s\): 1 of 2 available worker\(s\) have it ready and 1 more can load it"):
-        targets([worker("a", READY), worker("b")], LoadWish("sim-a", 3))
+        targets([worker("a", READY), worker("b")], LoadRequest("sim-a", 3))
 
 
 def test_a_model_that_fits_nowhere_is_an_error_with_both_numbers() -> None:
     with pytest.raises(ModelTooLarge, match="takes 100 bytes and the memory budget is 60 bytes"):
-        targets([worker("a", capacity=50), worker("b", capacity=60)], LoadWish("sim-a"))
+        targets([worker("a", capacity=50), worker("b", capacity=60)], LoadRequest("sim-a"))
 
 
 def test_unknown_names_are_refused_with_the_nearest() -> None:
     with pytest.raises(UnknownModel, match="sim-a"):
-        targets([worker("worker-1")], LoadWish("sim-aa"))
+        targets([worker("worker-1")], LoadRequest("sim-aa"))
     with pytest.raises(UnknownWorker, match="worker-1"):
-        targets([worker("worker-1")], LoadWish("sim-a", worker_id="worker-2"))
+        targets([worker("worker-1")], LoadRequest("sim-a", worker_id="worker-2"))
 
 
 @pytest.mark.parametrize(
@@ -102,5 +102,5 @@ def test_unknown_names_are_refused_with_the_nearest() -> None:
 )
 def test_a_wish_cannot_be_made_invalid(fields: dict[str, object], field: str) -> None:
     with pytest.raises(InvalidField) as caught:
-        LoadWish(**{"model": "sim-a", **fields})  # type: ignore[arg-type]
+        LoadRequest(**{"model": "sim-a", **fields})  # type: ignore[arg-type]
     assert caught.value.field == field

@@ -12,16 +12,16 @@ from placement_cases import GB, MODELS, Case, timings, worker
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError, TenantLimit
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.dispatcher import Dispatcher
-from roost.placement.effects import Answered
-from roost.placement.facts import Reported
+from roost.placement.effects import AnswerEffect
+from roost.placement.inputs import Reported
+from roost.placement.queueing.dispatcher import Dispatcher
+from roost.placement.queueing.fairness import Shares, Tenant
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Shares, Tenant
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
 RESEARCH, SHOP = Tenant("research", 3.0), Tenant("shop", 1.0)
@@ -65,7 +65,7 @@ class Room:
 
     @staticmethod
     def _state(sequence: int, outcomes: tuple[DecisionOutcome, ...]) -> WorkerState:
-        models = {name: ModelStatus(name, Phase.READY, 6 * GB) for name in ("llama-7b", "phi-2")}
+        models = {name: ModelStatus(name, ModelPhase.READY, 6 * GB) for name in ("llama-7b", "phi-2")}
         return worker("w", models=models, timings=MEASURED, slots=1, sequence=sequence, outcomes=outcomes)
 
 
@@ -187,14 +187,14 @@ def test_a_tenants_request_whose_turn_has_not_come_is_told_to_wait_again(
     refusal: type[RoostError],
 ) -> None:
     """Told that there is no worker it would go to a worker's queue, ahead of every other tenant."""
-    decider = Decider(ClusterView(catalogue=MODELS), Terms("d", longest_wait_s=5.0), rng=random.Random(1))
+    decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("d", longest_wait_s=5.0), rng=random.Random(1))
     if is_served:
         busy = worker("w", "llama-7b", slots=1, busy_slots=1, queue_depth=1, timings=timings(llama_7b=(5.0, 100.0)))
         decider.hear(Reported(busy, is_streamed=True), 0.0)
     assert isinstance(decider.ask(PlacementRequest("r", "llama-7b", may_queue=True, tenant=tenant), 0.0), Ticket)
     decider.handle_timer(0.1)
     decider.handle_timer(5.0)
-    assert [type(effect.result) for effect in decider.effects() if isinstance(effect, Answered)] == [refusal]
+    assert [type(effect.result) for effect in decider.effects() if isinstance(effect, AnswerEffect)] == [refusal]
 
 
 def test_who_would_have_had_more_than_another_who_is_there_is_ahead() -> None:

@@ -8,11 +8,11 @@ from collections import Counter
 import pytest
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.placer import Placer
-from roost.placement.policies.policy import Choice, Waiting
+from roost.placement.policies.expected_wait.two_choices import FEW
+from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.request import PlacementRequest
-from roost.placement.two_choices import FEW
 
 
 def chosen(view: ClusterView, count: int) -> Counter[str]:
@@ -26,7 +26,7 @@ def view_of(*queues: int, ready: int = 10) -> ClusterView:
     """Workers with these queues; the first `ready` of them have the model."""
     view = ClusterView()
     for number, queue_depth in enumerate(queues):
-        models = {"a": ModelStatus("a", Phase.READY)} if number < ready else {}
+        models = {"a": ModelStatus("a", ModelPhase.READY)} if number < ready else {}
         view.apply(WorkerState(f"w{number}", models, queue_depth=queue_depth, epoch=1), 0.0, is_streamed=True)
     return view
 
@@ -92,7 +92,7 @@ def test_where_memory_is_too_small_for_all_models_they_share_the_free_places_and
 def test_a_load_under_way_is_joined_and_not_begun_elsewhere_at_the_expense_of_another_model() -> None:
     catalogue = tuple(CatalogueModel(name, "simulated", 10, load_time_s=5.0) for name in "abc")
     view = ClusterView(catalogue=catalogue)
-    for name, status in (("w0", ModelStatus("a", Phase.LOADING, 10, ready_in_s=5.0)), ("w1", ModelStatus("b", Phase.READY, 10))):
+    for name, status in (("w0", ModelStatus("a", ModelPhase.LOADING, 10, ready_in_s=5.0)), ("w1", ModelStatus("b", ModelPhase.READY, 10))):
         state = WorkerState(name, {status.name: status}, epoch=1, memory_capacity_bytes=10, memory_used_bytes=10, catalogue=catalogue)
         view.apply(state, 0.0, is_streamed=True)
     assert chosen(view, 50) == {"w0": 50}
@@ -101,18 +101,18 @@ def test_a_load_under_way_is_joined_and_not_begun_elsewhere_at_the_expense_of_an
 @pytest.mark.parametrize(
     ("waiting", "beside", "load_s", "fewest", "most"),
     [
-        pytest.param(Waiting(waited_s=1.0), "", 5.0, 40, 80, id="who has waited"),
-        pytest.param(Waiting(is_new=True), "", 5.0, 200, 200, id="a newcomer"),
-        pytest.param(Waiting(waited_s=1.0, is_due=True), "", 5.0, 200, 200, id="whose turn has come"),
-        pytest.param(Waiting(waited_s=1.0), "w0", 5.0, 200, 200, id="beside the worker"),
-        pytest.param(Waiting(waited_s=1.0), "", 0.1, 200, 200, id="a load as short as a look"),
+        pytest.param(QueueState(waited_s=1.0), "", 5.0, 40, 80, id="who has waited"),
+        pytest.param(QueueState(is_new=True), "", 5.0, 200, 200, id="a newcomer"),
+        pytest.param(QueueState(waited_s=1.0, is_due=True), "", 5.0, 200, 200, id="whose turn has come"),
+        pytest.param(QueueState(waited_s=1.0), "w0", 5.0, 200, 200, id="beside the worker"),
+        pytest.param(QueueState(waited_s=1.0), "", 0.1, 200, 200, id="a load as short as a look"),
     ],
 )
 def test_of_deciders_that_all_hear_of_one_place_in_memory_a_few_take_it_at_once(
-    waiting: Waiting, beside: str, load_s: float, fewest: int, most: int
+    waiting: QueueState, beside: str, load_s: float, fewest: int, most: int
 ) -> None:
     catalogue = tuple(CatalogueModel(name, "simulated", 10, load_time_s=load_s) for name in "ab")
-    view, models, rng = ClusterView(catalogue=catalogue), {"b": ModelStatus("b", Phase.READY, 10)}, random.Random(5)
+    view, models, rng = ClusterView(catalogue=catalogue), {"b": ModelStatus("b", ModelPhase.READY, 10)}, random.Random(5)
     state = WorkerState("w0", models, epoch=1, memory_capacity_bytes=10, memory_used_bytes=10, catalogue=catalogue)
     view.apply(state, 0.0, is_streamed=True)
     placers = [Placer(view, rng=rng, decider=str(number), is_view_shared=True, beside=beside) for number in range(200)]

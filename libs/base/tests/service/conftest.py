@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, cast
 import pytest
 from prometheus_client import CollectorRegistry
 
-from roost.service.channels import open_channel
-from roost.service.doors import Front
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.listeners import Front
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, SchedulerStub, add_SchedulerServicer_to_server
 
 if TYPE_CHECKING:

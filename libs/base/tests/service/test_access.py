@@ -18,19 +18,19 @@ from prometheus_client import CollectorRegistry
 
 import roost.v1
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.access.callers import Caller, authorization_in, caller, check_speaks_for, is_from_here, of_certificate, token_in
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import OPEN_TO_ALL, ROLES, Role, roles_for
-from roost.service.access.tokens import KnownTokens, line_for, new_token
-from roost.service.channels import open_channel
-from roost.service.doors import Front
+from roost.service.auth.bearer_token import BearerToken
+from roost.service.auth.callers import Caller, authorization_in, caller, check_speaks_for, is_from_here, of_certificate, token_in
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import OPEN_TO_ALL, ROLES, Role, roles_for
+from roost.service.auth.tokens import KnownTokens, line_for, new_token
+from roost.service.config_reload import LOOK_AGAIN_S
 from roost.service.errors import from_rpc_error
-from roost.service.logs import flush
-from roost.service.metrics import GrpcMetrics
-from roost.service.reread import LOOK_AGAIN_S
-from roost.service.server import ServiceBinding, rpc_server
-from roost.service.shown_token import ShownToken
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.listeners import Front
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.telemetry.logs import flush
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, messages_pb2
 
@@ -49,7 +49,7 @@ def methods() -> Iterator[str]:
 
 @pytest.mark.parametrize("method", sorted(set(methods())))
 def test_every_method_says_who_may_call_it(method: str) -> None:
-    assert method in ROLES, f"{method} has no row in roost.service.access.roles: nobody could call it"
+    assert method in ROLES, f"{method} has no row in roost.service.auth.roles: nobody could call it"
     assert Role.OPERATOR in ROLES[method]
 
 
@@ -148,7 +148,7 @@ def test_tokens_are_read_as_editors_write_them(tmp_path: Path, encoding: str) ->
     known.write_text(f"{line_for(token, Role.OPERATOR, 'ada')}\r\n", encoding)
     own.write_text(f"{token}\r\n", encoding)
     own.chmod(0o600)
-    ShownToken(own)(grpc.AuthMetadataContext(), shown := Shown())
+    BearerToken(own)(grpc.AuthMetadataContext(), shown := Shown())
     assert shown.headers == (("authorization", f"Bearer {token}"),)
     assert KnownTokens(known).caller(f"Bearer {token}") == Caller(Role.OPERATOR, "ada")
 
@@ -189,7 +189,7 @@ class Coordinator(coordinator_pb2_grpc.CoordinatorServicer):
 
 
 @asynccontextmanager
-async def serving(access: AccessTerms, tls: TlsFiles, front: Front) -> AsyncIterator[str]:
+async def serving(access: AccessConfig, tls: TlsFiles, front: Front) -> AsyncIterator[str]:
     binding = ServiceBinding(
         "roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(Coordinator(), server)
     )
@@ -230,7 +230,7 @@ async def test_a_certificate_opens_what_its_role_has_and_nothing_else(tmp_path: 
     for role in ("operator", "client", "worker"):
         identity_certificate(tmp_path, role, f"spiffe://roost/{role}/w1")
     identity_certificate(tmp_path, "stranger", "spiffe://elsewhere/operator/w1")
-    async with serving(AccessTerms(has_certificates=True), files_of(tmp_path, "server"), front) as address:
+    async with serving(AccessConfig(has_certificates=True), files_of(tmp_path, "server"), front) as address:
         assert await said(address, files_of(tmp_path, "operator")) == "yes"
         for name in ("client", "worker", "stranger"):
             assert await said(address, files_of(tmp_path, name)) == NotAllowed.reason
@@ -245,7 +245,7 @@ async def test_what_operators_do_and_what_is_refused_to_others_is_told_in_a_file
     for role in ("operator", "client"):
         identity_certificate(tmp_path, role, f"spiffe://roost/{role}/ada")
     file = tmp_path / "audit"
-    async with serving(AccessTerms(has_certificates=True, audit_log=file), files_of(tmp_path, "server"), front) as address:
+    async with serving(AccessConfig(has_certificates=True, audit_log=file), files_of(tmp_path, "server"), front) as address:
         assert await said(address, files_of(tmp_path, "operator")) == "yes"
         assert await said(address, files_of(tmp_path, "client")) == NotAllowed.reason
     flush(DEADLINE_S)
@@ -267,7 +267,7 @@ async def test_a_token_says_who_calls_where_no_certificate_is_asked_for(tmp_path
         (tmp_path / f"{name}.token").chmod(0o600)
     shown = TlsFiles(authority=tmp_path / "authority.pem")
     server = replace(files_of(tmp_path, "server"), authority=None)
-    async with serving(AccessTerms(tokens=file), server, front) as address:
+    async with serving(AccessConfig(tokens=file), server, front) as address:
         assert await said(address, replace(shown, token=tmp_path / "operator.token")) == "yes"
         assert await said(address, replace(shown, token=tmp_path / "client.token")) == NotAllowed.reason
         assert await said(address, replace(shown, token=tmp_path / "unknown.token")) == NotIdentified.reason

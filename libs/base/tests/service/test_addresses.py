@@ -7,8 +7,8 @@ import ipaddress
 import pytest
 
 from roost.cluster.errors import InvalidField
-from roost.service.addresses import is_every_address, plain_host, reachable_host
-from roost.service.codec import check_address
+from roost.service.codec.workers import check_address
+from roost.service.process.addresses import is_every_address, plain_host, reachable_host
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "0", "::", "[::]", "0:0:0:0:0:0:0:0", "::0", "0x0", "::ffff:0.0.0.0"])

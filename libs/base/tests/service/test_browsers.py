@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.access.browsers import Browser, BrowserGuard
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.http_guard import Browser, BrowserGuard
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
 
 
 @pytest.mark.parametrize(
@@ -26,8 +26,8 @@ from roost.service.access.tokens import line_for, new_token
     ],
 )
 def test_where_nobody_is_asked_who_they_are_this_machine_is_the_operators(browser: Browser, role: Role) -> None:
-    assert BrowserGuard(AccessTerms()).who(browser).role is role
-    assert BrowserGuard(AccessTerms(is_insecure=True)).who(browser).role is Role.OPERATOR
+    assert BrowserGuard(AccessConfig()).who(browser).role is role
+    assert BrowserGuard(AccessConfig(is_insecure=True)).who(browser).role is Role.OPERATOR
 
 
 def test_where_tokens_are_asked_for_one_must_be_shown_from_this_machine(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ def test_where_tokens_are_asked_for_one_must_be_shown_from_this_machine(tmp_path
     tokens = tmp_path / "tokens"
     tokens.write_text(line_for(token, Role.CLIENT, "ann") + "\n")
     tokens.chmod(0o600)
-    guard = BrowserGuard(AccessTerms(tokens=tokens))
+    guard = BrowserGuard(AccessConfig(tokens=tokens))
     here = Browser("127.0.0.1", "localhost:9100", f"Bearer {token}")
     assert guard.who(here)[:2] == (Role.CLIENT, "ann")
     for wrong in ("", "Bearer roost-nobody's"):
@@ -47,14 +47,14 @@ def test_where_tokens_are_asked_for_one_must_be_shown_from_this_machine(tmp_path
 
 def test_where_only_certificates_tell_who_calls_no_browser_is_anybody() -> None:
     with pytest.raises(NotAllowed, match="--tokens"):
-        BrowserGuard(AccessTerms(has_certificates=True)).who(Browser("127.0.0.1", "localhost"))
+        BrowserGuard(AccessConfig(has_certificates=True)).who(Browser("127.0.0.1", "localhost"))
 
 
 def test_over_tls_a_browser_is_who_its_token_or_certificate_says_wherever_it_is(tmp_path: Path) -> None:
     token, tokens = new_token(), tmp_path / "tokens"
     tokens.write_text(line_for(token, Role.OPERATOR, "ada") + "\n")
     tokens.chmod(0o600)
-    guard = BrowserGuard(AccessTerms(has_certificates=True, tokens=tokens))
+    guard = BrowserGuard(AccessConfig(has_certificates=True, tokens=tokens))
     elsewhere = Browser("203.0.113.7", "gpu-1:9100", is_secure=True)
     assert guard.who(elsewhere._replace(authorization=f"Bearer {token}"))[:2] == (Role.OPERATOR, "ada")
     assert guard.who(elsewhere._replace(names=(b"gpu-2", b"spiffe://roost/worker/w2")))[:2] == (Role.WORKER, "w2")

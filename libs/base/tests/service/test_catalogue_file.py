@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from roost.placement.facts import Catalogued
-from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueFile, Changes, read_catalogue, shown
-from roost.service.logs import get_logger
-from roost.service.scheduler.cataloguing import DeciderCatalogue
-from roost.service.startup import CannotStart
+from roost.placement.inputs import CatalogueChanged
+from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueChanges, CatalogueFile, read_catalogue, shown
+from roost.service.process.startup import CannotStart
+from roost.service.scheduler.catalogue import SchedulerCatalogue
+from roost.service.telemetry.logs import get_logger
 
 
 def entry(name: str, size: str = "40MB") -> str:
@@ -85,12 +85,12 @@ def test_a_changed_file_is_compared_by_name(tmp_path: Path) -> None:
     file = CatalogueFile(path, "X")
     path.write_text(entry("b", "41MB") + entry("c") + entry("d"))
     found, changes = file.read()
-    assert changes == Changes(added=("d",), removed=("a",), changed=("b",))
+    assert changes == CatalogueChanges(added=("d",), removed=("a",), changed=("b",))
     assert len(file.catalogue) == 3
     file.take_over(found, keep=["a", "never-there"])
     assert list(file.catalogue.names) == ["a", "b", "c", "d"]
     assert file.catalogue.get("b").size_bytes == 41_000_000
-    assert file.read()[1] == Changes(removed=("a",))
+    assert file.read()[1] == CatalogueChanges(removed=("a",))
     assert not CatalogueFile(path, "X").read()[1]
 
 
@@ -100,7 +100,7 @@ def test_what_is_quantized_from_a_changed_entry_has_changed(tmp_path: Path) -> N
     path.write_text(f'{small}[models.large]\nsource = "path:/a.gguf"\n')
     file = CatalogueFile(path, "X")
     path.write_text(f'{small}[models.large]\nsource = "path:/b.gguf"\n')
-    assert file.read()[1] == Changes(changed=("large", "small"))
+    assert file.read()[1] == CatalogueChanges(changed=("large", "small"))
 
 
 def test_a_file_that_is_still_being_written_is_left_alone(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_file_that_is_still_being_written_is_left_alone(tmp_path: Path) -> Non
     assert not file.is_changed()
     path.write_text(entry("a") + entry("b", "50MB"))
     assert [file.is_changed(), file.is_changed()] == [False, True]
-    assert file.read()[1] == Changes(changed=("b",))
+    assert file.read()[1] == CatalogueChanges(changed=("b",))
     assert not file.is_changed()
 
 
@@ -150,9 +150,9 @@ def test_many_names_are_shown_in_part() -> None:
 
 async def test_a_decider_is_told_when_the_hours_begin_at_which_a_model_is_kept(tmp_path: Path) -> None:
     path, now = tmp_path / "models.toml", [0.0]
-    heard: list[Catalogued] = []
+    heard: list[CatalogueChanged] = []
     path.write_text(entry("a") + 'min_copies = 2\nkeep_warm = ["* 1-2 * * *"]\n')
-    catalogue = DeciderCatalogue(path, "X", log=get_logger(), wall=lambda: now[0])
+    catalogue = SchedulerCatalogue(path, "X", log=get_logger(), wall=lambda: now[0])
     catalogue.hear = heard.append
     for hour in (0, 1, 2, 3):
         now[0] = hour * 3600.0

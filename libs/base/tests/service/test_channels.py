@@ -8,10 +8,10 @@ import grpc
 import pytest
 from prometheus_client import CollectorRegistry
 
-from roost.service.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, RETRIES, keepalive_options, open_channel
-from roost.service.doors import SERVER_OPTIONS
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import rpc_server
+from roost.service.rpc.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, RETRIES, keepalive_options, open_channel
+from roost.service.rpc.listeners import SERVER_OPTIONS
+from roost.service.rpc.server import rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"

@@ -20,20 +20,20 @@ from roost.cluster.worker_state import (
     CacheResult,
     CatalogueModel,
     DecisionOutcome,
-    Failing,
     GpuSource,
+    ModelFailure,
+    ModelPhase,
     ModelStatus,
     ModelTiming,
-    Phase,
     WorkerState,
 )
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.placer import Placer
+from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Tenant
-from roost.service.codec import catalogue_from_wire, catalogue_to_wire, state_from_wire, state_to_wire
-from roost.service.decision_codec import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
-from roost.service.scheduler.knowledge import Knowledge
+from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
+from roost.service.codec.workers import catalogue_from_wire, catalogue_to_wire, state_from_wire, state_to_wire
+from roost.service.scheduler.knowledge import SchedulerState
 from roost.service.scheduler.state_codec import cluster_state_to_wire
 from roost.v1 import scheduler_pb2, state_pb2
 
@@ -43,13 +43,13 @@ SECONDS = st.floats(0, LONGEST_S)
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 MODEL_NAMES = st.text(st.characters(exclude_categories=["Cs"]).filter(str.isprintable), min_size=1, max_size=128)
 WORKER_NAMES = st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True)
-MODELS = st.builds(ModelStatus, MODEL_NAMES, st.sampled_from(Phase), UINT64, UINT32, UINT32, SECONDS, st.booleans(), UINT32)
+MODELS = st.builds(ModelStatus, MODEL_NAMES, st.sampled_from(ModelPhase), UINT64, UINT32, UINT32, SECONDS, st.booleans(), UINT32)
 CATALOGUES = st.lists(
     st.builds(CatalogueModel, MODEL_NAMES, st.text("abc", max_size=64), UINT64, st.booleans(), UINT32, SECONDS),
     max_size=4,
     unique_by=lambda model: model.name,
 ).map(lambda models: tuple(sorted(models, key=lambda model: model.name)))
-FAILING = st.builds(Failing, UINT32, UINT32, st.text(max_size=MAX_WHY))
+FAILING = st.builds(ModelFailure, UINT32, UINT32, st.text(max_size=MAX_WHY))
 OUTCOMES = st.builds(DecisionOutcome, st.text("abc-1", min_size=1, max_size=128), st.sampled_from(CacheResult))
 
 
@@ -150,7 +150,7 @@ def test_the_five_seed_fields_are_enough() -> None:
     state = state_from_wire(report(loaded_models=["b", "a"], queue_depth=2, gpu_utilization=0.5, timestamp=1.5))
     assert state == WorkerState(
         "w",
-        models=MappingProxyType({name: ModelStatus(name, Phase.READY) for name in ("a", "b")}),
+        models=MappingProxyType({name: ModelStatus(name, ModelPhase.READY) for name in ("a", "b")}),
         queue_depth=2,
         gpu_utilization=0.5,
         timestamp=1.5,
@@ -246,14 +246,14 @@ def cluster(order: list[str]) -> tuple[ClusterView, Placer]:
     view = ClusterView(catalogue=[CatalogueModel("absent", "simulated", 7)])
     placer = Placer(view, "weighted-score", rng=random.Random(1), decider="c")
     for name in order:
-        models = {model: ModelStatus(model, Phase.READY, 5) for model in ("warm", f"only-on-{name}")}
+        models = {model: ModelStatus(model, ModelPhase.READY, 5) for model in ("warm", f"only-on-{name}")}
         view.apply(WorkerState(name, models=models, queue_depth=2, gpu_utilization=0.5, slots=4), 10.0, is_streamed=True)
     return view, placer
 
 
 def test_the_cluster_is_told_in_order_whatever_order_it_came_in() -> None:
     answers = [
-        cluster_state_to_wire(Knowledge(*cluster(order), 11.5, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
+        cluster_state_to_wire(SchedulerState(*cluster(order), 11.5, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
         for order in (["b", "a"], ["a", "b"])
     ]
     assert answers[0].SerializeToString(deterministic=True) == answers[1].SerializeToString(deterministic=True)
@@ -270,7 +270,7 @@ def test_the_cluster_counts_what_was_decided() -> None:
     view, placer = cluster(["a"])
     placer.decide(PlacementRequest("r1", "warm"), 10.0)
     placer.decide(PlacementRequest("r2", "absent"), 10.0)
-    state = cluster_state_to_wire(Knowledge(view, placer, 10.0, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
+    state = cluster_state_to_wire(SchedulerState(view, placer, 10.0, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
     assert (state.total_requests, state.cache_hits, state.cold_starts, state.cache_hit_rate) == (2, 1, 1, 0.5)
     assert state.workers[0].reservations == 2
 
@@ -279,12 +279,12 @@ def test_where_sidecars_decide_too_the_cluster_counts_what_workers_took() -> Non
     view, placer = cluster(["a", "b"])
     for name, hits in (("a", 3), ("b", 4)):
         view.apply(replace(view.entry(name).state, sequence=1, epoch=1, cache=CacheCounters(hits, cold_starts=1)), 11.0, is_streamed=True)
-    state = cluster_state_to_wire(Knowledge(view, placer, 11.0, is_alone=False), scheduler_pb2.PLANE_CENTRAL)
+    state = cluster_state_to_wire(SchedulerState(view, placer, 11.0, is_alone=False), scheduler_pb2.PLANE_CENTRAL)
     assert (state.total_requests, state.cache_hits, state.cold_starts) == (9, 7, 2)
 
 
 def test_an_empty_cluster_is_told_as_such() -> None:
     view = ClusterView()
-    known = Knowledge(view, Placer(view, rng=random.Random(1), decider="c"), 0.0, is_alone=True)
+    known = SchedulerState(view, Placer(view, rng=random.Random(1), decider="c"), 0.0, is_alone=True)
     state = cluster_state_to_wire(known, scheduler_pb2.PLANE_CENTRAL)
     assert (len(state.workers), len(state.models), state.cache_hit_rate, state.active_workers) == (0, 0, 0.0, 0)

@@ -21,14 +21,14 @@ from prometheus_client import CollectorRegistry
 
 import roost.v1
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import ROLES, Role
-from roost.service.access.tokens import line_for, new_token
-from roost.service.channels import open_channel
-from roost.service.doors import Front
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import ROLES, Role
+from roost.service.auth.tokens import line_for, new_token
 from roost.service.errors import from_rpc_error
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import ServiceBinding, rpc_server
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.listeners import Front
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
 
 DEADLINE_S = 30.0
@@ -75,7 +75,7 @@ def binding(service: ServiceDescriptor) -> ServiceBinding:
 
 
 @asynccontextmanager
-async def serving(access: AccessTerms, tls: TlsFiles, front: Front) -> AsyncIterator[str]:
+async def serving(access: AccessConfig, tls: TlsFiles, front: Front) -> AsyncIterator[str]:
     bindings, metrics = (
         [binding(service) for service in {each.full_name: each for each in services()}.values()],
         GrpcMetrics(CollectorRegistry()),
@@ -118,7 +118,7 @@ def certificates(tmp_path: Path) -> Path:
 
 @NEEDS_OPENSSL
 async def test_a_certificate_opens_the_methods_of_its_role_and_no_other(certificates: Path, front: Front) -> None:
-    async with serving(AccessTerms(has_certificates=True), files_of(certificates, "server"), front) as address:
+    async with serving(AccessConfig(has_certificates=True), files_of(certificates, "server"), front) as address:
         for role in Role:
             assert await answers(address, files_of(certificates, f"a-{role.value}")) == expected(role), role
         assert await answers(address, files_of(certificates, "stranger")) == expected(Role.CLIENT)
@@ -136,7 +136,7 @@ async def test_a_token_opens_the_methods_of_its_role_and_no_other(certificates: 
     def showing(name: str, token: str) -> TlsFiles:
         return replace(shown, token=_secret(certificates / name, token))
 
-    async with serving(AccessTerms(tokens=tokens), replace(files_of(certificates, "server"), authority=None), front) as address:
+    async with serving(AccessConfig(tokens=tokens), replace(files_of(certificates, "server"), authority=None), front) as address:
         for role, token in secrets.items():
             assert await answers(address, showing(role.value, token)) == expected(role), role
         for nobody in (shown, showing("unknown", new_token())):

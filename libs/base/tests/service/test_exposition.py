@@ -14,11 +14,11 @@ import pytest
 from certificates import NEEDS_OPENSSL, files_of, identity_certificate, make_certificates
 from prometheus_client import CollectorRegistry, Counter
 
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import Role
-from roost.service.access.tokens import line_for, new_token
-from roost.service.exposition import MetricsDoor, serve_metrics
-from roost.service.startup import PortTaken
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
+from roost.service.process.startup import PortTaken
+from roost.service.telemetry.exposition import MetricsEndpoint, serve_metrics
 
 
 def fetch(port: int) -> str:
@@ -29,7 +29,7 @@ def fetch(port: int) -> str:
 def test_whether_metrics_are_there_can_be_asked_without_reading_them(registry: CollectorRegistry) -> None:
     Counter("roost_test_total", "For the test.", registry=registry).inc(3)
     with (
-        serve_metrics(registry, MetricsDoor("127.0.0.1")) as exposition,
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition,
         closing(HTTPConnection("127.0.0.1", exposition.port, timeout=5)) as client,
     ):
         client.request("HEAD", "/metrics")
@@ -40,7 +40,7 @@ def test_whether_metrics_are_there_can_be_asked_without_reading_them(registry: C
 
 async def test_metrics_are_served_while_the_event_loop_is_busy(registry: CollectorRegistry) -> None:
     Counter("roost_test_total", "For the test.", registry=registry).inc(3)
-    with serve_metrics(registry, MetricsDoor("127.0.0.1")) as exposition:
+    with serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition:
         text = fetch(exposition.port)  # blocks the loop: the answer must come from another thread
     assert "roost_test_total 3.0" in text
     with pytest.raises(OSError, match="refused"):
@@ -49,9 +49,9 @@ async def test_metrics_are_served_while_the_event_loop_is_busy(registry: Collect
 
 def test_a_taken_metrics_port_is_an_error_that_names_the_flag(registry: CollectorRegistry) -> None:
     with (
-        serve_metrics(registry, MetricsDoor("127.0.0.1")) as first,
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as first,
         pytest.raises(PortTaken) as caught,
-        serve_metrics(registry, MetricsDoor("127.0.0.1", first.port)),
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1", first.port)),
     ):
         pass
     assert f"127.0.0.1:{first.port}" in str(caught.value)
@@ -60,19 +60,19 @@ def test_a_taken_metrics_port_is_an_error_that_names_the_flag(registry: Collecto
 
 def test_of_several_ports_the_first_free_one_is_taken(registry: CollectorRegistry) -> None:
     with (
-        serve_metrics(registry, MetricsDoor("127.0.0.1")) as first,
-        serve_metrics(registry, MetricsDoor("127.0.0.1", first.port, ports=10)) as second,
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as first,
+        serve_metrics(registry, MetricsEndpoint("127.0.0.1", first.port, ports=10)) as second,
     ):
         assert first.port < second.port < first.port + 10
 
 
 def test_an_idle_connection_does_not_keep_others_waiting(registry: CollectorRegistry) -> None:
-    with serve_metrics(registry, MetricsDoor("127.0.0.1")) as exposition, socket.create_connection(("127.0.0.1", exposition.port)):
+    with serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition, socket.create_connection(("127.0.0.1", exposition.port)):
         fetch(exposition.port)
 
 
 def test_who_leaves_before_asking_is_no_error(registry: CollectorRegistry, capfd: pytest.CaptureFixture[str]) -> None:
-    with serve_metrics(registry, MetricsDoor("127.0.0.1")) as exposition:
+    with serve_metrics(registry, MetricsEndpoint("127.0.0.1")) as exposition:
         for _ in range(20):
             with socket.create_connection(("127.0.0.1", exposition.port)) as leaving:
                 leaving.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # by a reset, as many checks of ports do
@@ -100,7 +100,7 @@ def test_over_tls_metrics_are_told_to_those_who_say_who_they_are(registry: Colle
     tokens.write_text(line_for(token, Role.CLIENT, "prometheus"))
     tokens.chmod(0o600)
     Counter("roost_test_total", "For the test.", registry=registry).inc(3)
-    door = MetricsDoor("127.0.0.1", tls=files_of(tmp_path, "server"), access=AccessTerms(has_certificates=True, tokens=tokens))
+    door = MetricsEndpoint("127.0.0.1", tls=files_of(tmp_path, "server"), access=AccessConfig(has_certificates=True, tokens=tokens))
     with serve_metrics(registry, door) as exposition, socket.create_connection(("127.0.0.1", exposition.port)):  # which never shakes hands
         for status, told in (asked(exposition.port, tmp_path, token), asked(exposition.port, tmp_path, shows="prometheus")):
             assert (status, b"roost_test_total 3.0" in told) == (200, True)
@@ -113,5 +113,5 @@ def test_over_tls_metrics_are_told_to_those_who_say_who_they_are(registry: Colle
 @NEEDS_OPENSSL
 def test_over_tls_metrics_are_told_to_all_where_nobody_is_asked_for_a_name(registry: CollectorRegistry, tmp_path: Path) -> None:
     make_certificates(tmp_path)
-    with serve_metrics(registry, MetricsDoor("127.0.0.1", tls=files_of(tmp_path, "server"))) as exposition:
+    with serve_metrics(registry, MetricsEndpoint("127.0.0.1", tls=files_of(tmp_path, "server"))) as exposition:
         assert asked(exposition.port, tmp_path)[0] == 200

@@ -19,15 +19,15 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.errors import InvalidField
-from roost.service.access.guard import AccessTerms
-from roost.service.channels import open_channel
-from roost.service.doors import Front
-from roost.service.incoming import Incoming
-from roost.service.metrics import GrpcMetrics
-from roost.service.open_files import allow_many
-from roost.service.prompt import prompt
-from roost.service.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.streams import Rest, open_poster
+from roost.service.auth.guard import AccessConfig
+from roost.service.process.open_files import allow_many
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.eager import prompt
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.listeners import Front
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.rpc.streams import Rest, open_poster
+from roost.service.telemetry.metrics import GrpcMetrics
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Unary = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
@@ -143,7 +143,7 @@ def run(front: Front, subject: Subject) -> Run:
     @asynccontextmanager
     async def running() -> AsyncIterator[tuple[grpc.aio.Channel, RpcServer]]:
         binding, metrics = ServiceBinding(NAME, subject.add, bulky=("ModelReady",)), GrpcMetrics(CollectorRegistry())
-        access = AccessTerms()
+        access = AccessConfig()
         async with (
             rpc_server(host="127.0.0.1", port=0, services=[binding], metrics=metrics, access=access, front=front) as server,
             open_channel(f"127.0.0.1:{server.port}", has_retries=False) as channel,
@@ -220,7 +220,7 @@ async def test_a_method_whose_requests_are_bulky_is_called_as_any_other(run: Run
 async def test_who_takes_no_prompts_is_sent_nothing_as_long_as_one(front: Front, subject: Subject) -> None:
     binding, metrics = ServiceBinding(NAME, subject.add), GrpcMetrics(CollectorRegistry())
     async with (
-        rpc_server(host="127.0.0.1", port=0, services=[binding], metrics=metrics, access=AccessTerms(), front=front) as server,
+        rpc_server(host="127.0.0.1", port=0, services=[binding], metrics=metrics, access=AccessConfig(), front=front) as server,
         open_channel(f"127.0.0.1:{server.port}", has_retries=False) as channel,
     ):
         report = b"r" * (2 << 20)

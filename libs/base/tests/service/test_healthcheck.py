@@ -16,7 +16,7 @@ from patience import HANGS_S
 from roost.service.health_call import check_health
 from roost.service.health_probe import is_serving
 from roost.service.healthcheck import DEADLINE_S, main
-from roost.service.server_tls import server_credentials
+from roost.service.rpc.server_tls import server_credentials
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING

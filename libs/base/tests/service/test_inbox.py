@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from roost.service.front.inbox import IN_A_ROW, Inbox
-from roost.service.front.messages import MessageReader, framed
-from roost.service.reception import ReceptionGate
+from roost.service.rpc.h2.inbox import IN_A_ROW, Inbox
+from roost.service.rpc.h2.messages import MessageReader, framed
+from roost.service.rpc.receive_limit import ReceiveLimiter
 
 
 async def test_who_has_many_messages_at_hand_lets_others_have_their_turn() -> None:
-    inbox, read, seen = Inbox(MessageReader(100), ReceptionGate(), lambda _: None), list[bytes](), list[int]()
+    inbox, read, seen = Inbox(MessageReader(100), ReceiveLimiter(), lambda _: None), list[bytes](), list[int]()
     sent = [b"%d" % number for number in range(3 * IN_A_ROW)]
     inbox.feed(b"".join(map(framed, sent)))
     inbox.complete()

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import structlog
 
-from roost.service import logs
-from roost.service.log_sink import MAX_WAITING_LINES, LogSink
+from roost.service.telemetry import logs
+from roost.service.telemetry.log_sink import MAX_WAITING_LINES, LogSink
 
 
 @pytest.fixture(autouse=True)

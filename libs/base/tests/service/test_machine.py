@@ -2,7 +2,7 @@
 
 import pytest
 
-from roost.service.machine import machine_memory_bytes
+from roost.service.process.memory_limit import machine_memory_bytes
 
 LIMIT = 50_000_000
 V2 = "30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw"

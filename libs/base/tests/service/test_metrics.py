@@ -6,7 +6,7 @@ import gc
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from roost.service.metrics import ServiceMetrics
+from roost.service.telemetry.metrics import ServiceMetrics
 
 
 def test_the_exposition_holds_what_every_service_has(registry: CollectorRegistry) -> None:

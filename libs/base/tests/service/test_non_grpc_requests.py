@@ -6,8 +6,8 @@ import ngh2
 import pytest
 from patience import HANGS_S
 
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import rpc_server
+from roost.service.rpc.server import rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 
 CHECK = b"/grpc.health.v1.Health/Check"
 

@@ -13,8 +13,8 @@ import pytest
 PROGRAM = """
 import asyncio
 from roost.service import logs
-from roost.service.process import freeze_after_start, reloading, run
-from roost.service.startup import PortTaken
+from roost.service.process.lifecycle import freeze_after_start, reloading, run
+from roost.service.process.startup import PortTaken
 
 async def broken():
     raise KeyError("why")
@@ -123,7 +123,7 @@ def test_what_large_requests_took_goes_back_to_the_machine() -> None:
     program = """
 import re
 from pathlib import Path
-from roost.service.process import give_back_large_blocks
+from roost.service.process.lifecycle import give_back_large_blocks
 
 def resident_mb():
     return int(re.search(r"VmRSS:\\s+(\\d+)", Path("/proc/self/status").read_text())[1]) / 1000

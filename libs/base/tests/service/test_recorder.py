@@ -15,17 +15,17 @@ import pytest
 import structlog
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.facts import Reported
-from roost.placement.recording.reading import Reader
+from roost.placement.inputs import Reported
+from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import Verified, verify
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.service.logs import get_logger
-from roost.service.scheduler.recorder import Recorder, RecordingTap, recording
+from roost.service.process.startup import CannotStart
+from roost.service.scheduler.recorder import Recorder, RecordingObserver, recording
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.startup import CannotStart
+from roost.service.telemetry.logs import get_logger
 
 CATALOGUE = tuple(CatalogueModel(f"sim-{number}", "simulated", 1) for number in range(5))
 
@@ -49,8 +49,8 @@ class Told:
 class Cluster:
     """A recorded decider of three workers."""
 
-    def __init__(self, tap: RecordingTap) -> None:
-        self.decider = Decider(ClusterView(catalogue=CATALOGUE), Terms("d"), rng=random.Random())
+    def __init__(self, tap: RecordingObserver) -> None:
+        self.decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("d"), rng=random.Random())
         tap.begin(self.decider)
         self._now = 0.0
         self._shell = DeciderShell(self.decider, clock=lambda: self._now, taps=[tap])
@@ -59,7 +59,7 @@ class Cluster:
     def go_on(self, steps: int) -> None:
         for _ in range(steps):
             number = next(self._sequences)
-            models = {"sim-0": ModelStatus("sim-0", Phase.READY, 1, in_flight=number % 3)}
+            models = {"sim-0": ModelStatus("sim-0", ModelPhase.READY, 1, in_flight=number % 3)}
             state = WorkerState(f"worker-{number % 3}", models, epoch=1, sequence=number, address="127.0.0.1:8001")
             self._now = number / 100
             self._shell.hear(Reported(state, is_streamed=True))
@@ -68,11 +68,11 @@ class Cluster:
 
 def verified(path: Path) -> Verified:
     with path.open() as lines:
-        return verify(Reader().read(lines), random.Random)
+        return verify(RecordingReader().read(lines), random.Random)
 
 
-def tap_of(recorder: Recorder) -> RecordingTap:
-    return RecordingTap(recorder, plane="central", wall_offset_s=0.0)
+def tap_of(recorder: Recorder) -> RecordingObserver:
+    return RecordingObserver(recorder, plane="central", wall_offset_s=0.0)
 
 
 def test_everything_taken_is_written_by_the_end(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_more_than_can_wait_ends_the_recording_with_one_line_and_deciding_goes_o
     assert [line["event"] for line in logged] == ["recording_stopped"]
     assert "20 events waited" in logged[0]["why"]
     assert not told.is_on
-    reader = Reader()
+    reader = RecordingReader()
     with (tmp_path / "file").open() as lines:
         result = verify(reader.read(lines), random.Random)
     assert result.difference is None

@@ -9,22 +9,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.worker_state import CatalogueModel, Changes, ModelStatus, ModelTiming, Phase, WorkerState
-from roost.service.codec import state_from_wire, state_to_wire
-from roost.service.report_changes import CatalogueParts, ReportReader, changes_to_wire
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
+from roost.service.codec.report_deltas import CatalogueParts, ReportReader, changes_to_wire
+from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.v1 import messages_pb2
 
 NAMES = st.sampled_from("abcdef")
 STATUSES = st.builds(
     lambda phase, size_bytes, is_pinned: ModelStatus("?", phase, size_bytes, is_pinned=is_pinned),
-    st.sampled_from(Phase),
+    st.sampled_from(ModelPhase),
     st.integers(0, 100),
     st.booleans(),
 )
 TIMINGS = st.builds(ModelTiming, st.floats(0, 9), st.floats(0, 9))
 STEPS = st.tuples(st.dictionaries(NAMES, st.none() | STATUSES, max_size=3), st.dictionaries(NAMES, st.none() | TIMINGS, max_size=2), NAMES)
 FIRST = WorkerState("w", epoch=3, sequence=1, slots=2, catalogue=(CatalogueModel("a", "simulated", 1),))
-CHANGED = replace(FIRST, sequence=2, models={"a": ModelStatus("a", Phase.READY, 5, is_pinned=True)}, catalogue=None)
+CHANGED = replace(FIRST, sequence=2, models={"a": ModelStatus("a", ModelPhase.READY, 5, is_pinned=True)}, catalogue=None)
 
 
 def test_a_catalogue_that_is_too_large_for_one_message_comes_with_several_reports() -> None:
@@ -53,7 +53,7 @@ def following(before: WorkerState, models: dict[str, ModelStatus | None], timing
     now_models = {name: status for name, status in {**before.models, **named}.items() if status is not None}
     now_timings = {name: timing for name, timing in {**before.timings, **timings}.items() if timing is not None}
     pinned = sum(status.size_bytes for status in now_models.values() if status.is_pinned)
-    changes = Changes(before.sequence, tuple({*named, also}), tuple({*timings, also}), now_models, now_timings, pinned)
+    changes = ReportDelta(before.sequence, tuple({*named, also}), tuple({*timings, also}), now_models, now_timings, pinned)
     return replace(
         before,
         sequence=before.sequence + 1,
@@ -85,9 +85,11 @@ def test_the_reader_of_a_stream_knows_what_a_full_report_would_tell(steps: list[
 
 
 def test_a_report_of_changes_lists_what_changed_and_nothing_else() -> None:
-    many = {f"m-{number}": ModelStatus(f"m-{number}", Phase.READY, 1) for number in range(100)}
+    many = {f"m-{number}": ModelStatus(f"m-{number}", ModelPhase.READY, 1) for number in range(100)}
     before = replace(FIRST, models=many, timings=dict.fromkeys(many, ModelTiming(1.0, 2.0)))
-    wire = changes_to_wire(following(before, {"m-7": None, "m-8": ModelStatus("?", Phase.READY, 1, in_flight=1)}, {"m-9": None}, "m-10"))
+    wire = changes_to_wire(
+        following(before, {"m-7": None, "m-8": ModelStatus("?", ModelPhase.READY, 1, in_flight=1)}, {"m-9": None}, "m-10")
+    )
     assert (wire.base_sequence, [model.name for model in wire.models], list(wire.removed_models)) == (1, ["m-10", "m-8"], ["m-7"])
     assert ([timing.name for timing in wire.timings], list(wire.removed_timings)) == (["m-10"], ["m-9"])
     assert not wire.loaded_models
@@ -95,7 +97,7 @@ def test_a_report_of_changes_lists_what_changed_and_nothing_else() -> None:
 
 def test_what_follows_no_report_is_told_in_full() -> None:
     assert changes_to_wire(CHANGED) == state_to_wire(CHANGED)
-    stale = replace(following(FIRST, {}, {}, "a"), models={"b": ModelStatus("b", Phase.READY)})
+    stale = replace(following(FIRST, {}, {}, "a"), models={"b": ModelStatus("b", ModelPhase.READY)})
     assert changes_to_wire(stale) == state_to_wire(stale), "its changes are those of other models"
 
 

@@ -15,11 +15,11 @@ from grpc_status import rpc_status
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.errors import InvalidField, NoWorkers, UnknownModel, UnknownRequest
-from roost.service.channels import open_channel
 from roost.service.errors import from_rpc_error
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import RpcServer, rpc_server
-from roost.service.startup import PortTaken
+from roost.service.process.startup import PortTaken
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.server import RpcServer, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.v1 import scheduler_pb2
 from roost.v1.scheduler_pb2_grpc import SchedulerServicer, SchedulerStub
 

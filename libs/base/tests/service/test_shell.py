@@ -10,16 +10,16 @@ import pytest
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, NoWorkers, RoostError, ServerStopping
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered, Effect, Errand
-from roost.placement.facts import Fact, Reported, Stopping
+from roost.placement.effects import AnswerEffect, Effect, Errand
+from roost.placement.inputs import Fact, Reported, Stopping
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
+from roost.service.scheduler.observers import Observer
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.taps import Tap
 
 CATALOGUE = (CatalogueModel("sim-a", "simulated", 1), CatalogueModel("sim-b", "simulated", 1, load_time_s=4.0))
 
@@ -28,7 +28,7 @@ def request(request_id: str, model: str = "sim-a", *, priority: int = 0, deadlin
     return PlacementRequest(request_id, model, priority=priority, deadline_s=deadline_s, may_queue=True)
 
 
-class Told(Tap):
+class Told(Observer):
     """What passed, in order."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Told(Tap):
         self.rang_times = 0
 
     def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
-        self.all += [type(fact).__name__, *(each.ticket.request.request_id for each in effects if isinstance(each, Answered))]
+        self.all += [type(fact).__name__, *(each.ticket.request.request_id for each in effects if isinstance(each, AnswerEffect))]
 
     def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
         self.all.append(f"{request.request_id}: {type(answer).__name__}")
@@ -52,7 +52,7 @@ class World:
     """A shell over a cluster of one worker, which drains until `open` is called."""
 
     def __init__(self, *, capacity: int = 10, policy: str = "weighted-score", longest_wait_s: float = 30.0) -> None:
-        terms = Terms("d", policy, can_tell=True, capacity=capacity, longest_wait_s=longest_wait_s)
+        terms = SchedulerConfig("d", policy, can_tell=True, capacity=capacity, longest_wait_s=longest_wait_s)
         self.told = Told()
         self.loads: list[Errand] = []
         self.now = 100.0
@@ -61,7 +61,7 @@ class World:
         self.report(is_draining=True)
 
     def report(self, node_id: str = "worker-1", *, can_load: tuple[str, ...] = ("sim-a", "sim-b"), **fields: object) -> None:
-        ready = {"sim-a": ModelStatus("sim-a", Phase.READY, 1)} if "sim-a" in can_load else {}
+        ready = {"sim-a": ModelStatus("sim-a", ModelPhase.READY, 1)} if "sim-a" in can_load else {}
         state = WorkerState(
             node_id,
             **{"models": ready, "catalogue": tuple(model for model in CATALOGUE if model.name in can_load)} | fields,  # type: ignore[arg-type]
@@ -174,7 +174,7 @@ async def test_who_waits_when_the_process_stops_is_refused_and_so_is_who_would_h
 
 async def test_the_decider_is_woken_when_it_wants_to_be_though_nothing_is_heard() -> None:
     world = World(policy="expected-wait")
-    busy = {"sim-a": ModelStatus("sim-a", Phase.READY, 1, in_flight=1)}
+    busy = {"sim-a": ModelStatus("sim-a", ModelPhase.READY, 1, in_flight=1)}
     world.report(models=busy, busy_slots=1, queue_depth=1, timings={"sim-a": ModelTiming(0.3, 1.0)}, epoch=1, sequence=1)
     [task] = await world.ask(request("r"))
     async with asyncio.timeout(5.0):
@@ -187,7 +187,7 @@ async def test_the_decider_is_woken_when_it_wants_to_be_though_nothing_is_heard(
 async def test_a_load_that_is_wanted_is_begun() -> None:
     world = World(policy="expected-wait")
     timings = {"sim-a": ModelTiming(1.0, 2.0)}
-    busy = {"sim-a": ModelStatus("sim-a", Phase.READY, 1, in_flight=1, queued=20)}
+    busy = {"sim-a": ModelStatus("sim-a", ModelPhase.READY, 1, in_flight=1, queued=20)}
     world.report(models=busy, busy_slots=1, queue_depth=20, timings=timings, epoch=1, sequence=1, memory_capacity_bytes=9)
     world.report("worker-2", models={}, timings=timings, epoch=1, sequence=1, memory_capacity_bytes=9)
     [task] = await world.ask(request("r"))

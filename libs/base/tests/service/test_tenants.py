@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from roost.cluster.errors import NotAllowed, TenantLimit
+from roost.placement.queueing.fairness import Shares, Tenant
+from roost.placement.queueing.model_queue import ModelQueue, Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Shares, Tenant
-from roost.placement.waiting_line import Line, Ticket
-from roost.service.access.callers import Caller, caller
-from roost.service.access.roles import Role
-from roost.service.access.tenants import Tenants, TenantTerms
-from roost.service.reread import LOOK_AGAIN_S
-from roost.service.startup import CannotStart
+from roost.service.auth.callers import Caller, caller
+from roost.service.auth.roles import Role
+from roost.service.auth.tenants import TenantLimits, Tenants
+from roost.service.config_reload import LOOK_AGAIN_S
+from roost.service.process.startup import CannotStart
 
 
 class Clock:
@@ -92,11 +92,11 @@ def test_a_tenant_has_as_many_requests_at_once_as_it_may(tmp_path: Path) -> None
 def test_a_file_that_changes_counts_and_one_with_a_mistake_does_not(tmp_path: Path) -> None:
     clock = Clock()
     known = tenants(tmp_path, "[shop]\nweight = 2\n[others]\npriority = 0", clock)
-    assert (known.terms("shop"), known.terms("ada")) == (TenantTerms(2), TenantTerms(priority=0))
+    assert (known.terms("shop"), known.terms("ada")) == (TenantLimits(2), TenantLimits(priority=0))
     for text in ("[shop]\nweight = 3", "[shop]\nweight = -1"):
         (tmp_path / "tenants.toml").write_text(text)
         clock.now += LOOK_AGAIN_S
-        assert known.terms("shop") == TenantTerms(3)
+        assert known.terms("shop") == TenantLimits(3)
 
 
 @pytest.mark.parametrize("emptied", ["", "\n# nothing\n"])
@@ -110,13 +110,13 @@ def test_a_file_that_becomes_empty_keeps_the_limits(tmp_path, emptied):
 
 
 def test_a_file_may_be_empty_at_the_start(tmp_path):
-    assert tenants(tmp_path, "").terms("shop") == TenantTerms()
+    assert tenants(tmp_path, "").terms("shop") == TenantLimits()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
 def test_other_encodings_and_spellings_give_the_same_limits(tmp_path, encoding):
     (tmp_path / "tenants.toml").write_bytes('["café.com"]\r\nWeight = "2.5"\r\nat-once = 8.0\r\n'.encode(encoding))
-    assert Tenants(tmp_path / "tenants.toml").terms("café.com") == TenantTerms(weight=2.5, at_once=8)
+    assert Tenants(tmp_path / "tenants.toml").terms("café.com") == TenantLimits(weight=2.5, at_once=8)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_priority_orders_a_tenants_own_requests_and_passes_other_tenants_only_if
     shares.charge(Tenant("quiet"), 0.0, 0.0)
     for name in ("flood", "vip"):
         shares.charge(Tenant(name), 5.0, 0.0)
-    line = Line(10, 10.0, shares)
+    line = ModelQueue(10, 10.0, shares)
     for number, (name, priority) in enumerate([("flood", 3), ("flood", 9), ("quiet", 0), ("vip", 9)]):
         with called_by(Role.CLIENT, name):
             line.add(Ticket(number, known.admitted(PlacementRequest("r", "m", priority)), 0.0, found_ready=True))

@@ -16,12 +16,12 @@ from grpc_health.v1 import health_pb2
 from prometheus_client import CollectorRegistry
 from silent_tls import connected
 
-from roost.service.calling.channel import client_context
-from roost.service.channels import open_channel
-from roost.service.doors import Front
-from roost.service.metrics import GrpcMetrics
-from roost.service.server import RpcServer, rpc_server
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.h2.client.channel import client_context
+from roost.service.rpc.listeners import Front
+from roost.service.rpc.server import RpcServer, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles, channel_credentials, checked, explained
 
 pytestmark = NEEDS_OPENSSL

@@ -10,13 +10,13 @@ from certificates import NEEDS_OPENSSL, files_of, make_certificates
 from patience import HANGS_S
 from prometheus_client import CollectorRegistry
 
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import Role
-from roost.service.access.tokens import KnownTokens, line_for, new_token
-from roost.service.channels import open_channel
-from roost.service.metrics import GrpcMetrics
-from roost.service.reread import LOOK_AGAIN_S
-from roost.service.server import ServiceBinding, rpc_server
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import KnownTokens, line_for, new_token
+from roost.service.config_reload import LOOK_AGAIN_S
+from roost.service.rpc.channels import open_channel
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
 
 KEPT, REVOKED, ADDED = new_token(), new_token(), new_token()
@@ -97,7 +97,7 @@ async def test_open_streams_of_a_revoked_token_end_and_others_continue(tmp_path,
     }
     name = "roost.v1.Scheduler"
     binding = ServiceBinding(name, lambda server: server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, handlers)]))
-    options = {"tls": replace(files_of(tmp_path, "server"), authority=None), "access": AccessTerms(tokens=tokens_file), "front": front}
+    options = {"tls": replace(files_of(tmp_path, "server"), authority=None), "access": AccessConfig(tokens=tokens_file), "front": front}
     async with (
         rpc_server(host="127.0.0.1", port=0, services=[binding], metrics=GrpcMetrics(CollectorRegistry()), **options) as server,
         open_channel(f"localhost:{server.port}", tls=TlsFiles(authority=tmp_path / "authority.pem")) as channel,

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.service.tracing import Spans, enter_trace, exporting, trace_id, traceparent
+from roost.service.telemetry.tracing import Spans, enter_trace, exporting, trace_id, traceparent
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 HEADER = f"00-{TRACE}-00f067aa0ba902b7-01"

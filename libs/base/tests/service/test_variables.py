@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.service.variables import misspelt
+from roost.service.environment import misspelt
 
 KNOWN = {"ROOST_WORKER_HOST", "ROOST_WORKER_MEMORY", "ROOST_WORKER_PORT", "ROOST_WORKER_SLOTS", "ROOST_MODELS_DIR"}
 

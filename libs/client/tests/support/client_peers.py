@@ -13,7 +13,7 @@ import grpc
 
 from roost.cluster.errors import NoWorkers, RoostError, UnknownModel
 from roost.service.errors import status_of, to_refusal, to_rpc_status, to_trailers
-from roost.service.server_tls import server_credentials
+from roost.service.rpc.server_tls import server_credentials
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorServicer, add_CoordinatorServicer_to_server

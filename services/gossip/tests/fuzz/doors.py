@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from roost.gossip.codec import BytesCodec
-from roost.gossip.keyring import Keyring
 from roost.gossip.protocol.messages import Packet, StreamMessage
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import Keyring
 
 CLUSTER = "fuzz"
 KEY = bytes(range(32))

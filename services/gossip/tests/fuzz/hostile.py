@@ -13,10 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from roost.gossip.codec import BytesCodec
-from roost.gossip.frame_format import encode_frame
 from roost.gossip.protocol.config import MAX_EPOCH
-from roost.gossip.protocol.digests import digest_of
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -37,6 +34,9 @@ from roost.gossip.protocol.messages import (
     Suspect,
     Want,
 )
+from roost.gossip.protocol.state.digests import digest_of
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.frame_format import encode_frame
 
 from .doors import CLUSTER, ring
 

@@ -17,10 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from roost.gossip.codec import BytesCodec
 from roost.gossip.protocol.config import Bounds, Config
-from roost.gossip.protocol.digests import digest_of
-from roost.gossip.protocol.hot_state import Load
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -44,7 +41,10 @@ from roost.gossip.protocol.messages import (
     Want,
 )
 from roost.gossip.protocol.node import Node
+from roost.gossip.protocol.state.digests import digest_of
+from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.protocol.wire import REJECTIONS, Rejected
+from roost.gossip.wire.codec import BytesCodec
 
 from ..simulation.checkers import Bounded  # noqa: TID252 - its name from the root differs between pytest and python -m
 from .doors import CLUSTER, DOORS, Doors, ring

@@ -15,7 +15,7 @@ from grpc import aio
 
 from roost.gossip.app import RunningSidecar, sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.channels import open_channel
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc, gossip_pb2, gossip_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc, state_pb2
 

@@ -13,12 +13,12 @@ from grpc import aio
 from own_ports import free_port
 
 from roost.cluster.errors import RoostError, WorkerUnreachable
-from roost.gossip.reach import OtherSidecars, SidecarReach
-from roost.gossip.record_format import sidecar_of
+from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
+from roost.gossip.wire.record_format import sidecar_of
+from roost.service.admin.commands import Drain
+from roost.service.admin.streams import CommandIds
 from roost.service.errors import from_rpc_error
-from roost.service.operating.commands import Drain
-from roost.service.operating.streams import CommandIds
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, gossip_pb2, scheduler_pb2
 
@@ -258,7 +258,7 @@ async def test_a_sidecar_whose_certificate_is_not_trusted_is_named(tmp_path: Pat
         await one.await_state(lambda _: bool(sidecar_of(one.running.driver.node.keys_of("worker-2")).grpc_address))
         own, others = one.running.worker, OtherSidecars(one.running.driver.node, None)
         with pytest.raises(WorkerUnreachable, match=r"its sidecar at 127\.0\.0\.1:\d+ did not carry it out"):
-            await SidecarReach(own, others, one.running.plane, ids=CommandIds("t")).command("worker-2", Drain(), 5.0)
+            await SidecarCommandRouter(own, others, one.running.plane, ids=CommandIds("t")).command("worker-2", Drain(), 5.0)
 
 
 async def test_a_file_for_tls_to_the_others_that_cannot_be_read_is_said_at_the_start(tmp_path: Path) -> None:

@@ -10,18 +10,18 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from roost.gossip.codec import BytesCodec
-from roost.gossip.driver import Driver, Heard, driving
+from roost.gossip.driver import Heard, NodeDriver, driving
 from roost.gossip.protocol.config import SERVING, Config
-from roost.gossip.protocol.events import Event, Happening, MemberChanged
+from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
 from roost.gossip.protocol.node import Node
 from roost.gossip.sockets import bound, split
+from roost.gossip.wire.codec import BytesCodec
 
 DEADLINE_S = 15.0
 
 
 @asynccontextmanager
-async def driven(name: str, heard: Heard = lambda event, now: None) -> AsyncIterator[Driver]:
+async def driven(name: str, heard: Heard = lambda event, now: None) -> AsyncIterator[NodeDriver]:
     with bound("127.0.0.1", 0) as sockets:
         config = Config(name=name, address=("127.0.0.1", sockets.port), epoch=time.time_ns(), swim=SERVING)
         node = Node(config, random.Random(1), codec=BytesCodec("test"), now=time.monotonic())
@@ -33,7 +33,7 @@ class Ears:
     """Hears what happens to members."""
 
     def __init__(self) -> None:
-        self.happenings: list[tuple[str, Happening]] = []
+        self.happenings: list[tuple[str, MemberTransition]] = []
         self._changed = asyncio.Event()
 
     def __call__(self, event: Event, now: float) -> None:
@@ -41,7 +41,7 @@ class Ears:
             self.happenings.append((event.member.name, event.happening))
             self._changed.set()
 
-    async def until(self, name: str, happening: Happening) -> None:
+    async def until(self, name: str, happening: MemberTransition) -> None:
         async with asyncio.timeout(DEADLINE_S):
             while (name, happening) not in self.happenings:
                 self._changed.clear()
@@ -52,22 +52,22 @@ async def test_two_nodes_meet_over_a_stream_and_part_with_a_goodbye() -> None:
     one_hears, two_hears = Ears(), Ears()
     async with driven("one", one_hears) as one, driven("two", two_hears) as two:
         two.join([one.node.config.address])
-        await one_hears.until("two", Happening.JOINED)
-        await two_hears.until("one", Happening.JOINED)
+        await one_hears.until("two", MemberTransition.JOINED)
+        await two_hears.until("one", MemberTransition.JOINED)
         assert two.counters["stream_bytes_out"] > 0
         await two.leave()
-        await one_hears.until("two", Happening.LEFT)
+        await one_hears.until("two", MemberTransition.LEFT)
 
 
 async def test_a_loop_that_stood_still_reads_what_waited_before_it_judges_anybody() -> None:
     hears = Ears()
     async with driven("one") as one, driven("two", hears) as two:
         two.join([one.node.config.address])
-        await hears.until("one", Happening.JOINED)
+        await hears.until("one", MemberTransition.JOINED)
         for _ in range(3):
             time.sleep(1.2)  # noqa: ASYNC251 - standing still is the point: both nodes live on this loop
             await asyncio.sleep(0.05)
-        assert ("one", Happening.SUSPECTED) not in hears.happenings
+        assert ("one", MemberTransition.SUSPECTED) not in hears.happenings
         assert two.node.counters["late_timers"] >= 1
 
 

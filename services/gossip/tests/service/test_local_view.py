@@ -10,19 +10,19 @@ import pytest
 
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import NEVER_S, ClusterView
-from roost.cluster.worker_state import CatalogueModel, Liveness, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_terms
-from roost.gossip.core.records import AskedRecord, records_of
+from roost.gossip.core.records import DemandRecord, records_of
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.events import ColdChanged, Happening, HotChanged, MemberChanged, Peer
-from roost.gossip.protocol.hot_state import Load
+from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged, MemberTransition, Peer
 from roost.gossip.protocol.messages import Status
-from roost.gossip.record_format import record_from_bytes, record_to_bytes
+from roost.gossip.protocol.state.hot_state import Load
+from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered
+from roost.placement.effects import AnswerEffect
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.waiting_line import Ticket
 
 
 @dataclass
@@ -48,16 +48,16 @@ class World:
     def keys_of(self, name: str) -> Mapping[str, bytes]:
         return self.records.get(name, {})
 
-    def member(self, happening: Happening, status: Status, name: str = "worker-1") -> None:
+    def member(self, happening: MemberTransition, status: Status, name: str = "worker-1") -> None:
         self.local.happened(MemberChanged(happening, Peer(name, ("127.0.0.1", 1), 1, 0, status)))
 
     def tells(self, name: str = "worker-1", *, liveness: Liveness = Liveness.LIVE, **fields: object) -> None:
-        state = WorkerState(name, **{"models": {"a": ModelStatus("a", Phase.READY)}, "epoch": 1, **fields})  # type: ignore[arg-type]
+        state = WorkerState(name, **{"models": {"a": ModelStatus("a", ModelPhase.READY)}, "epoch": 1, **fields})  # type: ignore[arg-type]
         self.records[name] = {key: record_to_bytes(record) for key, record in records_of(state, liveness, None).items()}
         self.local.happened(ColdChanged(name))
 
     def is_asked(self, rate_per_s: float, name: str = "worker-1") -> None:
-        self.records[name] = {**self.records[name], "d/a": record_to_bytes(AskedRecord(rate_per_s))}
+        self.records[name] = {**self.records[name], "d/a": record_to_bytes(DemandRecord(rate_per_s))}
         self.local.happened(ColdChanged(name))
 
     def load(self, load: Load, at: float, name: str = "worker-1") -> None:
@@ -76,7 +76,7 @@ class World:
 
 def world_with_worker() -> World:
     world = World()
-    world.member(Happening.JOINED, Status.ALIVE)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
     world.tells()
     world.load(Load(), 10.0)
     return world
@@ -92,12 +92,14 @@ def test_the_age_of_an_entry_counts_from_when_its_sidecar_wrote_it_down() -> Non
 @pytest.mark.parametrize(
     ("happening", "status", "after"),
     [
-        (Happening.SUSPECTED, Status.SUSPECT, Liveness.SUSPECT),
-        (Happening.DIED, Status.DEAD, Liveness.DEAD),
-        (Happening.LEFT, Status.LEFT, None),
+        (MemberTransition.SUSPECTED, Status.SUSPECT, Liveness.SUSPECT),
+        (MemberTransition.DIED, Status.DEAD, Liveness.DEAD),
+        (MemberTransition.LEFT, Status.LEFT, None),
     ],
 )
-def test_what_members_believe_of_a_sidecar_holds_for_its_worker(happening: Happening, status: Status, after: Liveness | None) -> None:
+def test_what_members_believe_of_a_sidecar_holds_for_its_worker(
+    happening: MemberTransition, status: Status, after: Liveness | None
+) -> None:
     world = world_with_worker()
     assert world.decide(10.1) == "worker-1"
     world.member(happening, status)
@@ -109,9 +111,9 @@ def test_what_members_believe_of_a_sidecar_holds_for_its_worker(happening: Happe
 
 def test_a_refuted_suspicion_gives_the_worker_back_at_once() -> None:
     world = world_with_worker()
-    world.member(Happening.SUSPECTED, Status.SUSPECT)
+    world.member(MemberTransition.SUSPECTED, Status.SUSPECT)
     assert world.liveness(10.3) is Liveness.SUSPECT
-    world.member(Happening.RECOVERED, Status.ALIVE)
+    world.member(MemberTransition.RECOVERED, Status.ALIVE)
     assert world.decide(10.4) == "worker-1"
 
 
@@ -124,13 +126,13 @@ def test_a_sidecars_word_on_its_own_worker_holds() -> None:
 
 def test_a_member_without_a_worker_is_no_worker() -> None:
     world = World()
-    world.member(Happening.JOINED, Status.ALIVE)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
     assert world.liveness(1.0) is None
 
 
 def test_a_worker_whose_load_is_not_known_yet_takes_nothing() -> None:
     world = World()
-    world.member(Happening.JOINED, Status.ALIVE)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
     world.tells()
     with pytest.raises(NoWorkers, match="1 draining"):
         world.decide(1.0)
@@ -140,7 +142,7 @@ def test_a_sidecar_that_restarted_without_its_worker_offers_none() -> None:
     world = world_with_worker()
     world.local.refresh(10.1)
     world.records.clear()
-    world.member(Happening.RESTARTED, Status.ALIVE)
+    world.member(MemberTransition.RESTARTED, Status.ALIVE)
     assert world.liveness(10.2) is Liveness.SUSPECT
     world.tells(epoch=2)
     assert world.liveness(10.3) is Liveness.LIVE
@@ -169,12 +171,12 @@ def test_reservations_end_with_a_load_that_was_written_after_the_request_arrived
 def test_who_waits_is_decided_when_a_member_that_has_a_worker_is_heard_of() -> None:
     world = World()
     waits = world.decider.ask(PlacementRequest("r", "a", may_queue=True), 10.0)
-    world.member(Happening.JOINED, Status.ALIVE)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
     world.tells()
     world.local.refresh(10.1)  # nothing is known of its load yet
     world.load(Load(), 10.2)
     world.local.refresh(10.3)
-    [answered] = [each for each in world.decider.effects() if isinstance(each, Answered)]
+    [answered] = [each for each in world.decider.effects() if isinstance(each, AnswerEffect)]
     assert answered.ticket is waits
     assert isinstance(answered.result, Decision)
     assert answered.result.worker_id == "worker-1"
@@ -196,7 +198,7 @@ def test_what_another_sidecar_is_asked_for_counts_until_it_is_dead() -> None:
         world.is_asked(rate_per_s)
         world.local.refresh(10.1)
         assert demand.rate("a", 10.1) == rate_per_s
-    world.member(Happening.DIED, Status.DEAD)
+    world.member(MemberTransition.DIED, Status.DEAD)
     world.local.refresh(10.2)
     assert demand.rate("a", 10.2) == 0.0
 
@@ -210,10 +212,10 @@ def test_a_member_that_the_node_has_forgotten_is_forgotten() -> None:
 
 def test_a_load_comes_nearer_to_its_end_whatever_else_is_told_meanwhile() -> None:
     world = World()
-    world.member(Happening.JOINED, Status.ALIVE)
-    loading = ModelStatus("a", Phase.LOADING, 100, ready_in_s=5.0)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
+    loading = ModelStatus("a", ModelPhase.LOADING, 100, ready_in_s=5.0)
     for now in (1.0, 3.0):
-        world.tells(models={"a": loading, "b": ModelStatus("b", Phase.READY, 100, in_flight=int(now))})
+        world.tells(models={"a": loading, "b": ModelStatus("b", ModelPhase.READY, 100, in_flight=int(now))})
         world.load(Load(), now)
         world.local.refresh(now)
     [entry] = world.decider.view.entries.values()
@@ -223,8 +225,8 @@ def test_a_load_comes_nearer_to_its_end_whatever_else_is_told_meanwhile() -> Non
 def test_nobody_else_loads_a_model_where_it_would_wait_for_one_in_use() -> None:
     world = World()
     for name, running in (("worker-1", 1), ("worker-2", 0)):
-        world.member(Happening.JOINED, Status.ALIVE, name)
-        busy = {"b": ModelStatus("b", Phase.READY, 100, in_flight=running)}
+        world.member(MemberTransition.JOINED, Status.ALIVE, name)
+        busy = {"b": ModelStatus("b", ModelPhase.READY, 100, in_flight=running)}
         state = WorkerState(name, busy, epoch=1, slots=4, memory_capacity_bytes=100, memory_used_bytes=100)
         records = records_of(state, Liveness.LIVE, None, {"b"} if running else frozenset())
         world.records[name] = {key: record_to_bytes(record) for key, record in records.items()}
@@ -235,16 +237,16 @@ def test_nobody_else_loads_a_model_where_it_would_wait_for_one_in_use() -> None:
 
 def test_a_request_waits_in_a_sidecar_for_what_a_load_costs_others_and_not_for_a_slot() -> None:
     world = World()
-    world.member(Happening.JOINED, Status.ALIVE)
+    world.member(MemberTransition.JOINED, Status.ALIVE)
     timings = {"a": ModelTiming(1.0, 5.0), "b": ModelTiming(1.0, 5.0)}
-    world.tells(models={"b": ModelStatus("b", Phase.READY, 100)}, timings=timings, memory_capacity_bytes=100, memory_used_bytes=100)
-    world.records["worker-1"] = {**world.records["worker-1"], "d/b": record_to_bytes(AskedRecord(5.0))}
+    world.tells(models={"b": ModelStatus("b", ModelPhase.READY, 100)}, timings=timings, memory_capacity_bytes=100, memory_used_bytes=100)
+    world.records["worker-1"] = {**world.records["worker-1"], "d/b": record_to_bytes(DemandRecord(5.0))}
     world.load(Load(busy_slots=1, queue_depth=3), 10.0)
     world.local.refresh(10.1)
     request = PlacementRequest("r", "a", may_queue=True)
     assert isinstance(world.decider.ask(request, 10.1), Ticket)  # to put out b, for which many ask
-    world.tells(models={"a": ModelStatus("a", Phase.READY, 100)}, timings=timings, memory_capacity_bytes=100, memory_used_bytes=100)
+    world.tells(models={"a": ModelStatus("a", ModelPhase.READY, 100)}, timings=timings, memory_capacity_bytes=100, memory_used_bytes=100)
     world.local.refresh(10.2)
-    [answered] = [effect for effect in world.decider.effects() if isinstance(effect, Answered)]
+    [answered] = [effect for effect in world.decider.effects() if isinstance(effect, AnswerEffect)]
     assert isinstance(answered.result, Decision)
     assert isinstance(world.decider.ask(request, 10.3), Decision)

@@ -7,7 +7,7 @@ import re
 from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.worker_state import Liveness
-from roost.gossip.metrics import GossipMetrics, Seen
+from roost.gossip.metrics import GossipGauges, GossipMetrics
 from roost.gossip.protocol.messages import Status
 
 GOLDEN = """\
@@ -59,7 +59,7 @@ def test_the_exposition_is_as_documented() -> None:
     registry = CollectorRegistry()
     metrics = GossipMetrics(registry, "random")
     metrics.measure(
-        Seen(
+        GossipGauges(
             members={Status.ALIVE: 3, Status.SUSPECT: 1},
             workers={Liveness.LIVE: 3},
             ages_s=[0.5, 3.0, 0.1],

@@ -14,26 +14,26 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import (
     CacheCounters,
     CatalogueModel,
-    Failing,
     GpuSource,
     Liveness,
+    ModelFailure,
+    ModelPhase,
     ModelStatus,
     ModelTiming,
-    Phase,
     WorkerState,
 )
-from roost.gossip.core.hearing import Hearing, Told
-from roost.gossip.core.publishing import Publishing
+from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import ASKED, MODEL, SIDECAR, Record, SidecarRecord, load_of, records_of
-from roost.gossip.protocol.cold_state import MAX_COLD_VALUE_BYTES, ColdLimit, ColdState
+from roost.gossip.core.remote_worker import RemoteReport, RemoteWorker
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.hot_state import Load
-from roost.gossip.record_format import record_from_bytes, record_to_bytes
-from roost.placement.demand import Demand
+from roost.gossip.protocol.state.cold_state import MAX_COLD_VALUE_BYTES, ColdLimit, ColdState
+from roost.gossip.protocol.state.hot_state import Load
+from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
+from roost.placement.cost.demand import Demand
 
 names = st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=20)
 seconds = st.floats(0, 1e4)
-statuses = st.builds(ModelStatus, names, st.sampled_from(Phase), st.integers(0, 2**50), is_pinned=st.booleans())
+statuses = st.builds(ModelStatus, names, st.sampled_from(ModelPhase), st.integers(0, 2**50), is_pinned=st.booleans())
 states = st.builds(
     lambda models, timings, **fields: WorkerState("worker-1", {each.name: each for each in models}, timings=timings, **fields),
     models=st.lists(statuses, max_size=5),
@@ -47,7 +47,7 @@ states = st.builds(
     cache=st.none() | st.builds(CacheCounters, *[st.integers(0, 2**64 - 1)] * 5),
     gpu_source=st.sampled_from(GpuSource),
     failing=st.dictionaries(
-        names, st.builds(Failing, st.integers(1, 2**32 - 1), st.integers(0, 2**32 - 1), st.text(max_size=80)), max_size=32
+        names, st.builds(ModelFailure, st.integers(1, 2**32 - 1), st.integers(0, 2**32 - 1), st.text(max_size=80)), max_size=32
     ),
 )
 catalogues = st.none() | st.lists(
@@ -59,15 +59,15 @@ def written(records: Mapping[str, Record]) -> dict[str, bytes]:
     return {key: record_to_bytes(record) for key, record in records.items()}
 
 
-def told_by(keys: Mapping[str, bytes]) -> Told | None:
-    return Hearing("worker-1", record_from_bytes).told(keys)
+def told_by(keys: Mapping[str, bytes]) -> RemoteReport | None:
+    return RemoteWorker("worker-1", record_from_bytes).told(keys)
 
 
 @given(st.lists(st.tuples(states, catalogues, st.booleans()), min_size=2, max_size=4))
 def test_who_hears_change_after_change_knows_what_a_newcomer_does_and_what_was_heard_before_stays(
     said: list[tuple[WorkerState, tuple[CatalogueModel, ...] | None, bool]],
 ) -> None:
-    hearing, heard = Hearing("worker-1", record_from_bytes), []
+    hearing, heard = RemoteWorker("worker-1", record_from_bytes), []
     for state, catalogue, is_broken in said:
         keys = written(records_of(state, Liveness.LIVE, catalogue))
         if is_broken:
@@ -100,7 +100,7 @@ def test_whatever_another_member_tells_is_read_or_refused(records: Mapping[str, 
 
 
 def state(**fields: object) -> WorkerState:
-    models = {"sim-a": ModelStatus("sim-a", Phase.LOADING, 100, ready_in_s=2.0)}
+    models = {"sim-a": ModelStatus("sim-a", ModelPhase.LOADING, 100, ready_in_s=2.0)}
     return WorkerState("worker-1", **{"models": models, "epoch": 1, **fields})  # type: ignore[arg-type]
 
 
@@ -147,11 +147,11 @@ class Replica:
 
 def test_only_what_changed_is_told_and_what_is_gone_is_deleted() -> None:
     replica, counters = Replica(), Counters()
-    publishing = Publishing(replica.publish, counters, write=record_to_bytes)
+    publishing = Publisher(replica.publish, counters, write=record_to_bytes)
     publishing.introduce(SidecarRecord("127.0.0.1:7846"))
     publishing.tell(state(), Liveness.LIVE, 0.0)
     publishing.tell(state(queue_depth=7, sequence=2), Liveness.LIVE, 0.0)
-    publishing.tell(state(models={"sim-a": ModelStatus("sim-a", Phase.LOADING, 100, ready_in_s=1.0)}), Liveness.LIVE, 0.0)
+    publishing.tell(state(models={"sim-a": ModelStatus("sim-a", ModelPhase.LOADING, 100, ready_in_s=1.0)}), Liveness.LIVE, 0.0)
     assert [sorted(write) for write in replica.writes] == [[SIDECAR], ["m/sim-a", "w"]]
     publishing.tell(state(models={}), Liveness.LIVE, 0.0)
     assert replica.writes[-1] == {"m/sim-a": None}
@@ -161,7 +161,7 @@ def test_only_what_changed_is_told_and_what_is_gone_is_deleted() -> None:
 
 def test_a_measurement_is_told_anew_when_it_has_moved_by_a_tenth() -> None:
     replica = Replica()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for number, service_time_s in enumerate((1.0, 1.05, 1.09, 1.2)):
         publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s)}), Liveness.LIVE, 10.0 * number)
     assert ["t/sim-a" in write for write in replica.writes] == [True, True]
@@ -169,7 +169,7 @@ def test_a_measurement_is_told_anew_when_it_has_moved_by_a_tenth() -> None:
 
 def test_a_first_measurement_is_told_at_once_and_later_ones_every_two_seconds_also_where_nothing_changes_then() -> None:
     replica = Replica()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     heard: list[float] = []
     for now, service_time_s in ((0.0, 0.0), (0.1, 1.0), (0.5, 2.0), (1.0, 4.0), (2.0, 4.0)):
         publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s, 3.0)}), Liveness.LIVE, now)
@@ -181,17 +181,17 @@ def test_a_first_measurement_is_told_at_once_and_later_ones_every_two_seconds_al
 
 def test_what_fails_is_told_when_it_is_enough_to_ask_elsewhere_and_with_each_strike_more() -> None:
     replica = Replica()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for loads, calls in ((0, 1), (0, 2), (0, 2), (1, 2), (0, 0)):
-        publishing.tell(state(failing={"sim-a": Failing(loads, calls)} if loads or calls else {}), Liveness.LIVE, 0.0)
+        publishing.tell(state(failing={"sim-a": ModelFailure(loads, calls)} if loads or calls else {}), Liveness.LIVE, 0.0)
     assert ["f/sim-a" in write for write in replica.writes] == [False, True, True, True]
     assert replica.writes[-1] == {"f/sim-a": None}
 
 
 def test_only_so_much_is_told_of_failures_as_fits() -> None:
-    failing = {f"model-{number:04}": Failing(1, 0, "é" * 200) for number in range(256)}
+    failing = {f"model-{number:04}": ModelFailure(1, 0, "é" * 200) for number in range(256)}
     replica, counters = Replica(), Counters()
-    Publishing(replica.publish, counters, write=record_to_bytes).tell(state(failing=failing), Liveness.LIVE, 0.0)
+    Publisher(replica.publish, counters, write=record_to_bytes).tell(state(failing=failing), Liveness.LIVE, 0.0)
     told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.failing), counters["publish_too_large"]) == (32, 0)
@@ -206,15 +206,15 @@ def test_what_is_too_much_to_tell_is_left_out_and_counted() -> None:
             raise ColdLimit
         told.append(changes)
 
-    Publishing(publish, counters, write=record_to_bytes).tell(state(timings={"sim-a": ModelTiming(1.0)}), Liveness.LIVE, 0.0)
+    Publisher(publish, counters, write=record_to_bytes).tell(state(timings={"sim-a": ModelTiming(1.0)}), Liveness.LIVE, 0.0)
     assert (sorted(told[0]), counters["publish_too_large"]) == (["m/sim-a", "w"], 1)
 
 
 def test_a_worker_with_thousands_of_models_is_told_as_far_as_it_fits() -> None:
-    models = {f"model-{number:04}": ModelStatus(f"model-{number:04}", Phase.READY, 1) for number in range(3000)}
+    models = {f"model-{number:04}": ModelStatus(f"model-{number:04}", ModelPhase.READY, 1) for number in range(3000)}
     catalogue = tuple(CatalogueModel(name, "simulated", 1) for name in models)
     replica = Replica()
-    Publishing(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, catalogue=catalogue), Liveness.LIVE, 0.0)
+    Publisher(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, catalogue=catalogue), Liveness.LIVE, 0.0)
     told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.models), told.state.catalogue) == (500, None)
@@ -228,28 +228,28 @@ def in_use(replica: Replica) -> bool:
 
 def test_a_model_in_use_is_told_at_once_and_its_end_a_second_later() -> None:
     replica = Replica()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     told: list[bool] = []
     for now, running in ((0.0, 0), (1.0, 1), (5.0, 3), (6.0, 0), (6.5, 1), (7.0, 0), (7.9, 0), (8.0, 0)):
-        publishing.tell(state(models={"sim-a": ModelStatus("sim-a", Phase.READY, 100, in_flight=running)}), Liveness.LIVE, now)
+        publishing.tell(state(models={"sim-a": ModelStatus("sim-a", ModelPhase.READY, 100, in_flight=running)}), Liveness.LIVE, now)
         told.append(in_use(replica))
     assert told == [False, True, True, True, True, True, True, False]
     assert len(replica.writes) == 3  # not one for each request
 
 
 def test_use_that_is_over_before_others_hear_of_it_is_not_told() -> None:
-    models = {"sim-a": ModelStatus("sim-a", Phase.READY, 100, queued=1)}
+    models = {"sim-a": ModelStatus("sim-a", ModelPhase.READY, 100, queued=1)}
     told: list[bool] = []
     for service_time_s in (0.0, 0.05, 1.0):
         replica, timings = Replica(), {"sim-a": ModelTiming(service_time_s)}
-        Publishing(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, timings=timings), Liveness.LIVE, 0.0)
+        Publisher(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, timings=timings), Liveness.LIVE, 0.0)
         told.append(in_use(replica))
     assert told == [True, False, True]
 
 
 def test_counts_are_told_at_most_every_five_seconds() -> None:
     replica = Replica()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for number, now in enumerate((0.0, 1.0, 4.9, 5.0, 6.0)):
         publishing.tell(state(cache=CacheCounters(hits=number)), Liveness.LIVE, now)
     publishing.tell(state(models={}, cache=CacheCounters(hits=5)), Liveness.LIVE, 7.0)
@@ -258,7 +258,7 @@ def test_counts_are_told_at_most_every_five_seconds() -> None:
 
 def test_what_a_sidecar_is_asked_for_is_told_when_it_has_moved_by_half_and_deleted_when_it_has_faded() -> None:
     replica, demand = Replica(), Demand()
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     publishing.tell(state(), Liveness.LIVE, 0.0)
     told: list[tuple[float, list[bytes | None]]] = []
     for second in range(400):
@@ -278,7 +278,7 @@ def test_what_others_are_asked_for_is_heard_with_their_workers_state() -> None:
     demand, replica = Demand(), Replica()
     for second in range(60):
         demand.arrived("sim-a", second / 2)
-    publishing = Publishing(replica.publish, Counters(), write=record_to_bytes)
+    publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     publishing.tell(state(), Liveness.LIVE, 30.0)
     publishing.tell_asked(demand, 30.0)
     told = told_by(replica.cold.items())

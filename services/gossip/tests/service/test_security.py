@@ -20,8 +20,8 @@ from grpc import aio
 from roost.gossip.exchanges import MAX_SERVED
 from roost.gossip.keys import read_key_file
 from roost.gossip.settings import GossipSettings
+from roost.service.process.startup import CannotStart
 from roost.service.settings import BadSettings, parse_settings
-from roost.service.startup import CannotStart
 from roost.v1 import gossip_pb2
 
 from .sidecars import DEADLINE_S, Member, running

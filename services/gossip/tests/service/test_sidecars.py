@@ -13,9 +13,9 @@ from grpc import aio
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.placement.recording.reading import Reader
+from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
-from roost.service.startup import PortTaken
+from roost.service.process.startup import PortTaken
 from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
 
 from .sidecars import DEADLINE_S, FakeWorker, cluster, live, liveness, ready_on, running
@@ -166,7 +166,7 @@ async def test_what_a_sidecar_recorded_is_decided_the_same_again(tmp_path: Path)
         for _ in range(10):
             await third.schedule("sim-a", allow_queueing=True)
     with file.open() as lines:
-        result = verify(Reader().read(lines), random.Random)
+        result = verify(RecordingReader().read(lines), random.Random)
     assert result.difference is None
     assert result.decisions == result.identical == 30
 

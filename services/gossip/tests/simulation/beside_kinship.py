@@ -19,14 +19,14 @@ from typing import Protocol
 
 import kinship
 
-from roost.gossip.codec import BytesCodec
 from roost.gossip.driver import driving
-from roost.gossip.keyring import Keyring
 from roost.gossip.protocol.config import Config
-from roost.gossip.protocol.events import Event, Happening, MemberChanged
+from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
+from roost.gossip.protocol.membership.suspicion import minimum_timeout_s
 from roost.gossip.protocol.node import Node
-from roost.gossip.protocol.suspicion import minimum_timeout_s
 from roost.gossip.sockets import bound
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import Keyring
 
 FORM_S, SETTLE_S, GIVE_UP_S = 30.0, 3.0, 60.0
 KEY = bytes(range(32))
@@ -66,7 +66,7 @@ class RoostLife:
                 await self.end.wait()
 
     def _hear(self, event: Event, _: float) -> None:
-        if isinstance(event, MemberChanged) and event.happening is Happening.DIED:
+        if isinstance(event, MemberChanged) and event.happening is MemberTransition.DIED:
             self._notice(self.name, event.member.name)
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from roost.gossip.protocol.cold_state import ColdState
 from roost.gossip.protocol.config import Address
-from roost.gossip.protocol.membership import Member
+from roost.gossip.protocol.membership.members import Member
+from roost.gossip.protocol.membership.probing import FEW_PROBES
 from roost.gossip.protocol.messages import HotRecord, Status
 from roost.gossip.protocol.node import Node
-from roost.gossip.protocol.probing import FEW_PROBES
+from roost.gossip.protocol.state.cold_state import ColdState
 
 from .cluster import Cluster, Host
 

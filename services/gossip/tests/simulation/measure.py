@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from roost.gossip.protocol.config import LAN, Address, StateParameters, SwimParameters
-from roost.gossip.protocol.events import ColdChanged, Happening, MemberChanged
-from roost.gossip.protocol.hot_state import TICK_S, Load
+from roost.gossip.protocol.events import ColdChanged, MemberChanged, MemberTransition
+from roost.gossip.protocol.membership.suspicion import minimum_timeout_s
 from roost.gossip.protocol.messages import Packet, Status, StreamMessage
 from roost.gossip.protocol.rng import sample
-from roost.gossip.protocol.suspicion import minimum_timeout_s
+from roost.gossip.protocol.state.hot_state import TICK_S, Load
 
 from .cluster import Cluster, Host
 from .network import Weather
@@ -170,7 +170,7 @@ def loss(nodes: int, seconds: float, seed: int) -> Row:
         cluster = formed(seed, nodes, state=_NO_STATE)
         cluster.network.weather = replace(_LAN_WEATHER, loss=0.1, has_streams=has_streams)
         counts = _count(cluster, duration_s)
-        row[f"suspicions{label}"], row[f"declared_dead{label}"] = counts[Happening.SUSPECTED], counts[Happening.DIED]
+        row[f"suspicions{label}"], row[f"declared_dead{label}"] = counts[MemberTransition.SUSPECTED], counts[MemberTransition.DIED]
     return row
 
 
@@ -182,8 +182,8 @@ def heavy_loss(nodes: int, seconds: float, seed: int) -> Row:
         cluster.network.weather = replace(_LAN_WEATHER, loss=0.33)
         publish_each_second(cluster, cluster.now + 60.0)
         counts = _count(cluster, 60.0)
-        suspicions += counts[Happening.SUSPECTED]
-        deaths += counts[Happening.DIED]
+        suspicions += counts[MemberTransition.SUSPECTED]
+        deaths += counts[MemberTransition.DIED]
     return {"nodes": nodes, "trials": max(1, int(seconds)), "loss": 0.33, "suspicions": suspicions, "declared_dead": deaths}
 
 
@@ -204,16 +204,16 @@ def slow(nodes: int, seconds: float, seed: int) -> Row:
             stumble(name)
         counts = _count(cluster, seconds, healthy=set(cluster.hosts) - set(names))
         label = "lifeguard" if is_enabled else "plain"
-        row[f"{label}_suspicions"], row[f"{label}_declared_dead"] = counts[Happening.SUSPECTED], counts[Happening.DIED]
+        row[f"{label}_suspicions"], row[f"{label}_declared_dead"] = counts[MemberTransition.SUSPECTED], counts[MemberTransition.DIED]
     return row
 
 
-def _count(cluster: Cluster[D], seconds: float, healthy: set[str] | None = None) -> dict[Happening, int]:
+def _count(cluster: Cluster[D], seconds: float, healthy: set[str] | None = None) -> dict[MemberTransition, int]:
     cluster.events.clear()
     cluster.is_keeping_events = True
     cluster.run_until(cluster.now + seconds)
     changes = [e for _, _, e in cluster.events if isinstance(e, MemberChanged) and (healthy is None or e.member.name in healthy)]
-    return {happening: sum(change.happening is happening for change in changes) for happening in Happening}
+    return {happening: sum(change.happening is happening for change in changes) for happening in MemberTransition}
 
 
 def change(nodes: int, seconds: float, seed: int) -> Row:

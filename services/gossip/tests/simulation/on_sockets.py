@@ -16,15 +16,15 @@ import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from roost.gossip.codec import BytesCodec
-from roost.gossip.driver import Driver, driving
-from roost.gossip.keyring import Keyring
+from roost.gossip.driver import NodeDriver, driving
 from roost.gossip.protocol.config import Config
 from roost.gossip.protocol.events import Event
-from roost.gossip.protocol.hot_state import TICK_S, Load
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
+from roost.gossip.protocol.state.hot_state import TICK_S, Load
 from roost.gossip.sockets import bound
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import Keyring
 
 from .measure import Row, quantile
 
@@ -34,7 +34,7 @@ KEY = bytes(range(32))
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    driver: Driver
+    driver: NodeDriver
     began_at: float
 
 

@@ -8,12 +8,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from roost.gossip.codec import BytesCodec, ObjectCodec
-from roost.gossip.keyring import Keyring
 from roost.gossip.protocol.config import Address, StateParameters, SwimParameters
-from roost.gossip.protocol.hot_state import Load
 from roost.gossip.protocol.messages import Packet, StreamMessage
+from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.protocol.wire import Codec
+from roost.gossip.wire.codec import BytesCodec, ObjectCodec
+from roost.gossip.wire.keyring import Keyring
 
 from .checkers import (
     Bounded,

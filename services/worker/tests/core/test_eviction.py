@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from roost.cluster.worker_state import CacheResult
-from roost.worker.core.eviction import EVICTIONS
-from roost.worker.core.model_cache import ModelCache
-from roost.worker.core.residency import Close
+from roost.worker.core.cache.eviction import EVICTIONS
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import Close
 
 ROOM = 4
 Asks = Sequence[tuple[float, str]]

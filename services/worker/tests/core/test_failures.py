@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity
-from roost.cluster.worker_state import MAX_FAILING, MAX_WHY, NOTHING_FAILS, Failing
-from roost.placement.failures import HALF_OPEN_AFTER
-from roost.worker.core.failures import Failures
+from roost.cluster.worker_state import MAX_FAILING, MAX_WHY, NOTHING_FAILS, ModelFailure
+from roost.placement.state.failures import HALF_OPEN_AFTER
+from roost.worker.core.failures import ModelFailures
 
 
-def after(*happened: str) -> Failures:
-    failures = Failures()
+def after(*happened: str) -> ModelFailures:
+    failures = ModelFailures()
     for number, each in enumerate(happened):
         match each:
             case "load failed":
@@ -41,26 +41,26 @@ def after(*happened: str) -> Failures:
     ("happened", "told"),
     [
         ((), None),
-        (("load failed",), Failing(1, 0, "no file")),
-        (("load failed", "load failed"), Failing(2, 0, "no file")),
+        (("load failed",), ModelFailure(1, 0, "no file")),
+        (("load failed", "load failed"), ModelFailure(2, 0, "no file")),
         (("load failed", "loaded"), None),
-        (("call lost", "call lost", "load failed", "loaded"), Failing(0, 2, "no file")),
-        (("load failed", "loaded", "load failed"), Failing(1, 0, "no file")),
-        (("call lost", "loaded"), Failing(0, 1, "it broke", may_be_well=True)),
+        (("call lost", "call lost", "load failed", "loaded"), ModelFailure(0, 2, "no file")),
+        (("load failed", "loaded", "load failed"), ModelFailure(1, 0, "no file")),
+        (("call lost", "loaded"), ModelFailure(0, 1, "it broke", may_be_well=True)),
         (("call lost", "served"), None),
-        (("call lost", "served", "call lost"), Failing(0, 1, "it broke", may_be_well=True)),
-        (("one call lost again and again",) * 4, Failing(0, 1, "it broke", may_be_well=True)),
-        (("one call lost again and again", "served", "one call lost again and again"), Failing(0, 1, "it broke", may_be_well=True)),
-        (("engine lost",) * 4, Failing(0, 4, "it died")),
-        (("turned away",) * 4, Failing(0, 4, "it is busy; retry in 1.0 s")),
+        (("call lost", "served", "call lost"), ModelFailure(0, 1, "it broke", may_be_well=True)),
+        (("one call lost again and again",) * 4, ModelFailure(0, 1, "it broke", may_be_well=True)),
+        (("one call lost again and again", "served", "one call lost again and again"), ModelFailure(0, 1, "it broke", may_be_well=True)),
+        (("engine lost",) * 4, ModelFailure(0, 4, "it died")),
+        (("turned away",) * 4, ModelFailure(0, 4, "it is busy; retry in 1.0 s")),
         (("load failed", "call lost", "forget"), None),
-        (("fell silent",), Failing(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)),
-        (("call lost", "fell silent", "fell silent"), Failing(0, HALF_OPEN_AFTER + 1, "it says nothing", may_be_well=True)),
+        (("fell silent",), ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)),
+        (("call lost", "fell silent", "fell silent"), ModelFailure(0, HALF_OPEN_AFTER + 1, "it says nothing", may_be_well=True)),
         (("fell silent", "served"), None),
         (("loaded", "served"), None),
     ],
 )
-def test_what_went_wrong_in_a_row_is_told_until_it_goes_well(happened: tuple[str, ...], told: Failing | None) -> None:
+def test_what_went_wrong_in_a_row_is_told_until_it_goes_well(happened: tuple[str, ...], told: ModelFailure | None) -> None:
     failures = after(*happened)
     assert failures.told.get("a") == told
     assert (failures.told is NOTHING_FAILS) is (told is None)
@@ -68,7 +68,7 @@ def test_what_went_wrong_in_a_row_is_told_until_it_goes_well(happened: tuple[str
 
 @given(st.lists(st.sampled_from(["load failed", "call lost", "loaded", "served", "forget"]), max_size=30))
 def test_what_is_told_changes_only_with_news(happened: list[str]) -> None:
-    failures = Failures()
+    failures = ModelFailures()
     for each in happened:
         before = failures.told
         failures.is_news = False
@@ -82,7 +82,7 @@ def test_what_is_told_changes_only_with_news(happened: list[str]) -> None:
 
 
 def test_of_too_many_the_one_that_failed_longest_ago_is_forgotten_and_long_reasons_are_cut() -> None:
-    failures = Failures()
+    failures = ModelFailures()
     for number in range(MAX_FAILING + 1):
         failures.load_failed(f"m{number}", ModelLoadFailed(f"m{number}", "x" * 1000))
     assert (len(failures.told), "m0" in failures.told) == (MAX_FAILING, False)

@@ -8,7 +8,7 @@ from steered_engine import catalogue_of
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.worker_state import CacheResult
-from roost.worker.core.residency import StartLoad
+from roost.worker.core.cache.residency import StartLoad
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 

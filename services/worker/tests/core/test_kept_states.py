@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from roost.cluster.limits import MAX_STATE_BYTES
-from roost.worker.core.kept_states import LEASE_S, KeptStates
+from roost.worker.core.kv_store import LEASE_S, KvStore
 
 G, H = b"g" * 16, b"h" * 16
 
 
 def test_a_state_is_found_until_its_lease_ends() -> None:
-    kept: KeptStates[str] = KeptStates(100)
+    kept: KvStore[str] = KvStore(100)
     assert kept.keep(G, "state", 60, 5.0)
     found = kept.find(G, 5.0 + LEASE_S * 0.99)
     assert found is not None
@@ -21,7 +21,7 @@ def test_a_state_is_found_until_its_lease_ends() -> None:
 
 
 def test_what_is_kept_and_what_is_on_its_way_share_the_room() -> None:
-    kept: KeptStates[str] = KeptStates(100)
+    kept: KvStore[str] = KvStore(100)
     assert kept.keep(G, "state", 60, 0.0)
     assert not kept.keep(H, "too large", 41, 0.0)
     assert kept.reserve(40)
@@ -33,7 +33,7 @@ def test_what_is_kept_and_what_is_on_its_way_share_the_room() -> None:
 
 
 def test_a_later_state_of_a_generation_takes_the_place_of_the_one_before() -> None:
-    kept: KeptStates[str] = KeptStates(100)
+    kept: KvStore[str] = KvStore(100)
     assert kept.keep(G, "first", 80, 0.0)
     assert kept.keep(G, "second", 90, 1.0)
     found = kept.find(G, 1.0)
@@ -43,4 +43,4 @@ def test_a_later_state_of_a_generation_takes_the_place_of_the_one_before() -> No
 
 
 def test_no_state_is_larger_than_a_worker_would_send() -> None:
-    assert KeptStates[str](MAX_STATE_BYTES * 10).room_bytes == MAX_STATE_BYTES
+    assert KvStore[str](MAX_STATE_BYTES * 10).room_bytes == MAX_STATE_BYTES

@@ -11,26 +11,26 @@ from hypothesis import strategies as st
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.worker.core.life import MAX_OUTBIDS, Life
+from roost.worker.core.epoch import MAX_OUTBIDS, Epoch
 
 HOUR_NS = 3600 * 10**9
 
 
 def test_a_life_that_is_told_of_one_in_its_future_outbids_it() -> None:
-    life = Life(epoch=9 * HOUR_NS)
+    life = Epoch(epoch=9 * HOUR_NS)
     assert life.outbid(10 * HOUR_NS, now_ns=9 * HOUR_NS + 5)
     assert life.epoch == 10 * HOUR_NS + 1
 
 
 def test_a_life_that_is_told_of_one_that_began_meanwhile_does_not_outbid_it() -> None:
-    life = Life(epoch=9 * HOUR_NS)
+    life = Epoch(epoch=9 * HOUR_NS)
     assert not life.outbid(10 * HOUR_NS, now_ns=11 * HOUR_NS)
     assert life.epoch == 9 * HOUR_NS
 
 
 @given(st.integers(1, 2**62), st.lists(st.tuples(st.integers(0, 2**62), st.integers(0, 2**62)), max_size=10))
 def test_an_epoch_never_decreases_and_is_raised_a_bounded_number_of_times(epoch: int, told: list[tuple[int, int]]) -> None:
-    life, known = Life(epoch), epoch
+    life, known = Epoch(epoch), epoch
     for told_epoch, now_ns in told:
         has_outbid = life.outbid(told_epoch, now_ns)
         assert life.epoch == (told_epoch + 1 if has_outbid else known)
@@ -43,7 +43,7 @@ def test_an_epoch_never_decreases_and_is_raised_a_bounded_number_of_times(epoch:
 class Machine:
     """A worker that dials its decider every second while it lives. `offset_ns`: its wall clock minus the true time."""
 
-    life: Life
+    life: Epoch
     offset_ns: int
     is_alive: bool = True
     stream: int = 0
@@ -62,7 +62,7 @@ class World:
 
     def machine(self, offset_h: float = 0.0) -> Machine:
         offset_ns = round(offset_h * HOUR_NS)
-        return Machine(Life(epoch=1000 * HOUR_NS + round(self.now * 1e9) + offset_ns), offset_ns)
+        return Machine(Epoch(epoch=1000 * HOUR_NS + round(self.now * 1e9) + offset_ns), offset_ns)
 
     def tick(self, *machines: Machine) -> None:
         """A second passes: who lives reports on its stream, or dials."""
@@ -124,7 +124,7 @@ def test_a_worker_that_moved_to_a_machine_with_a_slow_clock_is_taken_when_the_ot
     before = world.machine()
     world.tick(before)
     before.is_alive = False
-    after = Machine(Life(epoch=before.life.epoch - 1), offset_ns=HOUR_NS)  # an epoch that is no future to it
+    after = Machine(Epoch(epoch=before.life.epoch - 1), offset_ns=HOUR_NS)  # an epoch that is no future to it
     for _ in range(5):
         world.tick(before, after)
     assert world.holders == [before, after]

@@ -6,8 +6,8 @@ import pytest
 
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity
 from roost.cluster.worker_state import CacheResult
-from roost.worker.core.model_cache import ModelCache
-from roost.worker.core.residency import CacheEffect, Close, Lease, RefuseLeases, Residency, Stage, StartLoad
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage, StartLoad
 
 
 def acquire(cache: ModelCache, name: str, size: int = 40) -> tuple[Lease, CacheResult, tuple[CacheEffect, ...]]:
@@ -103,7 +103,7 @@ def test_a_load_that_waits_is_refused_when_a_pin_makes_it_impossible() -> None:
     held = ready(cache, "a", 60)
     waiter, _, _ = acquire(cache, "b", 60)
     (refusal,) = cache.pin(held, 1.0)
-    assert isinstance(refusal, RefuseLeases)
+    assert isinstance(refusal, RejectLeases)
     assert refusal.leases == (waiter,)
     assert isinstance(refusal.error, NoCapacity)
     assert not held.residency.is_retiring
@@ -114,7 +114,7 @@ def test_a_failed_load_fails_everyone_who_waits_and_frees_the_memory() -> None:
     leases = [acquire(cache, "a")[0] for _ in range(3)]
     error = ModelLoadFailed("a", "no such file")
     (refusal,) = cache.load_failed(leases[0].residency, error, 1.0)
-    assert isinstance(refusal, RefuseLeases)
+    assert isinstance(refusal, RejectLeases)
     assert set(refusal.leases) == set(leases)
     assert refusal.error is error
     assert cache.used_bytes == 0

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity
-from roost.worker.core.eviction import EVICTIONS
-from roost.worker.core.model_cache import ModelCache
-from roost.worker.core.residency import CacheEffect, Close, Lease, RefuseLeases, Residency, Stage, StartLoad
-from roost.worker.core.victims import CostAware, LeastRecentlyUsed, VictimOrder
+from roost.worker.core.cache.eviction import EVICTIONS
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage, StartLoad
+from roost.worker.core.cache.victims import CostAware, LeastRecentlyUsed, VictimOrder
 
 BUDGET = 100
 SIZES = {"tiny": 10, "small": 30, "half": 50, "large": 70, "whole": 100, "remote": 0}
@@ -44,7 +44,7 @@ class CacheWorld(RuleBasedStateMachine):
                     self.loading.remove(effect.residency)
                 self.closing.append(effect.residency)
             else:
-                assert isinstance(effect, RefuseLeases)
+                assert isinstance(effect, RejectLeases)
                 for lease in effect.leases:
                     self.leases.remove(lease)
 

@@ -6,21 +6,21 @@ import random
 
 import pytest
 
-from roost.cluster.worker_state import Failing
-from roost.worker.core.pace import (
+from roost.cluster.worker_state import ModelFailure
+from roost.worker.core.report_schedule import (
     FIRST_BACKOFF_S,
     LONGEST_BACKOFF_S,
     PRESSING_GAP_S,
     SMALLEST_GAP_S,
     YOUNG_ATTEMPTS,
     YOUNG_BACKOFF_S,
-    Backoff,
-    ReportPace,
+    ReconnectBackoff,
+    ReportSchedule,
 )
 
 
 def test_the_first_report_is_due_at_once_and_the_next_after_the_interval() -> None:
-    pace = ReportPace(1.0)
+    pace = ReportSchedule(1.0)
     assert pace.due_in(5.0) == 0.0
     pace.sent(5.0)
     assert pace.due_in(5.2) == pytest.approx(0.8)
@@ -28,7 +28,7 @@ def test_the_first_report_is_due_at_once_and_the_next_after_the_interval() -> No
 
 
 def test_a_change_makes_a_report_due_but_never_more_than_twenty_a_second() -> None:
-    pace = ReportPace(1.0)
+    pace = ReportSchedule(1.0)
     pace.sent(5.0)
     assert pace.changed()
     assert not pace.changed()
@@ -39,7 +39,7 @@ def test_a_change_makes_a_report_due_but_never_more_than_twenty_a_second() -> No
 
 
 def test_that_something_fails_is_told_at_once() -> None:
-    pace, failing = ReportPace(1.0), {"gemma": Failing(failed_loads=1)}
+    pace, failing = ReportSchedule(1.0), {"gemma": ModelFailure(failed_loads=1)}
     pace.sent(5.0)
     assert pace.changed()
     assert pace.changed(failing)
@@ -51,7 +51,7 @@ def test_that_something_fails_is_told_at_once() -> None:
 
 
 def test_waits_double_with_jitter_are_short_while_an_outage_is_young_and_start_anew_after_success() -> None:
-    backoff = Backoff(random.Random(1))
+    backoff = ReconnectBackoff(random.Random(1))
     waits = [backoff.next_wait_s() for _ in range(YOUNG_ATTEMPTS + 4)]
     ceilings = [min(YOUNG_BACKOFF_S, FIRST_BACKOFF_S * 2**number) for number in range(YOUNG_ATTEMPTS)] + 4 * [LONGEST_BACKOFF_S]
     assert all(ceiling / 2 <= wait <= ceiling for wait, ceiling in zip(waits, ceilings, strict=True))

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from roost.cluster.errors import NoCapacity
 from roost.cluster.worker_state import CacheResult
+from roost.worker.core.cache.residency import Lease, Residency, Stage
 from roost.worker.core.jobs import Job
-from roost.worker.core.residency import Lease, Residency, Stage
 from roost.worker.core.slots import Slots
 
 

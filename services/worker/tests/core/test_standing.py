@@ -5,9 +5,9 @@ from __future__ import annotations
 from steered_engine import catalogue_of
 
 from roost.worker.core.jobs import Job
-from roost.worker.core.standing import ALMOST, GenerationPhase, Standing, reading, waiting
+from roost.worker.core.request_status import ALMOST, GenerationPhase, RequestStatus, reading, waiting
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.generation import GenerationRequest
+from roost.worker.requests.generation import GenerationRequest
 
 
 def core_of(memory_mb: int = 100) -> WorkerCore:
@@ -22,14 +22,14 @@ def arrive(core: WorkerCore, model: str = "a", now: float = 0.0, priority: int =
 def test_one_that_waits_for_its_model_sees_the_load_go_on() -> None:
     core = core_of()
     job = arrive(core, now=10.0)
-    assert waiting(core, job, 11.0) == Standing(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)
-    assert waiting(core, job, 99.0) == Standing(GenerationPhase.LOADING, fraction=ALMOST, eta_s=0.0)
+    assert waiting(core, job, 11.0) == RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)
+    assert waiting(core, job, 99.0) == RequestStatus(GenerationPhase.LOADING, fraction=ALMOST, eta_s=0.0)
 
 
 def test_one_whose_model_has_no_memory_yet_hears_how_long_its_load_will_take() -> None:
     core = core_of()
     arrive(core, "a")
-    assert waiting(core, arrive(core, "b"), 2.0) == Standing(GenerationPhase.LOADING, eta_s=4.0)
+    assert waiting(core, arrive(core, "b"), 2.0) == RequestStatus(GenerationPhase.LOADING, eta_s=4.0)
 
 
 def test_one_that_waits_for_a_slot_hears_how_many_are_before_it() -> None:
@@ -38,9 +38,9 @@ def test_one_that_waits_for_a_slot_hears_how_many_are_before_it() -> None:
     core.loaded(first.lease.residency, 4, 1.0)
     second, third, urgent = arrive(core, now=2.0), arrive(core, now=3.0), arrive(core, now=4.0, priority=9)
     assert [waiting(core, job, 5.0).ahead for job in (urgent, second, third)] == [0, 1, 2]
-    assert waiting(core, third, 5.0) == Standing(GenerationPhase.QUEUED, ahead=2, eta_s=3.0 * core.times.mean_service_s())
+    assert waiting(core, third, 5.0) == RequestStatus(GenerationPhase.QUEUED, ahead=2, eta_s=3.0 * core.times.mean_service_s())
 
 
 def test_one_that_reads_hears_how_far_it_has_come() -> None:
-    assert reading(0, 0, 5.0) == Standing(GenerationPhase.PREFILL)
-    assert reading(100, 400, 5.0) == Standing(GenerationPhase.PREFILL, fraction=0.25, eta_s=15.0)
+    assert reading(0, 0, 5.0) == RequestStatus(GenerationPhase.PREFILL)
+    assert reading(100, 400, 5.0) == RequestStatus(GenerationPhase.PREFILL, fraction=0.25, eta_s=15.0)

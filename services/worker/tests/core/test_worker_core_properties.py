@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order: each job ends once, slots are counted right, and what a report tells anew is followed by a `Say`."""
+"""Whatever happens in whatever order: each job ends once, slots are counted right, and what a report tells anew is followed by a `ReportChange`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError, WorkerDraining
-from roost.cluster.worker_state import SOONEST_READY_S, CacheResult, ModelStatus, Phase, WorkerState
-from roost.worker.core.effects import Close, Grant, Ready, Refuse, Say, StartLoad
+from roost.cluster.worker_state import SOONEST_READY_S, CacheResult, ModelPhase, ModelStatus, WorkerState
+from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.effects import Close, Grant, Ready, Reject, ReportChange, StartLoad
 from roost.worker.core.jobs import Holder, Job
-from roost.worker.core.reports import Reports
-from roost.worker.core.residency import Residency, Stage
+from roost.worker.core.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 SIZES = {"tiny": 10, "small": 30, "half": 50, "large": 70, "whole": 100, "remote": 0, "huge": 101}
@@ -30,24 +30,24 @@ names = st.sampled_from(sorted(SIZES))
 def one_pass(core: WorkerCore, now: float) -> Iterator[ModelStatus]:
     """The statuses, worked out anew from all that is there."""
 
-    def status(residency: Residency, phase: Phase, ready_in_s: float) -> ModelStatus:
+    def status(residency: Residency, phase: ModelPhase, ready_in_s: float) -> ModelStatus:
         name, size_bytes = residency.name, residency.size_bytes if residency.has_memory else 0
         running, queued = core.slots.running(name), core.slots.queued(name)
-        parallel = residency.max_parallel if phase is Phase.READY else core.catalogue.get(name).max_parallel
+        parallel = residency.max_parallel if phase is ModelPhase.READY else core.catalogue.get(name).max_parallel
         return ModelStatus(name, phase, size_bytes, running, queued, ready_in_s, residency.is_pinned, parallel)
 
     waiting_s = 0.0
     for residency in core.cache.resident:
         if residency.takes_new_requests:
-            yield status(residency, Phase.READY, 0.0)
+            yield status(residency, ModelPhase.READY, 0.0)
         elif residency.stage is Stage.LOADING:
             remaining_s = max(SOONEST_READY_S, residency.load_started_at + core.expected.load_s(residency.name) - now)
             waiting_s = max(waiting_s, remaining_s)
-            yield status(residency, Phase.LOADING, remaining_s)
+            yield status(residency, ModelPhase.LOADING, remaining_s)
     waiting_s += max((core.expected.service_s(each.name) for each in core.cache.resident if each.is_retiring), default=0.0)
     for residency in core.cache.waiting:
         waiting_s += max(SOONEST_READY_S, core.expected.load_s(residency.name))
-        yield status(residency, Phase.LOADING, waiting_s)
+        yield status(residency, ModelPhase.LOADING, waiting_s)
 
 
 def differing(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
@@ -63,7 +63,7 @@ class CoreWorld(RuleBasedStateMachine):
         super().__init__()
         capacity = Capacity(100 * MB, slots=3, queue_capacity=4, eviction=self.eviction)
         self.core = WorkerCore("worker-1", CATALOGUE, capacity, unmeasured_load_s=lambda spec: spec.size_bytes / MB / 40)
-        self.reports = Reports(self.core, epoch=1)
+        self.reports = ReportBuilder(self.core, epoch=1)
         self.now = 0.0
         self.holders: list[Holder] = []
         self.running: set[Job] = set()
@@ -92,7 +92,7 @@ class CoreWorld(RuleBasedStateMachine):
                     self.running.add(job)
                 case Ready(preload):
                     self.holders.remove(preload)
-                case Refuse(holder, _):
+                case Reject(holder, _):
                     assert holder not in self.running, "what ran was refused"
                     self.holders.remove(holder)
                 case StartLoad(residency):
@@ -101,7 +101,7 @@ class CoreWorld(RuleBasedStateMachine):
                     if residency in self.loading:
                         self.loading.remove(residency)
                     self.closing.append(residency)
-        says = [effect for effect in effects if isinstance(effect, Say)]
+        says = [effect for effect in effects if isinstance(effect, ReportChange)]
         assert len(says) <= 1
         assert not says or effects[-1] is says[0]
         seen = self.seen()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.worker.engines.chat_template import CannotWrite, ChatTemplate
+from roost.worker.engines.gguf.chat_template import ChatTemplate, TemplateFailed
 
 CHATML = """{%- for message in messages %}
     {{- '<|im_start|>' + message['role'] + '\\n' + message['content'] | trim + '<|im_end|>' + '\\n' }}
@@ -26,7 +26,7 @@ def test_the_beginning_mark_is_left_to_the_tokeniser_and_the_end_mark_is_the_mod
 
 
 def test_what_a_template_refuses_is_told_in_its_own_words() -> None:
-    with pytest.raises(CannotWrite, match="Conversation roles must alternate"):
+    with pytest.raises(TemplateFailed, match="Conversation roles must alternate"):
         ChatTemplate("{{ raise_exception('Conversation roles must alternate') }}").write(MESSAGES)
 
 
@@ -43,10 +43,10 @@ def test_what_a_template_refuses_is_told_in_its_own_words() -> None:
     ],
 )
 def test_a_template_reaches_nothing_and_ends(source: str) -> None:
-    with pytest.raises(CannotWrite):
+    with pytest.raises(TemplateFailed):
         ChatTemplate(source).write(MESSAGES)
 
 
 def test_a_source_that_is_no_template_is_refused() -> None:
-    with pytest.raises(CannotWrite, match="cannot be read"):
+    with pytest.raises(TemplateFailed, match="cannot be read"):
         ChatTemplate("{% for %}")

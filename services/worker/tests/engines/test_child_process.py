@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from roost.worker.engines.child_process import ChildProcess
+from roost.worker.engines.process.child_process import ChildProcess
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell")

@@ -14,12 +14,12 @@ from engine_subjects import API_KEY, llama_server_spec, needs_xllamacpp, openai_
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
-from roost.worker.engines import border
-from roost.worker.engines.embedding import embedding_body, read_embeddings
-from roost.worker.engines.interface import Engine, Finished, GeneratedToken, PromptRead, Reading, Sampling
-from roost.worker.engines.llama_server import LlamaServerEngine
-from roost.worker.engines.openai import OpenAIEngine
-from roost.worker.model_store import ModelStore
+from roost.worker.engines import boundary
+from roost.worker.engines.interface import Engine, Finished, GeneratedToken, PrefillDone, PrefillProgress, Sampling
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
+from roost.worker.engines.openai.engine import OpenAIEngine
+from roost.worker.store.model_store import ModelStore
 
 CATS = Embedding(("the cat sat", "dog", "the cat sat"))
 
@@ -28,11 +28,11 @@ async def numbers(engine: Engine, spec: object, embedding: Embedding = CATS) -> 
     """The embeddings, and how many tokens were read for them."""
     try:
         model = await engine.load(spec)  # type: ignore[arg-type]  # a ModelSpec
-        async with aclosing(border.generate(model, "tiny", embedding, Sampling(1))) as events:
-            told = [event async for event in events if not isinstance(event, Reading)]
+        async with aclosing(boundary.generate(model, "tiny", embedding, Sampling(1))) as events:
+            told = [event async for event in events if not isinstance(event, PrefillProgress)]
     finally:
         await engine.close()
-    assert isinstance(told[0], PromptRead)
+    assert isinstance(told[0], PrefillDone)
     assert isinstance(told[-1], Finished)
     packed = [base64.b64decode(json.loads(token.delta)["embedding"]) for token in told if isinstance(token, GeneratedToken)]
     return [struct.unpack(f"<{len(one) // 4}f", one) for one in packed], told[0].prompt_tokens

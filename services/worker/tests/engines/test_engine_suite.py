@@ -10,7 +10,7 @@ from engine_subjects import Subject, events_of, text_in, tokens_in
 
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
-from roost.worker.engines.interface import Engine, Finished, FinishReason, GeneratedToken, LoadedModel, PromptRead, Resume, Sampling
+from roost.worker.engines.interface import Engine, Finished, FinishReason, GeneratedToken, LoadedModel, PrefillDone, Resume, Sampling
 
 
 async def generate_into(events: asyncio.Queue[object], model: LoadedModel, prompt: str, sampling: Sampling) -> None:
@@ -22,7 +22,7 @@ async def generate_into(events: asyncio.Queue[object], model: LoadedModel, promp
 async def test_the_prompt_is_read_first_then_come_tokens_then_the_end(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
     first, *tokens, last = await events_of(model, subject.prompt, Sampling(max_tokens=5))
-    assert isinstance(first, PromptRead)
+    assert isinstance(first, PrefillDone)
     assert isinstance(last, Finished)
     assert all(isinstance(token, GeneratedToken) for token in tokens)
 
@@ -30,7 +30,7 @@ async def test_the_prompt_is_read_first_then_come_tokens_then_the_end(engine: En
 async def test_the_length_of_the_prompt_is_told_at_the_start_or_at_the_end(engine: Engine, subject: Subject) -> None:
     model = await engine.load(subject.spec)
     first, *_, last = await events_of(model, subject.prompt, Sampling(max_tokens=2))
-    assert isinstance(first, PromptRead)
+    assert isinstance(first, PrefillDone)
     assert isinstance(last, Finished)
     assert max(first.prompt_tokens, last.prompt_tokens) > 0
 

@@ -8,7 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.worker.engines.frames import MAX_FRAME_BYTES, PAYLOAD, BadFrame, FrameReader, Message, encode, payload_of, text_of, whole_of
+from roost.worker.engines.process.frames import (
+    MAX_FRAME_BYTES,
+    PAYLOAD,
+    BadFrame,
+    FrameReader,
+    Message,
+    encode,
+    payload_of,
+    text_of,
+    whole_of,
+)
 
 VALUES = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.lists(st.text(), max_size=3)
 PAYLOADS = st.fixed_dictionaries({}, optional={PAYLOAD: st.lists(st.binary(min_size=1), min_size=1, max_size=3).map(tuple)})

@@ -11,12 +11,12 @@ from engine_subjects import GREEDY, SETTINGS, Subject, events_of, text_in, token
 from roost.cluster.limits import MAX_STATE_BYTES as MOST
 from roost.worker.engines.interface import (
     Engine,
+    Exported,
     GeneratedToken,
     GenerationEvent,
-    Left,
-    LeftState,
+    KvCache,
     LoadedModel,
-    PromptRead,
+    PrefillDone,
     Resume,
     Sampling,
 )
@@ -36,11 +36,11 @@ async def leaving_after(
     *,
     most_bytes: int = MOST,
     resume: Resume | None = None,
-) -> tuple[list[GeneratedToken], LeftState | None]:
+) -> tuple[list[GeneratedToken], KvCache | None]:
     """What a generation told that was asked to leave after so many tokens, and what it left."""
     last: GenerationEvent | None = None
     events: list[GenerationEvent] = []
-    while not isinstance(last, Left):  # a fast model may be at its end before it hears that it is to leave
+    while not isinstance(last, Exported):  # a fast model may be at its end before it hears that it is to leave
         again = None if resume is None else replace(resume, state=resume.state and replace(resume.state))
         events = await left_by(model, subject, sampling, tokens, most_bytes=most_bytes, resume=again)
         last = events[-1]
@@ -55,7 +55,7 @@ async def left_by(
     async with aclosing(model.generate(subject.prompt, sampling, resume)) as generation:
         async for event in generation:
             events.append(event)
-            if isinstance(event, PromptRead):
+            if isinstance(event, PrefillDone):
                 leave = event.leave
                 assert leave is not None
             if leave is not None and len(tokens_in(events)) == tokens:
@@ -64,8 +64,8 @@ async def left_by(
     return events
 
 
-def read(events: list[GenerationEvent]) -> PromptRead:
-    return next(event for event in events if isinstance(event, PromptRead))
+def read(events: list[GenerationEvent]) -> PrefillDone:
+    return next(event for event in events if isinstance(event, PrefillDone))
 
 
 @pytest.mark.parametrize("sampling", SETTINGS.values(), ids=SETTINGS)
@@ -113,11 +113,11 @@ async def test_a_state_that_does_not_belong_to_the_text_is_not_used(engine: Engi
     assert state is not None
     whole = tokens_in(await events_of(model, "another prompt", sampling))
     strangers = {
-        "of another text": LeftState(state.fingerprint, state.pieces),
-        "of another engine": LeftState(f"{state.fingerprint};x=1", state.pieces),
-        "broken": LeftState(state.fingerprint, (b"".join(state.pieces)[:40],)),
-        "junk": LeftState(state.fingerprint, (b"\xff" * 100,)),
-        "empty": LeftState(state.fingerprint, ()),
+        "of another text": KvCache(state.fingerprint, state.pieces),
+        "of another engine": KvCache(f"{state.fingerprint};x=1", state.pieces),
+        "broken": KvCache(state.fingerprint, (b"".join(state.pieces)[:40],)),
+        "junk": KvCache(state.fingerprint, (b"\xff" * 100,)),
+        "empty": KvCache(state.fingerprint, ()),
     }
     for name, stranger in strangers.items():
         if name in ("of another text", "broken") and subject.spec.engine == "simulated":

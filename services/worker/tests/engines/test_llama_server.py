@@ -18,10 +18,10 @@ from tiny_gguf import write_tiny_gguf
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField
-from roost.worker.engines.dialects import BATCHED, completion_body, left
-from roost.worker.engines.interface import Finished, PromptRead, Resume, Sampling
-from roost.worker.engines.llama_server import LlamaServerEngine, LlamaServerModel
-from roost.worker.model_store import ModelStore
+from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
+from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
+from roost.worker.engines.openai.dialects import BATCHED, completion_body, left
+from roost.worker.store.model_store import ModelStore
 
 pytestmark = needs_xllamacpp
 LONG = Sampling(max_tokens=200)
@@ -44,7 +44,7 @@ async def test_greedy_text_goes_on_from_its_ids_and_says_that_it_is_approximate(
     for cut in (1, 7, 15):
         told = Resume(cut, tuple(token.id for token in tokens[:cut]), "".join(token.text for token in tokens[:cut]), model.fingerprint)
         first, *rest = await events_of(model, "the cat", Sampling(max_tokens=16), told)
-        assert first == PromptRead(0, BATCHED)
+        assert first == PrefillDone(0, BATCHED)
         assert tokens_in(rest) == tokens[cut:]
 
 

@@ -21,10 +21,10 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.cluster.fingerprints import difference
-from roost.worker.engines.frames import Message, encode
-from roost.worker.engines.interface import Finished, FinishReason, PromptRead, Resume, ResumePolicy, Sampling
-from roost.worker.engines.llamacpp import LlamaCppEngine
-from roost.worker.model_store import ModelStore
+from roost.worker.engines.interface import Finished, FinishReason, PrefillDone, Resume, ResumePolicy, Sampling
+from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.engines.process.frames import Message, encode
+from roost.worker.store.model_store import ModelStore
 
 pytestmark = needs_cyllama
 
@@ -57,7 +57,7 @@ async def test_the_end_token_ends_the_text(engine: LlamaCppEngine, tiny_model: P
 async def test_the_end_of_the_context_ends_the_text(engine: LlamaCppEngine, tiny_model: Path) -> None:
     model = await engine.load(llamacpp_spec(tiny_model, context_tokens=64))
     events = await events_of(model, "the cat", Sampling(max_tokens=1000))
-    assert isinstance(events[0], PromptRead)
+    assert isinstance(events[0], PrefillDone)
     assert len(tokens_in(events)) == 64 - events[0].prompt_tokens
     assert events[-1] == Finished(FinishReason.LENGTH)
 
@@ -66,7 +66,7 @@ async def test_the_longest_prompt_is_read_in_batches_and_one_token_more_is_refus
     model = await engine.load(llamacpp_spec(tiny_model, context_tokens=256, options={"batch_tokens": 32}))
     longest = "z" * 253  # each a token, after the beginning mark and the space before the first
     first = (await events_of(model, longest, Sampling(max_tokens=5)))[0]
-    assert first == PromptRead(255)
+    assert first == PrefillDone(255)
     with pytest.raises(InvalidField, match="256 tokens"):
         await events_of(model, longest + "z", Sampling(max_tokens=5))
 
@@ -163,7 +163,7 @@ async def test_a_closed_model_leaves_no_process(engine: LlamaCppEngine, tiny_mod
 
 
 def test_a_child_ends_with_its_worker(tiny_model: Path) -> None:
-    command = [sys.executable, "-m", "roost.worker.engines.llamacpp_child"]
+    command = [sys.executable, "-m", "roost.worker.engines.llamacpp.child"]
     order: Message = {"do": "load", "path": str(tiny_model), "context_tokens": 64, "batch_tokens": 16, "threads": 1, "parallel": 1}
     order = {**order, "chat_template": ""}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
@@ -256,7 +256,7 @@ async def test_a_resume_that_does_not_fit_the_context_is_refused_and_one_that_fi
 ) -> None:
     model = await engine.load(llamacpp_spec(tiny_model, context_tokens=64))
     first, *tokens, _ = await events_of(model, "the cat", Sampling(max_tokens=1000))
-    assert isinstance(first, PromptRead)
+    assert isinstance(first, PrefillDone)
     ids = tuple(token.id for token in tokens_in(list(tokens)))
     full = Resume(len(ids), ids, "", model.fingerprint)
     assert await events_of(model, "the cat", Sampling(max_tokens=1000), full) == [first, Finished(FinishReason.LENGTH)]
@@ -268,7 +268,7 @@ async def test_a_resume_that_does_not_fit_the_context_is_refused_and_one_that_fi
 async def test_a_text_that_fills_the_context_is_over(engine: LlamaCppEngine, tiny_model: Path) -> None:
     model = await engine.load(llamacpp_spec(tiny_model, context_tokens=64))
     first, *rest = await events_of(model, "the cat", Sampling(max_tokens=1000), Resume(60, (), " z" * 60, "engine=other"))
-    assert isinstance(first, PromptRead)
+    assert isinstance(first, PrefillDone)
     assert rest == [Finished(FinishReason.LENGTH)]
 
 
@@ -279,8 +279,8 @@ async def test_another_width_of_batches_is_another_fingerprint(engine: LlamaCppE
     tokens = tokens_in(await events_of(narrow, "the cat", Sampling(max_tokens=20)))
     resume = Resume(5, tuple(token.id for token in tokens[:5]), "", narrow.fingerprint, ResumePolicy.EXACT)
     first, *_ = await events_of(wide, "the cat", Sampling(max_tokens=20), resume)
-    assert isinstance(first, PromptRead)
-    assert first == PromptRead(first.prompt_tokens, "another engine began: batch was 16 and is 64")
+    assert isinstance(first, PrefillDone)
+    assert first == PrefillDone(first.prompt_tokens, "another engine began: batch was 16 and is 64")
 
 
 async def test_a_text_with_half_a_surrogate_pair_cannot_be_resumed(engine: LlamaCppEngine, tiny_model: Path) -> None:
@@ -318,7 +318,7 @@ async def test_the_real_model_goes_on_exactly_in_another_process(gemma: tuple[Ca
             resume = Resume(cut, tuple(token.id for token in tokens[:cut]), "", first.fingerprint, ResumePolicy.EXACT)
             rest = await events_of(second, prompt, sampling, resume)
             assert tokens_in(rest) == tokens[cut:]
-            assert [event.approximate_because for event in rest if isinstance(event, PromptRead)] == [""]
+            assert [event.approximate_because for event in rest if isinstance(event, PrefillDone)] == [""]
     await engine.close()
 
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roost.worker.engines.dialects import completion_body
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.logprobs import delta_of, likelihood
-from roost.worker.engines.openai_wire import request_body
-from roost.worker.engines.sse import read_event
+from roost.worker.engines.openai.dialects import completion_body
+from roost.worker.engines.openai.sse import read_event
+from roost.worker.engines.openai.wire import request_body
 
 LETTERS = "abcdefgh"
 LIKELY = {"token": " hi", "logprob": -0.5, "bytes": [32, 104, 105], "top_logprobs": []}

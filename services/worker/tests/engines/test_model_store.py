@@ -20,8 +20,8 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, UnknownModel
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.registry import build_engines
-from roost.worker.model_store import SMALLEST_HOLE_BYTES, ModelStore, prepare_models
-from roost.worker.packages import AllowedPackages
+from roost.worker.store.model_store import SMALLEST_HOLE_BYTES, ModelStore, prepare_models
+from roost.worker.store.packages import AllowedPackages
 
 GGUF = b"GGUF\x03\x00\x00\x00" + bytes(16) + b" and the rest"  # whole, without metadata and tensors
 DIGEST = hashlib.sha256(GGUF).hexdigest()
@@ -268,7 +268,7 @@ def test_threads_that_prepare_at_once_assemble_once(tmp_path: Path, package: Pat
 def test_processes_that_prepare_at_once_assemble_once(tmp_path: Path, package: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from roost.cluster.catalogue import Catalogue, ModelSpec;"
-        "from roost.worker.model_store import prepare_models; from roost.worker.packages import AllowedPackages;"
+        "from roost.worker.store.model_store import prepare_models; from roost.worker.store.packages import AllowedPackages;"
         f"spec = ModelSpec('packed', 'llamacpp', 'package:tiny-test-weights', 1000, sha256={DIGEST!r});"
         "prepare_models(Catalogue([spec]), ['packed'], Path(sys.argv[1]), print, AllowedPackages(['tiny-test-weights']))"
     )

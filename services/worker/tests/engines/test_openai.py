@@ -16,12 +16,12 @@ from patience import HANGS_S
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NoCapacity
-from roost.worker.engines.first_words import FirstWords
 from roost.worker.engines.interface import Finished, FinishReason, Sampling, Stalled
-from roost.worker.engines.openai import OpenAIEngine
-from roost.worker.engines.openai_client import open_client
-from roost.worker.engines.openai_model import OpenAIModel
-from roost.worker.engines.openai_wire import Server
+from roost.worker.engines.openai.client import open_client
+from roost.worker.engines.openai.engine import OpenAIEngine
+from roost.worker.engines.openai.model import OpenAIModel
+from roost.worker.engines.openai.ttft_limit import TtftLimit
+from roost.worker.engines.openai.wire import Server
 
 LISTING = json.dumps({"data": [{"id": "tiny"}]})
 CHUNK = 'data: {"choices": [{"text": " a"}]}\n\n'
@@ -372,7 +372,7 @@ async def test_a_server_that_falls_silent_and_answers_nobody_loses_the_model(stu
 @asynccontextmanager
 async def impatient_model(stub: StubServer) -> AsyncIterator[OpenAIModel]:
     spec = spec_of(stub)
-    model = OpenAIModel(spec, Server.of(spec), await open_client(spec, {"TEST_KEY": API_KEY}), first_words=FirstWords(silence_s=0.01))
+    model = OpenAIModel(spec, Server.of(spec), await open_client(spec, {"TEST_KEY": API_KEY}), first_words=TtftLimit(silence_s=0.01))
     yield model
     await model.close()
 

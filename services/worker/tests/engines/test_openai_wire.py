@@ -8,10 +8,10 @@ import pytest
 from engine_subjects import openai_spec
 
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity
-from roost.flow.terms import WHOLE_S
+from roost.flow.config import WHOLE_S
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
-from roost.worker.engines.openai_wire import Answer, Server, listed_models, refusal, request_body, retry_after_s
-from roost.worker.engines.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, Tidy, error_text, read_event
+from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, Tidy, error_text, read_event
+from roost.worker.engines.openai.wire import ResponseParser, Server, listed_models, refusal, request_body, retry_after_s
 
 SPEC = openai_spec("http://10.0.0.1:8000")
 
@@ -21,7 +21,7 @@ def chunk(text: str, finish: str = "null") -> str:
 
 
 def read(events: list[str], sampling: Sampling) -> tuple[str, Finished]:
-    answer = Answer("remote", sampling)
+    answer = ResponseParser("remote", sampling)
     text = ""
     for event in [*events, "[DONE]"]:
         for read_chunk in read_event("", event):
@@ -148,7 +148,7 @@ def test_a_count_at_the_end_tells_a_server_that_knows_no_max_tokens() -> None:
 
 
 def test_a_server_that_knows_no_max_tokens_is_not_listened_to_for_ever() -> None:
-    answer = Answer("remote", Sampling(max_tokens=3))
+    answer = ResponseParser("remote", Sampling(max_tokens=3))
     pieces = itertools.takewhile(lambda _: not answer.is_over, itertools.repeat(Chunk(" word")))
     text = "".join(token.text for piece in pieces for token in answer.take(piece))
     assert (text, answer.finished().reason) == (" word word word", FinishReason.LENGTH)
@@ -340,7 +340,7 @@ def test_tokens_of_llama_server_have_ids_but_those_that_it_leaves_out() -> None:
     ]
     (progress,), *chunks = (read_event("", event) for event in events)
     assert (progress.read, progress.of) == (4, 9)
-    answer = Answer("remote", Sampling(max_tokens=4))
+    answer = ResponseParser("remote", Sampling(max_tokens=4))
     tokens = [(token.id, token.text) for (read_chunk,) in chunks for token in answer.take(read_chunk)]
     assert tokens == [(7, "a"), (-1, ""), (-1, ""), (8, "\U0001f600")]
     assert answer.finished() == Finished(FinishReason.LENGTH, 9, 4)

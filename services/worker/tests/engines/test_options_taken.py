@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.errors import InvalidField, NoCapacity
-from roost.worker.engines.options_taken import OptionsTaken
+from roost.worker.engines.openai.option_support import OptionsTaken
 
 BODY = {"model": "m", "prompt": "x", "max_tokens": 5, "top_p": 1.0, "stream_options": {"include_usage": True}}
 PENALTIES = {"repeat_penalty": 1.1, "repetition_penalty": 1.1}

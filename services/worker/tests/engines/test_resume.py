@@ -17,7 +17,7 @@ from roost.worker.engines.interface import (
     GeneratedToken,
     GenerationEvent,
     LoadedModel,
-    PromptRead,
+    PrefillDone,
     Resume,
     ResumePolicy,
     Sampling,
@@ -25,7 +25,7 @@ from roost.worker.engines.interface import (
 
 
 def because(events: list[GenerationEvent]) -> str:
-    return next(event.approximate_because for event in events if isinstance(event, PromptRead))
+    return next(event.approximate_because for event in events if isinstance(event, PrefillDone))
 
 
 def needs_ids(subject: Subject) -> None:
@@ -105,7 +105,7 @@ async def test_the_prompt_counts_as_it_was_written_however_much_was_told(engine:
     model = await engine.load(subject.spec)
 
     def prompt_tokens(events: list[GenerationEvent]) -> int:
-        return max(event.prompt_tokens for event in events if isinstance(event, PromptRead | Finished))
+        return max(event.prompt_tokens for event in events if isinstance(event, PrefillDone | Finished))
 
     whole = await events_of(model, subject.prompt, GREEDY)
     rest = await events_of(model, subject.prompt, GREEDY, told(tokens_in(whole)[:8], model.fingerprint))
@@ -125,7 +125,7 @@ async def test_where_all_was_told_only_the_end_is_left(engine: Engine, subject: 
     model = await engine.load(subject.spec)
     tokens = tokens_in(await events_of(model, subject.prompt, GREEDY))
     first, *rest = await events_of(model, subject.prompt, GREEDY, told(tokens, model.fingerprint))
-    assert isinstance(first, PromptRead)
+    assert isinstance(first, PrefillDone)
     assert [event.reason for event in rest if isinstance(event, Finished)] == [FinishReason.LENGTH]
     assert len(rest) == 1
 

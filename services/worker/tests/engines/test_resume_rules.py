@@ -11,7 +11,7 @@ from roost.cluster.errors import InvalidField, NoCapacity
 from roost.cluster.model_spec import ModelSpec
 from roost.service.errors import retry_after_s
 from roost.worker.engines.interface import GeneratedToken, Resume, Sampling
-from roost.worker.engines.openai import OpenAIEngine
+from roost.worker.engines.openai.engine import OpenAIEngine
 
 PIECES = ["one", " two", " three", " four"]
 QUESTION = (ChatMessage("user", "Count."),)

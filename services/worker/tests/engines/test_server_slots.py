@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage
-from roost.worker.engines.interface import Left, PromptRead, Resume, Sampling
-from roost.worker.engines.llama_server import LlamaServerEngine
-from roost.worker.engines.server_slots import FOLDER, ServerSlots, SlotMemory, common
-from roost.worker.model_store import ModelStore
+from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.llama_server.slots import FOLDER, ServerSlots, SlotMemory, common
+from roost.worker.store.model_store import ModelStore
 
 SYSTEM = "You are a helpful assistant. "
 
@@ -71,14 +71,14 @@ async def test_a_conversation_goes_on_from_what_another_server_has_read_of_it(ti
         events = []
         async for event in first.generate(chat, sampling):
             events.append(event)
-            if isinstance(event, PromptRead):
+            if isinstance(event, PrefillDone):
                 assert event.leave is not None
                 event.leave(10**8)
-        assert isinstance(events[-1], Left)
+        assert isinstance(events[-1], Exported)
         told = text_in(events)
         resume = Resume(len(events) - 2, (), told, first.fingerprint, state=events[-1].state)
         read, *rest = await events_of(second, chat, sampling, resume)
-        assert isinstance(read, PromptRead)
+        assert isinstance(read, PrefillDone)
         assert read.used_state
         assert text_in(rest)
     finally:

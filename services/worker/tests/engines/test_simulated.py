@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from roost.cluster.catalogue import parse_catalogue
 from roost.cluster.model_spec import PROFILES, TIERS
-from roost.worker.core.published import BANDWIDTH_BY_TIER, TIMES_BY_PROFILE, SimulatedSpeed, estimated_tokens, speed_of
-from roost.worker.engines.interface import PromptRead, Sampling
+from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, TIMES_BY_PROFILE, SimulatedSpeed, estimated_tokens, speed_of
+from roost.worker.engines.interface import PrefillDone, Sampling
 from roost.worker.engines.simulated import SimulatedEngine, SimulatedText
 
 LLAMA_8B = TIMES_BY_PROFILE["8b-h100"]
@@ -115,7 +115,7 @@ def test_prompt_and_text_so_far_continue_the_text_exactly(prompt: str, cut: int)
 async def test_the_context_ends_the_text() -> None:
     model = await SimulatedEngine(time_scale=0.0).load(simulated_spec(context_tokens=32))
     events = await events_of(model, "x" * 80, Sampling(max_tokens=1000))
-    assert events[0] == PromptRead(20)
+    assert events[0] == PrefillDone(20)
     assert len(tokens_in(events)) == 12
 
 

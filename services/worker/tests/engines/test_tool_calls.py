@@ -7,9 +7,9 @@ import json
 import pytest
 
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
-from roost.worker.engines.openai_wire import Answer
-from roost.worker.engines.sse import read_event
-from roost.worker.engines.tool_calls import ToolCalls
+from roost.worker.engines.openai.sse import read_event
+from roost.worker.engines.openai.tool_calls import ToolCalls
+from roost.worker.engines.openai.wire import ResponseParser
 
 F = {"index": 0, "type": "function", "id": "1", "function": {"name": "f", "arguments": '{"a": 1}'}}
 G = {"index": 1, "type": "function", "id": "2", "function": {"name": "g", "arguments": "{}"}}
@@ -27,7 +27,7 @@ def said(name: str, arguments: object) -> dict[str, object]:
 
 def calls_of(pieces: list[list[dict[str, object]]], reason: str = "tool_calls") -> tuple[list[dict[str, object]], Finished]:
     """The calls as a client puts them together: texts strung together, by index."""
-    answer = Answer("remote", Sampling(max_tokens=99))
+    answer = ResponseParser("remote", Sampling(max_tokens=99))
     calls: dict[int, dict[str, object]] = {}
     events = [json.dumps({"choices": [{"delta": {"tool_calls": calls}}]}) for calls in pieces]
     for event in [*events, json.dumps({"choices": [{"delta": {}, "finish_reason": reason}]}), "[DONE]"]:

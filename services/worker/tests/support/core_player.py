@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelLoadFailed, RoostError
 from roost.cluster.worker_state import ModelStatus
-from roost.worker.core.effects import Close, Effect, Grant, Ready, Refuse, Say, StartLoad
+from roost.worker.core.cache.residency import Residency
+from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartLoad
 from roost.worker.core.jobs import Holder
-from roost.worker.core.reports import Reports
-from roost.worker.core.residency import Residency
+from roost.worker.core.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 MB = 1_000_000
@@ -47,7 +47,7 @@ class CorePlayer:
 
     def __init__(self) -> None:
         self._core = WorkerCore("worker-1", Catalogue(), Capacity(MB, 1, 1), unmeasured_load_s=_load_s)
-        self._reports = Reports(self._core, epoch=1)
+        self._reports = ReportBuilder(self._core, epoch=1)
         self._holders: dict[str, Holder] = {}
         self._names: dict[Holder, str] = {}
         self._stays: dict[str, Residency] = {}
@@ -73,7 +73,7 @@ class CorePlayer:
         )
         self.__init__()  # type: ignore[misc]  # a new worker, of which nothing is known
         self._core = WorkerCore("worker-1", Catalogue(map(_spec, given.items())), capacity, unmeasured_load_s=_load_s)
-        self._reports = Reports(self._core, epoch=1)
+        self._reports = ReportBuilder(self._core, epoch=1)
         return [repr(self._core)]
 
     def _tell(self, fact: str, arguments: list[str], given: dict[str, str], now: float) -> Iterator[str]:
@@ -138,9 +138,9 @@ class CorePlayer:
                 return f"{'evict' if is_eviction else 'close'} {residency.name}#{residency.key}"
             case Ready(preload):
                 return f"ready {self._names[preload]}"
-            case Refuse(holder, error):
+            case Reject(holder, error):
                 return f"refuse {self._names[holder]}: {error}"
-            case Say(is_load_only):
+            case ReportChange(is_load_only):
                 return "say its load" if is_load_only else "say"
 
 

@@ -13,13 +13,13 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.chat import Prompt, text_of_prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.worker.engines.interface import (
+    Exported,
     Finished,
     FinishReason,
     GeneratedToken,
     GenerationEvent,
-    Left,
-    LeftState,
-    PromptRead,
+    KvCache,
+    PrefillDone,
     Resume,
     Sampling,
     Stalled,
@@ -72,7 +72,7 @@ class SteeredModel:
                 leaving.set()
                 engine.leaving.set()
 
-            yield PromptRead(
+            yield PrefillDone(
                 len(text_of_prompt(prompt).split()), replay.approximate_because, has_state, leave if engine.gives_states else None
             )
             if engine.is_silent:
@@ -83,7 +83,7 @@ class SteeredModel:
                     raise engine.breaks_with or EngineFailed(self.spec.name, "it was told to break")
                 yield GeneratedToken(index + 100, f" {index}", self._engine.delta)
                 if leaving.is_set():
-                    yield Left(LeftState(self.fingerprint, (STATE,)))
+                    yield Exported(KvCache(self.fingerprint, (STATE,)))
                     return
             yield Finished(FinishReason.LENGTH)
         finally:

@@ -15,13 +15,13 @@ from steered_engine import MB, SteeredEngine, catalogue_of
 from roost.cluster.catalogue import Catalogue
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.app import RunningWorker, worker
-from roost.worker.checks import Checks
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.driver import Driver
-from roost.worker.engines.interface import Left
-from roost.worker.generation import Accepted, Completed, GenerationEvent, GenerationRequest, NumberedToken
+from roost.worker.driver import EffectDriver
+from roost.worker.engines.interface import Exported
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken
+from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.runtime import Runtime
 from roost.worker.settings import WorkerSettings
 
@@ -65,9 +65,9 @@ async def world(
     engine = SteeredEngine(max_parallel=max_parallel)
     capacity = Capacity(budget_mb * MB, slots, queue_capacity)
     core = WorkerCore("worker-1", catalogue or catalogue_of(a=40, b=40, c=40), capacity, unmeasured_load_s=engine.expected_load_s)
-    driver = Driver(core)
+    driver = EffectDriver(core)
     host = ModelHost(driver, {"simulated": engine}, metrics, clock=time.monotonic, load_timeout_s=load_timeout_s)
-    runtime = Runtime(driver, host, Checks({"simulated": engine}, clock=time.monotonic), metrics, clock=time.monotonic)
+    runtime = Runtime(driver, host, PreflightChecks({"simulated": engine}, clock=time.monotonic), metrics, clock=time.monotonic)
     made = World(runtime, engine, metrics, registry)
     runtime.subscribe(made.changed.set)
     async with host.running():
@@ -83,14 +83,14 @@ class Generation:
     grown: asyncio.Event
 
     @property
-    def accepted(self) -> Accepted:
-        return next(event for event in self.events if isinstance(event, Accepted))
+    def accepted(self) -> AcceptedEvent:
+        return next(event for event in self.events if isinstance(event, AcceptedEvent))
 
     @property
     def tokens(self) -> list[NumberedToken]:
         return [event for event in self.events if isinstance(event, NumberedToken)]
 
-    async def until_accepted(self) -> Accepted:
+    async def until_accepted(self) -> AcceptedEvent:
         await self.until(lambda: bool(self.events))
         return self.accepted
 
@@ -103,10 +103,10 @@ class Generation:
                 self.grown.clear()
                 await self.grown.wait()
 
-    async def completed(self) -> Completed:
+    async def completed(self) -> CompletedEvent:
         async with asyncio.timeout(DEADLINE_S):
             await self.task
-        assert isinstance(self.events[-1], Completed)
+        assert isinstance(self.events[-1], CompletedEvent)
         return self.events[-1]
 
     async def cancel(self) -> None:
@@ -124,7 +124,7 @@ def generate(runtime: Runtime, model: str = "a", prompt: str = "one two three", 
         try:
             async with aclosing(runtime.generate(request)) as stream:
                 async for event in stream:
-                    assert not isinstance(event, Left)  # nobody told it to leave
+                    assert not isinstance(event, Exported)  # nobody told it to leave
                     events.append(event)
                     grown.set()
         finally:

@@ -10,13 +10,13 @@ from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.view import MAX_WORKERS
-from roost.sim.arrivals import Arrivals, ClosedLoop
-from roost.sim.clients import Delays
-from roost.sim.distributions import Distribution, as_distribution
-from roost.sim.links import Reports
-from roost.sim.popularity import Popularity
+from roost.sim.load.arrivals import Arrivals, ClosedLoop
+from roost.sim.load.clients import Delays
+from roost.sim.load.distributions import Distribution, as_distribution
+from roost.sim.load.popularity import Popularity
+from roost.sim.planes.report_links import Reports
 from roost.sim.workload import Ask, Tokens
-from roost.worker.core.eviction import EVICTIONS
+from roost.worker.core.cache.eviction import EVICTIONS
 
 PLANES: Final = ("central", "gossip", "hybrid")
 

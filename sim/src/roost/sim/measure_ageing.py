@@ -1,4 +1,4 @@
-"""`python -m roost.sim.measure_ageing 10 25 50`: how long news takes in the protocol, for the table in `roost.sim.ageing`.
+"""`python -m roost.sim.measure_ageing 10 25 50`: how long news takes in the protocol, for the table in `roost.sim.planes.staleness`.
 
 Every node's load changes once a second, each at its own moment; a watcher notes when each other node first has each record. Then one node
 after the other falls, and it is noted when each survivor suspects it. Prints the quantiles at SHARES.
@@ -9,12 +9,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from roost.gossip.protocol.events import Event, Happening, HotChanged, MemberChanged
-from roost.gossip.protocol.hot_state import Load
-from roost.sim.ageing import SHARES
-from roost.sim.agenda import Agenda
-from roost.sim.gossip import WARM_S
-from roost.sim.gossip_network import GossipNetwork
+from roost.gossip.protocol.events import Event, HotChanged, MemberChanged, MemberTransition
+from roost.gossip.protocol.state.hot_state import Load
+from roost.sim.event_queue import EventQueue
+from roost.sim.planes.gossip import WARM_S
+from roost.sim.planes.gossip_network import GossipNetwork
+from roost.sim.planes.staleness import SHARES
 from roost.sim.seeds import rng_for
 from roost.sim.summary import quantile
 
@@ -27,7 +27,7 @@ class Watch:
     """State: when each node last wrote, and what the others took to have it."""
 
     def __init__(self, nodes: int, seed: int) -> None:
-        self.agenda = Agenda()
+        self.agenda = EventQueue()
         self.heard_after_s: list[float] = []
         self.noticed_after_s: list[float] = []
         self._rng = rng_for(seed, "measured loads")
@@ -65,7 +65,7 @@ class Watch:
             case HotChanged(names):
                 for name in names:
                     self._took(listener, self._numbers[name], name)
-            case MemberChanged(Happening.SUSPECTED, member) if member.name in self._fallen:
+            case MemberChanged(MemberTransition.SUSPECTED, member) if member.name in self._fallen:
                 self.noticed_after_s.append(self.agenda.now - self._fallen[member.name])
             case _:
                 pass

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from roost.sim.ledger import Ledger
 from roost.sim.records import HIT, RunRecord, WorkerSample
+from roost.sim.request_log import RequestLog
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +17,7 @@ class Run:
     policy: str
     seed: int
     duration_s: float
-    ledger: Ledger
+    ledger: RequestLog
     samples: tuple[WorkerSample, ...]
     events: tuple[tuple[float, str], ...]
     totals: Mapping[str, float]

@@ -12,24 +12,24 @@ from typing import Literal
 from roost.cluster.catalogue import ModelSpec
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.registry import DEFAULT_POLICY
-from roost.sim import central, gossip
-from roost.sim.agenda import Agenda
-from roost.sim.arrivals import Arrivals, ClosedLoop, Renewal
 from roost.sim.checks import check, check_arrivals, in_order, seconds
-from roost.sim.clients import NO_DELAYS, Clients, Delays, Manners
-from roost.sim.distributions import Distribution
+from roost.sim.event_queue import EventQueue
 from roost.sim.faults import FailingLoads, Fault
-from roost.sim.fleet_of import build_of, catalogue_of, equal_models, speeds_of
-from roost.sim.ledger import Ledger
-from roost.sim.links import Reports
-from roost.sim.machine import UNBOUNDED, Machine, Tier
-from roost.sim.mishaps import Mishaps, Sampler, let_fail
-from roost.sim.plane_of import DeciderFactory, GossipSetting, PlaneParts, knowing
-from roost.sim.popularity import Popularity, uniform
+from roost.sim.load.arrivals import Arrivals, ClosedLoop, Renewal
+from roost.sim.load.clients import NO_DELAYS, ClientConfig, Clients, Delays
+from roost.sim.load.distributions import Distribution
+from roost.sim.load.popularity import Popularity, uniform
+from roost.sim.load.traffic import ClosedSource, OpenSource, TrafficSource
+from roost.sim.planes import central, gossip
+from roost.sim.planes.factory import DeciderFactory, GossipSetting, PlaneParts, knowing
+from roost.sim.planes.report_links import Reports
+from roost.sim.request_log import RequestLog
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
-from roost.sim.traffic import ClosedSource, OpenSource, TrafficSource
-from roost.sim.work import DrawnWork, TokenWork, Work
+from roost.sim.workers.durations import DrawnWork, TokenWork, Work
+from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, let_fail
+from roost.sim.workers.models import build_of, catalogue_of, equal_models, speeds_of
+from roost.sim.workers.worker import UNBOUNDED, SimWorker, Tier
 from roost.sim.workload import Ask, Drawn, Tokens, drawn_asks, with_service
 
 DRAIN_S = 600.0  # after the last arrival of a timed run: what has not ended by then never will
@@ -115,7 +115,7 @@ class Simulation:
         deciders = DeciderFactory(policy, seed, plans)
         known = knowing(plane, faults, reports, staleness_s, counts_own=counts_own_decisions)
         warm_s = gossip.WARM_S if plane != "central" else 0.0 if known.reports is None else central.WARM_S
-        self.agenda = Agenda(begins_at=-warm_s)
+        self.agenda = EventQueue(begins_at=-warm_s)
         specs = equal_models(models, slots) if isinstance(models, int) else tuple(models)
         self.models = specs
         self.is_served_by_tokens = service is None
@@ -141,11 +141,11 @@ class Simulation:
         catalogue = catalogue_of(specs)
         width = len(str(workers - 1))
         self.machines = [
-            Machine(f"worker-{number:0{width}}", number, build.of(tier), catalogue, work, self.agenda)
+            SimWorker(f"worker-{number:0{width}}", number, build.of(tier), catalogue, work, self.agenda)
             for number, tier in zip(range(workers), tiers or (Tier(),) * workers, strict=True)
         ]
         let_fail(self.machines, failing_loads, [spec.name for spec in specs])
-        self.ledger = Ledger([spec.name for spec in specs], [machine.node_id for machine in self.machines])
+        self.ledger = RequestLog([spec.name for spec in specs], [machine.node_id for machine in self.machines])
         self.events: list[tuple[float, str]] = []
         setting = GossipSetting(entries, gossip_model, gossip_interval_s, tuple(granted))
         self.plane = PlaneParts(self.agenda, self.machines, known, deciders, self.note).plane(plane, setting)
@@ -157,10 +157,10 @@ class Simulation:
             rng_for(seed, "clients"),
             rng_for(seed, "delays"),
             delays=delays,
-            manners=Manners(max_attempts, timeout_s, may_queue),
+            manners=ClientConfig(max_attempts, timeout_s, may_queue),
         )
-        self._mishaps = Mishaps(self.agenda, self.machines, self.plane, self._clients, faults, self.note)
-        self._sampler = Sampler(self.agenda, self.machines, slots=slots, every_s=sample_s)
+        self._mishaps = FaultInjector(self.agenda, self.machines, self.plane, self._clients, faults, self.note)
+        self._sampler = WorkerSampler(self.agenda, self.machines, slots=slots, every_s=sample_s)
         popularity = popularity or uniform(len(specs))
         if len(popularity.shares) != len(specs):
             raise ValueError(f"popularity is of {len(popularity.shares)} models and there are {len(specs)}")

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from roost.placement.tenants import Tenant
-from roost.sim.arrivals import Arrivals
-from roost.sim.distributions import Distribution, lognormal
-from roost.sim.popularity import Popularity
+from roost.placement.queueing.fairness import Tenant
+from roost.sim.load.arrivals import Arrivals
+from roost.sim.load.distributions import Distribution, lognormal
+from roost.sim.load.popularity import Popularity
 from roost.sim.seeds import rng_for
 from roost.sim.traces import TraceRow
 

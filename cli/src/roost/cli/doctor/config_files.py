@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from roost.cli.doctor.findings import Finding, Weight
-from roost.service.access.tenants import read_tenants
-from roost.service.access.tokens import check_tokens_file
+from roost.service.auth.tenants import read_tenants
+from roost.service.auth.tokens import check_tokens_file
 from roost.service.config_health import HEALTH_SERVICES
 from roost.service.health_call import check_health
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles
 
 MAX_CONCURRENT_CHECKS: Final = 32

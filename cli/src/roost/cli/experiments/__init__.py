@@ -1,0 +1,1 @@
+"""Deprecated alias of `roost.lab.experiments`."""

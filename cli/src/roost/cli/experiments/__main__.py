@@ -1,20 +1,6 @@
-"""`python -m roost.cli.experiments`, which `roost experiment` becomes."""
+"""Deprecated: `python -m roost.cli.experiments` runs `roost experiment`."""
 
-from __future__ import annotations
-
-import typer
-
-from roost.cli.experiments.command import experiment
-
-
-def main() -> None:
-    """Runs the command."""
-    app = typer.Typer(
-        name="roost experiment", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110}, add_completion=False
-    )
-    app.command()(experiment)
-    app(prog_name="roost experiment")
-
+import runpy
 
 if __name__ == "__main__":
-    main()
+    runpy.run_module("roost.lab.experiments", run_name="__main__")

@@ -17,8 +17,8 @@ from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_state import Liveness
-from roost.service.addresses import is_here_only, join
 from roost.service.files import write_file
+from roost.service.process.addresses import is_here_only, join
 
 POLL_S = 0.1  # between looks at a cluster that is starting
 

@@ -6,9 +6,9 @@ import enum
 from dataclasses import dataclass
 from pathlib import PurePath
 
-from roost.client.targets import SCHEME
+from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
-from roost.service.addresses import join
+from roost.service.process.addresses import join
 
 MAX_WORKERS = 64  # more processes than this are a mistake on one machine
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104 - what to dial where a service listens everywhere

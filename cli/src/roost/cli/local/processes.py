@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from roost.cli.local import guard
-from roost.cli.local.guard import signal_group
+from roost.cli.local import orphan_guard
+from roost.cli.local.orphan_guard import signal_group
 from roost.cli.local.plan import FOLDER, PlannedPort, ProcessPlan
-from roost.service.addresses import join
 from roost.service.files import PRIVATE, open_file
-from roost.service.startup import python_module
+from roost.service.process.addresses import join
+from roost.service.process.startup import python_module
 
 WORKERS_STOP_S = 2.0  # between SIGTERM and SIGKILL; with the next, and 0.5 s for a last look at the state, the whole stop stays under 4.5 s
 DECIDERS_STOP_S = 1.4
@@ -159,7 +159,7 @@ async def _exited(children: Sequence[Child], bound_s: float) -> None:
 async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
     """Processes that have all ended when the block does, and soon after if this process dies in it."""
     guard_process = await asyncio.create_subprocess_exec(
-        sys.executable, "-I", "-S", str(Path(guard.__file__)), stdin=asyncio.subprocess.PIPE, start_new_session=True
+        sys.executable, "-I", "-S", str(Path(orphan_guard.__file__)), stdin=asyncio.subprocess.PIPE, start_new_session=True
     )
     processes = Processes(log_dir, guard_process)
     try:
@@ -171,7 +171,7 @@ async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
             processes.kill()
             if guard_process.stdin is not None:
                 guard_process.stdin.close()
-            async with asyncio.timeout(guard.TERM_BOUND_S + KILL_S):
+            async with asyncio.timeout(orphan_guard.TERM_BOUND_S + KILL_S):
                 await guard_process.wait()
 
 

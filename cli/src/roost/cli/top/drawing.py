@@ -8,23 +8,23 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from roost.cli.top.choices import HELP, Choices
-from roost.cli.top.rows import MODEL_COLUMNS, WORKER_COLUMNS, Row
+from roost.cli.top.rows import MODEL_COLUMNS, WORKER_COLUMNS, TopRow
+from roost.cli.top.view_state import HELP, ViewState
 from roost.client.results import ClusterState
 
 _FRAME_LINES = 3  # totals, headings, and the line below
 
 
-def columns_of(choices: Choices) -> tuple[str, ...]:
+def columns_of(choices: ViewState) -> tuple[str, ...]:
     return MODEL_COLUMNS if choices.shows_models else WORKER_COLUMNS
 
 
-def page(state: ClusterState, rows: Sequence[Row], choices: Choices, rate_per_s: float) -> RenderableType:
+def page(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float) -> RenderableType:
     """Every row, for whoever reads it at leisure."""
     return Group(_totals(state, rate_per_s, choices), _table(choices.shown(rows), choices))
 
 
-def screen(state: ClusterState, rows: Sequence[Row], choices: Choices, rate_per_s: float, height: int) -> RenderableType:
+def screen(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float, height: int) -> RenderableType:
     """`height` lines at most: where there are more rows, those around the selected one."""
     shown = choices.shown(rows)
     names = [row.name for row in shown]
@@ -40,7 +40,7 @@ def screen(state: ClusterState, rows: Sequence[Row], choices: Choices, rate_per_
     return Group(*parts)
 
 
-def _totals(state: ClusterState, rate_per_s: float, choices: Choices) -> Text:
+def _totals(state: ClusterState, rate_per_s: float, choices: ViewState) -> Text:
     rate = "-" if rate_per_s < 0 else f"{rate_per_s:.1f}"
     hits = f"{state.cache_hit_rate:.0%}" if state.cache_hits + state.cold_starts + state.joins else "-"
     line = Text(no_wrap=True, overflow="ellipsis")
@@ -52,7 +52,7 @@ def _totals(state: ClusterState, rate_per_s: float, choices: Choices) -> Text:
     return line
 
 
-def _table(rows: Sequence[Row], choices: Choices, selected: int | None = None) -> Table:
+def _table(rows: Sequence[TopRow], choices: ViewState, selected: int | None = None) -> Table:
     """It fills the screen where a row is selected."""
     table = Table(box=None, pad_edge=False, expand=selected is not None, header_style="bold")
     for number, column in enumerate(columns_of(choices)):
@@ -71,7 +71,7 @@ def _table(rows: Sequence[Row], choices: Choices, selected: int | None = None) -
     return table
 
 
-def _foot(choices: Choices, shown: int, there: int) -> Text:
+def _foot(choices: ViewState, shown: int, there: int) -> Text:
     if choices.typed is not None:
         return Text(f"filter: {choices.typed}_", style="yellow")
     found = f"{shown} of {there} with {choices.wanted!r} · " if choices.wanted else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from roost.cli.tables import size_text
+from roost.cli.output.tables import size_text
 from roost.client.results import ClusterState, ModelSnapshot, WorkerSnapshot
 from roost.cluster.worker_state import CacheCounters, ModelStatus
 
@@ -19,7 +19,7 @@ class Cell(NamedTuple):
     value: float | str
 
 
-class Row(NamedTuple):
+class TopRow(NamedTuple):
     """`cells` in the order of the columns; `details` are lines for whoever looks closer."""
 
     name: str
@@ -32,24 +32,24 @@ WORKER_COLUMNS = ("WORKER", "STATE", "SLOTS", "QUEUE", "GPU", "MEMORY", "REQ/S",
 MODEL_COLUMNS = ("MODEL", "READY", "LOADING", "RUNNING", "QUEUED", "SIZE", "FAILS")
 
 
-class Did(NamedTuple):
+class Activity(NamedTuple):
     """What a worker did since the last look: requests a second, and the share of them that were hits; negative where nobody knows."""
 
     rate_per_s: float = -1.0
     hits: float = -1.0
 
 
-def did_since(before: ClusterState | None, after: ClusterState, seconds: float) -> Mapping[str, Did]:
+def did_since(before: ClusterState | None, after: ClusterState, seconds: float) -> Mapping[str, Activity]:
     """By worker; nothing of one that was not there before, or that has begun another life."""
     earlier = {} if before is None else {worker.state.node_id: worker.state for worker in before.workers}
-    found: dict[str, Did] = {}
+    found: dict[str, Activity] = {}
     for worker in after.workers:
         state, was = worker.state, earlier.get(worker.state.node_id)
         if was is None or was.epoch != state.epoch or seconds <= 0:
             continue
         now, then = state.cache or NO_COUNTS, was.cache or NO_COUNTS
         requests = _requests(now) - _requests(then)
-        found[state.node_id] = Did(requests / seconds, (now.hits - then.hits) / requests if requests > 0 else -1.0)
+        found[state.node_id] = Activity(requests / seconds, (now.hits - then.hits) / requests if requests > 0 else -1.0)
     return found
 
 
@@ -57,11 +57,11 @@ def _requests(cache: CacheCounters) -> int:
     return cache.hits + cache.cold_starts + cache.joins
 
 
-def worker_rows(state: ClusterState, did: Mapping[str, Did]) -> list[Row]:
-    return [_worker_row(worker, did.get(worker.state.node_id, Did())) for worker in state.workers]
+def worker_rows(state: ClusterState, did: Mapping[str, Activity]) -> list[TopRow]:
+    return [_worker_row(worker, did.get(worker.state.node_id, Activity())) for worker in state.workers]
 
 
-def _worker_row(worker: WorkerSnapshot, did: Did) -> Row:
+def _worker_row(worker: WorkerSnapshot, did: Activity) -> TopRow:
     state = worker.state
     liveness = "draining" if state.is_draining and worker.liveness.value == "live" else worker.liveness.value
     memory = state.memory_used_bytes / state.memory_capacity_bytes if state.memory_capacity_bytes else 0.0
@@ -78,7 +78,7 @@ def _worker_row(worker: WorkerSnapshot, did: Did) -> Row:
         Cell(" ".join(model.name if model.is_ready else f"({model.name})" for model in models) or "-", len(models)),
     )
     about = f"{state.address or 'no address'} · last heard of {worker.age_s:.1f} s ago · {worker.reservations} decisions on their way"
-    return Row(state.node_id, cells, (about, *map(_resident, models)), is_unwell=worker.liveness.value != "live")
+    return TopRow(state.node_id, cells, (about, *map(_resident, models)), is_unwell=worker.liveness.value != "live")
 
 
 def _percent(share: float) -> Cell:
@@ -91,11 +91,11 @@ def _resident(model: ModelStatus) -> str:
     return f"{model.name}: {phase}{pinned}, {size_text(model.size_bytes)}, {model.in_flight} running, {model.queued} queued"
 
 
-def model_rows(state: ClusterState) -> list[Row]:
+def model_rows(state: ClusterState) -> list[TopRow]:
     return [_model_row(model, state.workers) for model in state.models]
 
 
-def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> Row:
+def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> TopRow:
     name = snapshot.model.name
     there = [status for worker in workers if (status := worker.state.models.get(name)) is not None]
     running, queued = sum(status.in_flight for status in there), sum(status.queued for status in there)
@@ -111,4 +111,4 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> Ro
         f"loading on {', '.join(snapshot.loading_on) or 'no worker'}",
         *(f"fails on {each.worker_id}: {each.why}" for each in snapshot.passed_over),
     )
-    return Row(name, cells, details, is_unwell=bool(snapshot.passed_over))
+    return TopRow(name, cells, details, is_unwell=bool(snapshot.passed_over))

@@ -9,7 +9,7 @@ import tty
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from roost.cli.top.choices import keys_in
+from roost.cli.top.view_state import keys_in
 
 _READ_BYTES = 1024
 

@@ -13,8 +13,6 @@ from importlib.resources import files
 from types import MappingProxyType
 from typing import Final
 
-from roost.cluster.aliases import meant, names_by_alias
-from roost.cluster.copies import ANY_NUMBER, CopyBounds
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import (
     DEFAULT_CONTEXT_TOKENS,
@@ -28,11 +26,13 @@ from roost.cluster.model_spec import (
     Option,
     unknown_key,
 )
+from roost.cluster.models.aliases import meant, names_by_alias
+from roost.cluster.models.replica_bounds import ANY_NUMBER, ReplicaBounds
+from roost.cluster.models.sources import entry_meant, is_gguf, is_server
+from roost.cluster.models.toml_hints import hint
+from roost.cluster.models.toml_lines import Path, TomlLines
 from roost.cluster.names import nearest_names
 from roost.cluster.sizes import parse_size
-from roost.cluster.sources import entry_meant, is_gguf, is_server
-from roost.cluster.toml_hints import hint
-from roost.cluster.toml_lines import Path, TomlLines
 from roost.cluster.worker_state import CatalogueModel
 
 __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "ModelSpec", "default_catalogue_text", "parse_catalogue"]
@@ -247,7 +247,9 @@ def _read_entry(name: str, entry: Table) -> ModelSpec:
         idle_unload_s=_seconds(entry, "idle_unload_s"),
         cold_start_worth_s=_seconds(entry, "cold_start_worth_s"),
         aliases=_names(entry, "aliases", '["llama3"]'),
-        copies=CopyBounds(_count(entry, "min_copies"), _count(entry, "max_copies"), _names(entry, "keep_warm", '["* 8-17 * * mon-fri"]')),
+        copies=ReplicaBounds(
+            _count(entry, "min_copies"), _count(entry, "max_copies"), _names(entry, "keep_warm", '["* 8-17 * * mon-fri"]')
+        ),
         options=_options(_table(entry.get("options", {}), "options")),
     )
 

@@ -9,11 +9,11 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import urlsplit
 
-from roost.cluster.copies import ANY_NUMBER, CopyBounds
 from roost.cluster.errors import InvalidField
+from roost.cluster.models.replica_bounds import ANY_NUMBER, ReplicaBounds
+from roost.cluster.models.sources import file_name, is_fetched
 from roost.cluster.names import check_aliases, check_model_name, nearest_names
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
-from roost.cluster.sources import file_name, is_fetched
 from roost.cluster.worker_state import CatalogueModel
 
 LLAMA_SERVER: Final = "llama-server"
@@ -83,7 +83,7 @@ TIERS: Final = (
     "network-10gbe",
     "network-25gbe",
     "network-100gbe",
-)  # bandwidths with their sources: roost.worker.core.published
+)  # bandwidths with their sources: roost.worker.core.published_speeds
 PROFILES: Final = ("8b-h100", "70b-h100-tp8", "small-l40s")  # token times with their sources: the same
 RESIDENCIES: Final = ("none", "vllm-sleep", "ollama")
 LISTINGS: Final = ("complete", "incomplete")  # whether a server's list of models names all that it serves
@@ -154,7 +154,7 @@ class ModelSpec:
     idle_unload_s: float = 0.0
     cold_start_worth_s: float = 0.0
     aliases: tuple[str, ...] = ()
-    copies: CopyBounds = ANY_NUMBER
+    copies: ReplicaBounds = ANY_NUMBER
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

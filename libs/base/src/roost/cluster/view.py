@@ -14,16 +14,16 @@ from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, NoWorkers, UnknownWorker
-from roost.cluster.known_models import KnownModels, SharedCatalogue
+from roost.cluster.models.known_models import KnownModels, SharedCatalogue
 from roost.cluster.names import nearest_names
-from roost.cluster.namesakes import Namesakes
-from roost.cluster.silence import SUSPECT_AFTER_S, Silence
-from roost.cluster.view_snapshot import ViewSnapshot
-from roost.cluster.worker_entry import (
-    Applied,
+from roost.cluster.tracking.name_conflicts import NameConflicts
+from roost.cluster.tracking.silence import SUSPECT_AFTER_S, SilenceTracker
+from roost.cluster.tracking.snapshot import ViewSnapshot
+from roost.cluster.tracking.worker_entry import (
     ClusterTotals,
     LivenessChange,
-    Residency,
+    ReportResult,
+    ResidentModel,
     WorkerEntry,
     earlier_epochs,
     fits,
@@ -33,14 +33,14 @@ from roost.cluster.worker_entry import (
     room_bytes,
     sum_of,
 )
-from roost.cluster.worker_state import CacheCounters, CatalogueModel, Changes, Liveness, WorkerState
+from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ReportDelta, WorkerState
 
-__all__ = ["Applied", "ClusterTotals", "ClusterView", "LivenessChange", "Residency", "ViewListener", "WorkerEntry", "fits"]
+__all__ = ["ClusterTotals", "ClusterView", "LivenessChange", "ReportResult", "ResidentModel", "ViewListener", "WorkerEntry", "fits"]
 
 _LIVE = Liveness.LIVE  # to look it up by its class takes a part of the time of a report
 
 
-ViewListener = Callable[[WorkerEntry | None, WorkerEntry | None, Changes | None], None]
+ViewListener = Callable[[WorkerEntry | None, WorkerEntry | None, ReportDelta | None], None]
 """Called as listener(before, after, said); before is None for a worker that is new, after is None for one that was dropped.
 
 `said`: what of models and times differs between the two reports, as the newer one tells itself; None: they have to be compared.
@@ -48,7 +48,7 @@ ViewListener = Callable[[WorkerEntry | None, WorkerEntry | None, Changes | None]
 
 
 NEVER_S: Final = 1e12  # `dead_after_s` of a view that is told who is dead: its own rule of silence is not asked
-SETTLE_S: Final = 0.75  # within half a second workers try again to reach a decider that was away (`roost.worker.core.pace`)
+SETTLE_S: Final = 0.75  # within half a second workers try again to reach a decider that was away (`roost.worker.core.report_schedule`)
 MAX_WORKERS: Final = 20_000  # known at once, unless somebody says otherwise: 40 MB, and a second of reports
 
 
@@ -71,8 +71,8 @@ class ClusterView:
         self._settle_s = settle_s
         self._entries: dict[str, WorkerEntry] = {}
         self._models = KnownModels(catalogue)
-        self.namesakes = Namesakes()
-        self._silence = Silence()
+        self.namesakes = NameConflicts()
+        self._silence = SilenceTracker()
         self._counts = dict.fromkeys(Liveness, 0)
         self._unstreamed = 0  # of the entries, those that came without a stream
         self._listeners: list[ViewListener] = []
@@ -92,7 +92,7 @@ class ClusterView:
         self.version += 1
         return True
 
-    def apply(self, state: WorkerState, now: float, *, is_streamed: bool, stream: int = 0) -> Applied:
+    def apply(self, state: WorkerState, now: float, *, is_streamed: bool, stream: int = 0) -> ReportResult:
         """Take a report received at `now`, or leave it if something newer of that worker is known.
 
         `stream` numbers the stream it came on, growing with each stream that is opened, so that the loss of an older stream of the same
@@ -108,7 +108,7 @@ class ClusterView:
         elif not is_newer(state, before, stream) or (before.is_streamed and not is_streamed and before.liveness is _LIVE):
             if is_streamed and before.liveness is _LIVE and is_later_life(state, before.state):
                 self.namesakes.refused(state, now)
-            return Applied(is_accepted=False, is_new_epoch=False, became_live=False, entry=before, before=before)
+            return ReportResult(is_accepted=False, is_new_epoch=False, became_live=False, entry=before, before=before)
         said = None if before is None else state.changes_from(before.state)
         is_new_epoch = before is None or (said is None and is_later_life(before.state, state))
         if before is None or is_new_epoch or state.catalogue is not None:
@@ -127,7 +127,7 @@ class ClusterView:
         elif said.changed_models:
             self._models.residents_changed(before.state.models if before else {}, state.models, said.changed_models)
         self._replace(before, entry, said)
-        return Applied(True, is_new_epoch, became_live, entry, before)
+        return ReportResult(True, is_new_epoch, became_live, entry, before)
 
     def stream_lost(self, node_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:
         """A worker's stream broke: suspect it at once. False if it is not live, or has reported since in a newer epoch or stream."""
@@ -172,7 +172,7 @@ class ClusterView:
         """Let time pass: the silent become suspect, then dead, then are forgotten. Costs what is silent, not what is known.
 
         `expected_interval_s`: how long after its last call the caller's timer should have called. If it is much later, this process stood
-        still, and silence is counted from now (`Silence.time_passed`). None: late is not odd.
+        still, and silence is counted from now (`SilenceTracker.time_passed`). None: late is not odd.
         """
         self._now = max(self._now, now)
         silence, entries = self._silence, self._entries
@@ -249,14 +249,14 @@ class ClusterView:
         """What the caches of all known workers have counted, as far as they have told. One pass over the workers."""
         return sum_of(entry.counters for entry in self._entries.values())
 
-    def residency(self) -> Mapping[str, Residency]:
+    def residency(self) -> Mapping[str, ResidentModel]:
         """Where each resident model is, by name; live workers only. One pass over the workers."""
-        found: dict[str, Residency] = {}
+        found: dict[str, ResidentModel] = {}
         for node_id in sorted(self._entries):
             entry = self._entries[node_id]
             if entry.liveness is _LIVE:
                 for status in entry.state.models.values():
-                    where = found.setdefault(status.name, Residency())
+                    where = found.setdefault(status.name, ResidentModel())
                     (where.ready_on if status.is_ready else where.loading_on).append(node_id)
         return found
 
@@ -313,7 +313,7 @@ class ClusterView:
 
     # --- how it changes ---------------------------------------------------------------------------
 
-    def _replace(self, before: WorkerEntry | None, after: WorkerEntry, said: Changes | None = None) -> None:
+    def _replace(self, before: WorkerEntry | None, after: WorkerEntry, said: ReportDelta | None = None) -> None:
         """Put `after` in place of `before`, and tell the listeners."""
         self._entries[after.state.node_id] = after
         self._silence.placed(before, after)

@@ -21,7 +21,7 @@ LONGEST_S = 1e12  # far beyond anything real; sums and squares of such times are
 NO_DURATION = f"must be a finite number of seconds, 0 or more and at most {LONGEST_S:g}"
 
 
-class Phase(enum.Enum):
+class ModelPhase(enum.Enum):
     """Residency of a model on a worker; an absent model is simply not listed."""
 
     LOADING = "loading"
@@ -30,7 +30,7 @@ class Phase(enum.Enum):
     __hash__ = object.__hash__  # Enum's own hashes the name in Python; each report on the wire looks things up by this several times
 
 
-_READY = Phase.READY  # an enum's member is looked up in Python: too slow for what is asked of each model of each report
+_READY = ModelPhase.READY  # an enum's member is looked up in Python: too slow for what is asked of each model of each report
 
 
 class GpuSource(enum.Enum):
@@ -72,7 +72,7 @@ class ModelStatus:
     """
 
     name: str
-    phase: Phase
+    phase: ModelPhase
     size_bytes: int = 0
     in_flight: int = 0
     queued: int = 0
@@ -144,7 +144,7 @@ class CatalogueModel:
 
 
 @dataclass(frozen=True, slots=True)
-class Failing:
+class ModelFailure:
     """What has failed of one model on one worker since it last went well there: loads, and requests that its engine broke off, in a row.
 
     `why` is what went wrong last. `may_be_well`: its engine only says nothing, and may be slow, or it broke off requests and lives, and
@@ -183,7 +183,7 @@ class DecisionOutcome:
 
 
 @value
-class Changes:
+class ReportDelta:
     """Which models and timings may differ from the report `since` (a sequence) of the same worker and epoch; the others are as they were.
 
     A name that is no longer listed was taken out. Holds of these very `models` and `timings`, whose pinned ones take `pinned_bytes`.
@@ -199,7 +199,7 @@ class Changes:
 
 _NO_MODELS: Mapping[str, ModelStatus] = MappingProxyType({})
 _NO_TIMINGS: Mapping[str, ModelTiming] = MappingProxyType({})
-NOTHING_FAILS: Mapping[str, Failing] = MappingProxyType({})
+NOTHING_FAILS: Mapping[str, ModelFailure] = MappingProxyType({})
 
 
 @value
@@ -231,10 +231,10 @@ class WorkerState:
     catalogue: tuple[CatalogueModel, ...] | None = None
     outcomes: tuple[DecisionOutcome, ...] = ()
     cache: CacheCounters | None = None
-    failing: Mapping[str, Failing] = field(default_factory=lambda: NOTHING_FAILS)
+    failing: Mapping[str, ModelFailure] = field(default_factory=lambda: NOTHING_FAILS)
     http_address: str = ""
     peer_address: str = ""
-    changes: Changes | None = field(default=None, repr=False, compare=False)
+    changes: ReportDelta | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)
@@ -253,7 +253,7 @@ class WorkerState:
         if self.queue_by_priority and len(self.queue_by_priority) != PRIORITIES:
             raise InvalidField("queue_by_priority", f"must be empty or have {PRIORITIES} entries")
 
-    def changes_from(self, before: WorkerState) -> Changes | None:
+    def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """What differs from `before`, where this report was made to follow it; None where they have to be compared."""
         said = self.changes
         if said is None or said.since != before.sequence or self.epoch != before.epoch or self.epoch == 0:

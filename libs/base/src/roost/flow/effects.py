@@ -6,15 +6,15 @@ from typing import Generic, TypeVar
 
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
-from roost.flow.heard import DecisionT
-from roost.flow.steps import Accepted, Completed, Progress, Resumed, Token
-from roost.flow.told import Told
+from roost.flow.events import DecisionT
+from roost.flow.stream_events import Accepted, Completed, Progress, Resumed, Token
+from roost.flow.transcript import ResumeState
 
 TargetT = TypeVar("TargetT")
 
 
 @value
-class Ask(Generic[TargetT]):
+class CallScheduler(Generic[TargetT]):
     """Ask this decider for a worker that is none of `excluded`. How long it has to answer is the flow's own timer.
 
     `deadline_s`: seconds in which the generation must have begun, 0.0 for no bound. `may_wait`: it may wait there for a worker.
@@ -27,7 +27,7 @@ class Ask(Generic[TargetT]):
 
 
 @value
-class Call(Generic[DecisionT]):
+class CallWorker(Generic[DecisionT]):
     """Send the request to the worker that was chosen, which has `answer_s` to say that it has it. `attempt` counts from 1.
 
     `previous` says what went wrong before, "" on the first; `waited_s` is since the generation was asked for. `told`: what it goes on from,
@@ -41,7 +41,7 @@ class Call(Generic[DecisionT]):
     answer_s: float
     timeout_s: float
     seed: int | None = None
-    told: Told | None = None
+    told: ResumeState | None = None
 
 
 @value
@@ -52,7 +52,7 @@ class Emit:
 
 
 @value
-class GoOn:
+class Continue:
     """Nothing new: what is being done goes on."""
 
 
@@ -71,4 +71,4 @@ class Fail:
     error: RoostError
 
 
-Effect = Ask[TargetT] | Call[DecisionT] | Emit | GoOn | Pause | Fail
+Effect = CallScheduler[TargetT] | CallWorker[DecisionT] | Emit | Continue | Pause | Fail

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from roost.cluster.errors import RoostError
-from roost.flow.steps import Token
+from roost.flow.stream_events import Token
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,37 +12,37 @@ from typing import Final, Generic
 
 from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, RoostError
 from roost.cluster.limits import MAX_WAITED_S
-from roost.flow.asking import Asking
-from roost.flow.deciders import Deciders
-from roost.flow.effects import Ask, Call, Effect, Emit, Fail, GoOn, Pause, TargetT
+from roost.flow.config import MAX_RESUMES, MIN_SILENCE_S, RETURN_S, FlowConfig
+from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause, TargetT
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted
-from roost.flow.heard import Decided, DecisionT, Declined, Heard, Lost, Refused, Unreachable
-from roost.flow.setbacks import Setback, Setbacks
+from roost.flow.events import Decided, DecisionT, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
+from roost.flow.scheduler_round import SchedulerRound
+from roost.flow.schedulers import SchedulerPool
 from roost.flow.silence_limit import SilenceLimit
-from roost.flow.steps import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
-from roost.flow.table import Act, Happening, State, row_of
-from roost.flow.terms import MAX_RESUMES, MIN_SILENCE_S, RETURN_S, Terms
-from roost.flow.told import Tale
+from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
+from roost.flow.transcript import Transcript
+from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
+from roost.flow.worker_failures import FailureKind, WorkerFailures
 from roost.placement.rng import Rng
 
 LEAST_S: Final = 0.001  # no call is made with no time at all
 LATEST_START: Final = 0.5  # of what is left: at most so much is kept for the generation itself, whatever others of its kind took
 ATTEMPTS_KEPT: Final = 2  # for when a decider answers again, which knows more than who remembers
 _NOBODY: Final[frozenset[str]] = frozenset()
-_OVER: Final = frozenset({State.DONE, State.FAILED})
-_PAUSES: Final = frozenset({State.WAITING, State.RESUMING})
-_TAKEN: Final = frozenset({State.ACCEPTED, State.STREAMING})
-_CALLED: Final = _TAKEN | {State.CALLING}
-_METHODS: Final[Mapping[Act, str]] = {act: f"_{act.name.lower()}" for act in Act}  # each deed is the method of its name
-_HAPPENINGS: Final[Mapping[type, Happening]] = {
-    Decided: Happening.DECIDED,
-    Unreachable: Happening.UNREACHABLE,
-    Lost: Happening.LOST,
-    Accepted: Happening.ACCEPTED,
-    Started: Happening.STARTED,
-    Progress: Happening.PROGRESS,
-    Token: Happening.TOKEN,
-    Completed: Happening.COMPLETED,
+_OVER: Final = frozenset({FlowState.DONE, FlowState.FAILED})
+_PAUSES: Final = frozenset({FlowState.WAITING, FlowState.RESUMING})
+_TAKEN: Final = frozenset({FlowState.ACCEPTED, FlowState.STREAMING})
+_CALLED: Final = _TAKEN | {FlowState.CALLING}
+_METHODS: Final[Mapping[FlowAction, str]] = {act: f"_{act.name.lower()}" for act in FlowAction}  # each deed is the method of its name
+_HAPPENINGS: Final[Mapping[type, Trigger]] = {
+    Decided: Trigger.DECIDED,
+    Unreachable: Trigger.UNREACHABLE,
+    WorkerLost: Trigger.LOST,
+    Accepted: Trigger.ACCEPTED,
+    Started: Trigger.STARTED,
+    Progress: Trigger.PROGRESS,
+    Token: Trigger.TOKEN,
+    Completed: Trigger.COMPLETED,
 }
 
 
@@ -78,17 +78,17 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def __init__(
         self,
-        terms: Terms,
-        deciders: Deciders[TargetT],
+        terms: FlowConfig,
+        deciders: SchedulerPool[TargetT],
         rng: Rng,
         now: float,
         *,
         served_s: float = 0.0,
         recall: Callable[[frozenset[str]], DecisionT | None] = lambda _: None,
     ) -> None:
-        self.state = State.ASKING
+        self.state = FlowState.ASKING
         self._terms = terms
-        self._asking = Asking(deciders, terms)
+        self._asking = SchedulerRound(deciders, terms)
         self._rng = rng
         self._served_s = served_s
         self._recall = recall
@@ -99,9 +99,9 @@ class Flow(Generic[TargetT, DecisionT]):
         self._may_wait = terms.may_wait
         self._pause_until = 0.0
         self.attempt = 0  # workers called so far
-        self._setbacks: Setbacks | None = None
+        self._setbacks: WorkerFailures | None = None
         self._decision: DecisionT | None = None
-        self._tale = Tale()
+        self._tale = Transcript()
         self._is_watched = False  # the worker that has it speaks every second, if only to say that there is no token
         self._lost_worker = ""  # the last that told tokens
         self._heard_at = now  # when who has it was last heard, or listened to
@@ -127,19 +127,19 @@ class Flow(Generic[TargetT, DecisionT]):
         """What is done first."""
         return self._ask(None, self._began_at)
 
-    def hear(self, heard: Heard[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
+    def hear(self, heard: FlowEvent[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
         """Something happened: what is to be done now, in place of what was being done (but `Emit`: it goes on). Raises NoRow."""
         if now - self._heard_at > MIN_SILENCE_S and self._is_watched and self.state in _CALLED:
             self._silence.observe(now - self._heard_at)
         self._heard_at = now
-        if self.state is State.ASKING and type(heard) is not Unreachable:
+        if self.state is FlowState.ASKING and type(heard) is not Unreachable:
             self._asking.answered(now)
         if type(heard) is Token:
             if heard.index != self._tale.tokens.count:
-                heard = Lost(f"it sent token {heard.index} where {self._tale.tokens.count} was due")
+                heard = WorkerLost(f"it sent token {heard.index} where {self._tale.tokens.count} was due")
         elif type(heard) is Accepted or type(heard) is Started:
             misfit = self._tale.misfit(heard, self._terms.resume)
-            heard = Lost(misfit, Setback.CANNOT_GO_ON) if misfit else heard
+            heard = WorkerLost(misfit, FailureKind.CANNOT_GO_ON) if misfit else heard
         return self._step(_HAPPENINGS.get(type(heard)) or _judged(heard), heard, now)
 
     def listens(self, now: float) -> None:
@@ -150,23 +150,23 @@ class Flow(Generic[TargetT, DecisionT]):
         """When `handle_timer` is to be called at the latest, as long as it is not over."""
         if self.state in _PAUSES:
             return self._pause_until
-        if self.state is State.ASKING:
+        if self.state is FlowState.ASKING:
             return min(self.deadline, self._heard_at + self._asking.answer_s)
-        if (self._is_watched and self.state in _TAKEN) or self.state is State.CALLING:
+        if (self._is_watched and self.state in _TAKEN) or self.state is FlowState.CALLING:
             return min(self.deadline, self._heard_at + self._silence.seconds)
         return self.deadline
 
     def handle_timer(self, now: float) -> Effect[TargetT, DecisionT]:
         """The time of `next_timer` has come. If `is_timing_silence`, call this only once another worker exists, or at `give_up_at`."""
         if self.state in _PAUSES:
-            return self._step(Happening.PAUSE_OVER, None, now)
+            return self._step(Trigger.PAUSE_OVER, None, now)
         if self.next_timer() >= self.deadline or now >= self.deadline:
-            return self._step(Happening.DEADLINE, None, now)
-        if self.state is State.ASKING:
-            return self._step(Happening.UNREACHABLE, Unreachable(self._asking.silent), now)
+            return self._step(Trigger.DEADLINE, None, now)
+        if self.state is FlowState.ASKING:
+            return self._step(Trigger.UNREACHABLE, Unreachable(self._asking.silent), now)
         silent_s = now - self._heard_at
         self._silence.observe(silent_s)  # the next worker may be just as busy
-        return self._step(Happening.LOST, Lost(f"it said nothing for {silent_s:.0f} s", Setback.SILENT), now)
+        return self._step(Trigger.LOST, WorkerLost(f"it said nothing for {silent_s:.0f} s", FailureKind.SILENT), now)
 
     # --- failover from a silent worker --------------------------------------------------------------
 
@@ -190,7 +190,7 @@ class Flow(Generic[TargetT, DecisionT]):
         """Whether the request would get another attempt if it left its worker now."""
         setbacks, terms = self._setbacks, self._terms
         made, most = (0, terms.max_attempts) if setbacks is None else (setbacks.made, setbacks.most)
-        if self.state is State.STREAMING:
+        if self.state is FlowState.STREAMING:
             return self._is_resumable and made + 1 < terms.max_attempts + MAX_RESUMES
         return made + 1 < most
 
@@ -204,24 +204,24 @@ class Flow(Generic[TargetT, DecisionT]):
         others = _NOBODY if self._setbacks is None else self._setbacks.unfit(with_silent=now < self._heard_at + RETURN_S)
         return others | {self._decision.worker_id}
 
-    def scheduler_round(self) -> Asking[TargetT]:
+    def scheduler_round(self) -> SchedulerRound[TargetT]:
         """Return a new round through the schedulers, for requests beside the flow's own."""
         return self._asking.another()
 
     def knows_worker(self, excluded: frozenset[str]) -> bool:
         """Whether a worker outside `excluded` could be called without a scheduler."""
         made, most = (0, self._terms.max_attempts) if self._setbacks is None else (self._setbacks.made, self._setbacks.most)
-        return (self.state is State.STREAMING or made + 1 + ATTEMPTS_KEPT < most) and self._recall(excluded) is not None
+        return (self.state is FlowState.STREAMING or made + 1 + ATTEMPTS_KEPT < most) and self._recall(excluded) is not None
 
     # --- what rows do -------------------------------------------------------------------------------
 
-    def _step(self, happening: Happening, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        row = row_of(self.state, happening)
+    def _step(self, happening: Trigger, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+        row = transition_of(self.state, happening)
         self.state = row.to
         effect: Effect[TargetT, DecisionT] = getattr(self, _METHODS[row.act])(heard, now)
         return effect
 
-    def _ask(self, _: Heard[DecisionT] | None, now: float) -> Ask[TargetT]:
+    def _ask(self, _: FlowEvent[DecisionT] | None, now: float) -> CallScheduler[TargetT]:
         """The next of the round. Nobody waits in a decider that is to name another worker than those that failed, nor twice for one that
         did not come: in a worker's queue the time that was waited counts.
         """
@@ -230,9 +230,9 @@ class Flow(Generic[TargetT, DecisionT]):
         self._heard_at = now
         left_s = max(LEAST_S, self.deadline - now)
         deadline_s = left_s - min(self._served_s, LATEST_START * left_s) if terms.is_told else 0.0
-        return Ask(self._asking.next(), excluded, self._may_wait and not excluded, deadline_s)
+        return CallScheduler(self._asking.next(), excluded, self._may_wait and not excluded, deadline_s)
 
-    def _ask_next(self, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _ask_next(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert isinstance(heard, Unreachable)  # noqa: S101  # as the table says
         self._asking.failed(heard.failure, now)
         if not self._asking.is_round_over:
@@ -242,10 +242,10 @@ class Flow(Generic[TargetT, DecisionT]):
             decision = self._recall(_NOBODY if setbacks is None else setbacks.excluded)
             if decision is not None:
                 self._asking.nobody_answered()
-                return self._step(Happening.RECALLED, Decided(decision), now)
-        return self._step(Happening.ALL_TRIED, None, now)
+                return self._step(Trigger.RECALLED, Decided(decision), now)
+        return self._step(Trigger.ALL_TRIED, None, now)
 
-    def _call(self, heard: Heard[DecisionT] | None, now: float) -> Call[DecisionT]:
+    def _call(self, heard: FlowEvent[DecisionT] | None, now: float) -> CallWorker[DecisionT]:
         assert isinstance(heard, Decided)  # noqa: S101  # as the table says
         self._decision = heard.decision
         self.attempt += 1
@@ -254,9 +254,9 @@ class Flow(Generic[TargetT, DecisionT]):
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
         left_s = max(LEAST_S, self.deadline - now)
         answer_s, tale = min(left_s, self._silence.seconds), self._tale
-        return Call(heard.decision, self.attempt, previous, waited_s, answer_s, left_s, tale.seed, tale.told(now))
+        return CallWorker(heard.decision, self.attempt, previous, waited_s, answer_s, left_s, tale.seed, tale.told(now))
 
-    def _emit(self, heard: Heard[DecisionT] | None, _: float) -> Emit | GoOn:
+    def _emit(self, heard: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
         if type(heard) is Token:
             self._tale.tokens.append(heard)
             return Emit(heard)
@@ -266,30 +266,30 @@ class Flow(Generic[TargetT, DecisionT]):
             self._is_watched |= bool(heard.fingerprint) or heard.seed is not None  # older workers, which say neither, may be silent
         elif type(heard) is Progress:
             self._asking.is_waiting = self._is_watched = True
-            if self.state is State.CALLING and heard.phase is Phase.UNKNOWN:
-                return GoOn()  # only a heartbeat: the worker may still reject the request, so a gateway must not send status 200 yet
+            if self.state is FlowState.CALLING and heard.phase is Phase.UNKNOWN:
+                return Continue()  # only a heartbeat: the worker may still reject the request, so a gateway must not send status 200 yet
         return Emit(heard)
 
-    def _begin(self, heard: Heard[DecisionT] | None, _: float) -> Emit | GoOn:
+    def _begin(self, heard: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
         assert isinstance(heard, Started)  # noqa: S101  # as the table says
         assert self._decision is not None  # noqa: S101  # it was called
         self._is_watched = True
         tale = self._tale
         tale.started(heard)
         if not tale.tokens.count:
-            return GoOn()
+            return Continue()
         to_worker, was_handed_over = self._decision.worker_id, tale.handed_over_at is not None
         return Emit(Resumed(self._lost_worker, to_worker, tale.tokens.count, tale.exactness, tale.approximate_because, was_handed_over))
 
-    def _pause(self, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _pause(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         """The decider has nobody, or no room, now. Where it has nobody but those left out, they are let in again."""
-        assert isinstance(heard, Refused)  # noqa: S101  # as the table says
+        assert isinstance(heard, SchedulerRejected)  # noqa: S101  # as the table says
         wish_s, setbacks, cause = getattr(heard.error, "retry_after_s", 0.0), self._setbacks, heard.error
         if isinstance(heard.error, NoWorkers) and setbacks is not None and setbacks.left_out:
             is_late = now >= self._asking_since + RETURN_S
             will_try = heard.error.will_try and wish_s <= RETURN_S and not is_late
             if (setbacks.is_hopeless and not will_try) or (self.told and setbacks.is_stuck and is_late):
-                return self._step(Happening.GAVE_UP, None, now)
+                return self._step(Trigger.GAVE_UP, None, now)
             wish_s = setbacks.let_in() or wish_s
             cause = setbacks.nobody_took_it("there is nobody else")  # of which the decider knows only that they are left out
         elif isinstance(heard.error, NoWorkers):
@@ -297,34 +297,34 @@ class Flow(Generic[TargetT, DecisionT]):
         self._cause = cause
         return self._rest(wish_s, now)
 
-    def _pause_unreached(self, _: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _pause_unreached(self, _: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         self._cause = self._asking.nobody_answered()
         return self._rest(0.0, now)
 
-    def _resume(self, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _resume(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         """From now on its deadline bounds it, and a number of failures that no honest run of bad luck reaches."""
-        self._setbacks = self._setbacks or Setbacks(self._terms.max_attempts)
+        self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
         self._setbacks.most = self._terms.max_attempts + MAX_RESUMES
         assert self._decision is not None  # noqa: S101  # it was called
         self._lost_worker = self._decision.worker_id
-        is_handed_over = isinstance(heard, Declined) and isinstance(heard.error, HandedOver)
+        is_handed_over = isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver)
         self._tale.left(self._lost_worker, now if is_handed_over else None)
         return self._leave_out(heard, now)
 
-    def _leave_out(self, heard: Heard[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _leave_out(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert self._decision is not None  # noqa: S101  # it was called
-        setbacks = self._setbacks = self._setbacks or Setbacks(self._terms.max_attempts)
+        setbacks = self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
         worker_id = self._decision.worker_id
-        if isinstance(heard, Declined) and heard.setback is not None:
+        if isinstance(heard, WorkerRejected) and heard.setback is not None:
             setbacks.worker_refused(worker_id, heard.error, heard.setback, heard.wish_s)
             if isinstance(heard.error, HandedOver):  # who hands it on has not failed it: also a caller that tries once is served
                 setbacks.most = min(setbacks.most + 1, self._terms.max_attempts + MAX_RESUMES)
         else:
-            assert isinstance(heard, Lost)  # noqa: S101  # as the table says
+            assert isinstance(heard, WorkerLost)  # noqa: S101  # as the table says
             setbacks.worker_failed(Failure(worker_id, heard.why), heard.setback)
         self._cause = None
         self._asking_since, self._retries = now, setbacks.made - 1
-        return self._rest(0.0, now, is_planned=isinstance(heard, Declined) and isinstance(heard.error, HandedOver))
+        return self._rest(0.0, now, is_planned=isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver))
 
     def _rest(self, wish_s: float, now: float, *, is_planned: bool = False) -> Effect[TargetT, DecisionT]:
         """Nothing is wrong where a hand-over was planned: then the others are asked at once."""
@@ -334,31 +334,31 @@ class Flow(Generic[TargetT, DecisionT]):
         self._asking.rest()
         self._pause_until = now + wait_s
         may_go_on = self._setbacks is None or not self._setbacks.is_over
-        if self.state is State.RESUMING and not self._is_resumable:
+        if self.state is FlowState.RESUMING and not self._is_resumable:
             may_go_on = False
         if may_go_on and self._pause_until < self.deadline:
             return Pause(wait_s, self._cause)
-        return self._step(Happening.GAVE_UP, None, now)
+        return self._step(Trigger.GAVE_UP, None, now)
 
     # --- how it fails -------------------------------------------------------------------------------
 
-    def _fail(self, heard: Heard[DecisionT] | None, _: float) -> Fail:
-        assert isinstance(heard, Refused | Declined)  # noqa: S101  # as the table says
+    def _fail(self, heard: FlowEvent[DecisionT] | None, _: float) -> Fail:
+        assert isinstance(heard, SchedulerRejected | WorkerRejected)  # noqa: S101  # as the table says
         return self._failed(heard.error)
 
-    def _time_out(self, _: Heard[DecisionT] | None, __: float) -> Fail:
+    def _time_out(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         """A generation that reached no decider says so."""
         if self._decision is None and isinstance(self._cause, ClusterUnreachable):
             return Fail(self._cause)
         return self._failed(CallTimedOut("the generation", self._terms.timeout_s))
 
-    def _give_up(self, _: Heard[DecisionT] | None, __: float) -> Fail:
+    def _give_up(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         """With the decider's words where no worker was called, with the worker's own where none can load the model."""
         error = self._cause if self._setbacks is None else self._setbacks.error(self._cause)
         assert error is not None  # noqa: S101  # no pause without a reason
         return self._failed(error)
 
-    def _interrupt(self, _: Heard[DecisionT] | None, __: float) -> Fail:
+    def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         assert self._setbacks is not None  # noqa: S101  # something was lost
         last = self._setbacks.failures[-1]
         return Fail(GenerationInterrupted(last.who, last.why, self._tale.tokens.unpacked()))
@@ -377,9 +377,9 @@ class Flow(Generic[TargetT, DecisionT]):
         return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.told} tokens, {self._setbacks or 'no setbacks'}>"
 
 
-def _judged(heard: object) -> Happening:
+def _judged(heard: object) -> Trigger:
     """Refusals: whether asking again, or asking another worker, may help."""
-    if isinstance(heard, Refused):
-        return Happening.REFUSED if isinstance(heard.error, NoWorkers | NoCapacity) else Happening.DENIED
-    assert isinstance(heard, Declined)  # noqa: S101  # everything else has a kind of its own
-    return Happening.DENIED if heard.setback is None else Happening.DECLINED
+    if isinstance(heard, SchedulerRejected):
+        return Trigger.REFUSED if isinstance(heard.error, NoWorkers | NoCapacity) else Trigger.DENIED
+    assert isinstance(heard, WorkerRejected)  # noqa: S101  # everything else has a kind of its own
+    return Trigger.DENIED if heard.setback is None else Trigger.DECLINED

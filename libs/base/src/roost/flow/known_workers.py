@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic
 
 from roost.cluster.worker_state import CacheResult
-from roost.flow.heard import DecisionT
+from roost.flow.events import DecisionT
 
 MAX_MODELS: Final = 256  # those asked for longest ago are forgotten first
 MAX_WORKERS: Final = 16  # of a model

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from roost.flow.terms import MIN_SILENCE_S
+from roost.flow.config import MIN_SILENCE_S
 
 MAX_SCALE: Final = 4.0  # of the configured limit, so that failover from a frozen worker stays bounded
 HEADROOM: Final = 2.0  # the next delay may be this many times the longest one so far

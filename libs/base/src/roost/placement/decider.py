@@ -15,27 +15,32 @@ from types import MappingProxyType
 from typing import NamedTuple, cast
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError, ServerStopping
+from roost.cluster.tracking.snapshot import ViewSnapshot
+from roost.cluster.tracking.worker_entry import is_later_life, room_bytes
 from roost.cluster.view import ClusterView, LivenessChange, WorkerEntry
-from roost.cluster.view_snapshot import ViewSnapshot
-from roost.cluster.worker_entry import is_later_life, room_bytes
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.placement import facts
+from roost.placement import inputs
+from roost.placement.config import SchedulerConfig
 from roost.placement.decision import Action, Decision
-from roost.placement.dispatcher import RETRY_S, Dispatcher
-from roost.placement.effects import Answered, Changed, Effect, Life
-from roost.placement.handing_on import HandingOn
+from roost.placement.effects import AnswerEffect, ChangedEffect, Effect, LivenessEffect
+from roost.placement.explain.records import DecisionRecords
 from roost.placement.placer import Placer, PlacerSnapshot
-from roost.placement.planning import Planning
-from roost.placement.records import DecisionRecords
+from roost.placement.planning import Planner
+from roost.placement.queueing.dispatcher import RETRY_S, Dispatcher
+from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
+from roost.placement.queueing.rerouting import Rerouter
 from roost.placement.registry import MakePolicy
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import LineSnapshot, Ticket
 
 _LIVE = Liveness.LIVE
-_LIVES: Mapping[Liveness | None, Life] = MappingProxyType(
-    {Liveness.LIVE: Life.RETURNED, Liveness.SUSPECT: Life.SUSPECTED, Liveness.DEAD: Life.DIED, None: Life.FORGOTTEN}
+_LIVES: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
+    {
+        Liveness.LIVE: LivenessEffect.RETURNED,
+        Liveness.SUSPECT: LivenessEffect.SUSPECTED,
+        Liveness.DEAD: LivenessEffect.DIED,
+        None: LivenessEffect.FORGOTTEN,
+    }
 )
 
 
@@ -44,7 +49,7 @@ class DeciderSnapshot(NamedTuple):
 
     view: ViewSnapshot
     placer: PlacerSnapshot
-    lines: tuple[LineSnapshot, ...]
+    lines: tuple[ModelQueueSnapshot, ...]
     given: int
 
 
@@ -55,7 +60,13 @@ class Decider:
     """
 
     def __init__(
-        self, view: ClusterView, terms: Terms, *, rng: Rng, records: DecisionRecords | None = None, make_policy: MakePolicy | None = None
+        self,
+        view: ClusterView,
+        terms: SchedulerConfig,
+        *,
+        rng: Rng,
+        records: DecisionRecords | None = None,
+        make_policy: MakePolicy | None = None,
     ) -> None:
         self.view = view
         self._aliases = view.aliases  # asked with each request
@@ -74,7 +85,7 @@ class Decider:
             make_policy=make_policy,
         )
         self._effects: list[Effect] = []
-        self.planning = Planning(self.placer, terms, self._effects.append)
+        self.planning = Planner(self.placer, terms, self._effects.append)
         self._handing_on = self._begin_handing_on()
         self.waiting = Dispatcher(
             self.placer,
@@ -86,20 +97,20 @@ class Decider:
         )
         self._ends: list[tuple[float, int, Ticket]] = []  # a heap: when each has waited for long enough
         self._stopping: ServerStopping | None = None
-        self._hears: Mapping[type[facts.Fact], Callable[[facts.Fact, float], bool]] = cast(
-            "Mapping[type[facts.Fact], Callable[[facts.Fact, float], bool]]",
+        self._hears: Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]] = cast(
+            "Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]]",
             MappingProxyType(
                 {
-                    facts.Told: self._told,
-                    facts.StreamLost: self._stream_lost,
-                    facts.StreamEnded: self._stream_ended,
-                    facts.Judged: self._judged,
-                    facts.Forgotten: self._forgotten,
-                    facts.AskedElsewhere: self._asked_elsewhere,
-                    facts.TimePassed: self._time_passed,
-                    facts.SilenceJudged: self._silence_judged,
-                    facts.Catalogued: self._catalogued,
-                    facts.Stopping: self._stop,
+                    inputs.Gossiped: self._told,
+                    inputs.StreamLost: self._stream_lost,
+                    inputs.StreamEnded: self._stream_ended,
+                    inputs.LivenessJudged: self._judged,
+                    inputs.Forgotten: self._forgotten,
+                    inputs.RemoteDemand: self._asked_elsewhere,
+                    inputs.TimePassed: self._time_passed,
+                    inputs.SilenceJudged: self._silence_judged,
+                    inputs.CatalogueChanged: self._catalogued,
+                    inputs.Stopping: self._stop,
                 }
             ),
         )
@@ -162,9 +173,9 @@ class Decider:
             return NoCapacity(f"other requests for {request.model} came first for {waited_s:.3g} s", RETRY_S)
         return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s of waiting")
 
-    def _begin_handing_on(self) -> HandingOn | None:
+    def _begin_handing_on(self) -> Rerouter | None:
         terms = self.terms
-        return HandingOn(self.placer, terms.beside) if terms.can_tell and terms.is_view_shared and terms.beside else None
+        return Rerouter(self.placer, terms.beside) if terms.can_tell and terms.is_view_shared and terms.beside else None
 
     def _refused(self, request: PlacementRequest, refusal: RoostError, now: float) -> None:
         if self.records is not None:
@@ -215,23 +226,23 @@ class Decider:
             self._refused(ticket.request, result, now)
         elif result.moves:
             self.planning.make_way(result)
-        self._effects.append(Answered(ticket, result))
+        self._effects.append(AnswerEffect(ticket, result))
 
     # --- hearing ----------------------------------------------------------------------------------
 
-    def hear(self, fact: facts.Fact, now: float) -> bool:
+    def hear(self, fact: inputs.Fact, now: float) -> bool:
         """Something happened. False if it changed nothing because it was known, or is past: a late report, a stream that is not current.
 
         Raises NoCapacity if a report is of one worker too many.
         """
-        return self._reported(fact, now) if isinstance(fact, facts.Reported) else self._hears[type(fact)](fact, now)
+        return self._reported(fact, now) if isinstance(fact, inputs.Reported) else self._hears[type(fact)](fact, now)
 
     def later_epoch(self, state: WorkerState) -> int:
         """The epoch of a known life that makes the report's life a past one, 0 if none does."""
         entry = self.view.entries.get(state.node_id)
         return 0 if entry is None or entry.state.epoch <= state.epoch else entry.state.epoch
 
-    def _reported(self, fact: facts.Reported, now: float) -> bool:
+    def _reported(self, fact: inputs.Reported, now: float) -> bool:
         state = fact.state
         applied = self.view.apply(state, now, is_streamed=fact.is_streamed, stream=fact.stream)
         if not applied.is_accepted:
@@ -242,7 +253,7 @@ class Decider:
         self._took_in(applied.before, applied.entry, now)
         return True
 
-    def _told(self, fact: facts.Told, now: float) -> bool:
+    def _told(self, fact: inputs.Gossiped, now: float) -> bool:
         state, liveness, written_at = fact.state, fact.liveness, fact.written_at
         name, view = state.node_id, self.view
         before = view.entries.get(name)
@@ -267,62 +278,62 @@ class Decider:
     def _lived(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
         life = _LIVES[after.liveness]
         if before is None:
-            life = Life.JOINED
+            life = LivenessEffect.JOINED
         elif after.liveness is _LIVE and is_later_life(before.state, after.state):
-            life = Life.RESTARTED
+            life = LivenessEffect.RESTARTED
         elif before.liveness is after.liveness:
             return
-        self._effects.append(Changed(after.node_id, life))
+        self._effects.append(ChangedEffect(after.node_id, life))
 
-    def _stream_lost(self, fact: facts.StreamLost, now: float) -> bool:
+    def _stream_lost(self, fact: inputs.StreamLost, now: float) -> bool:
         is_changed = self.view.stream_lost(fact.node_id, fact.epoch, now, stream=fact.stream)
         if is_changed:
-            self._effects.append(Changed(fact.node_id, Life.SUSPECTED))
+            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.SUSPECTED))
         return is_changed
 
-    def _stream_ended(self, fact: facts.StreamEnded, now: float) -> bool:
+    def _stream_ended(self, fact: inputs.StreamEnded, now: float) -> bool:
         if self.view.leave(fact.node_id, fact.epoch, fact.stream):
-            self._effects.append(Changed(fact.node_id, Life.LEFT))
+            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.LEFT))
             return True
-        return self._stream_lost(facts.StreamLost(*fact), now)
+        return self._stream_lost(inputs.StreamLost(*fact), now)
 
-    def _judged(self, fact: facts.Judged, now: float) -> bool:
+    def _judged(self, fact: inputs.LivenessJudged, now: float) -> bool:
         before = self.view.entries.get(fact.node_id)
         if before is None or not self.view.judge(fact.node_id, fact.liveness, now):
             return False
         self._took_in(before, self.view.entries[fact.node_id], now)
         return True
 
-    def _asked_elsewhere(self, fact: facts.AskedElsewhere, now: float) -> bool:
+    def _asked_elsewhere(self, fact: inputs.RemoteDemand, now: float) -> bool:
         del now
         return self.placer.demand.told(fact.node_id, fact.rates)
 
-    def _forgotten(self, fact: facts.Forgotten, now: float) -> bool:
+    def _forgotten(self, fact: inputs.Forgotten, now: float) -> bool:
         del now
         self.placer.demand.told(fact.node_id, ())
         is_changed = self.view.forget(fact.node_id)
         if is_changed:
-            self._effects.append(Changed(fact.node_id, Life.FORGOTTEN))
+            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.FORGOTTEN))
         return is_changed
 
-    def _time_passed(self, fact: facts.TimePassed, now: float) -> bool:
+    def _time_passed(self, fact: inputs.TimePassed, now: float) -> bool:
         del fact
         self.placer.advance(now)
         self.planning.look(self.waiting.models, now)
         return True
 
-    def _silence_judged(self, fact: facts.SilenceJudged, now: float) -> bool:
+    def _silence_judged(self, fact: inputs.SilenceJudged, now: float) -> bool:
         self.placer.advance(now)
         changes: list[LivenessChange] = self.view.advance(now, expected_interval_s=fact.expected_interval_s)
-        self._effects += [Changed(each.node_id, _LIVES[each.after], each.silent_s) for each in changes]
+        self._effects += [ChangedEffect(each.node_id, _LIVES[each.after], each.silent_s) for each in changes]
         self.planning.look(self.waiting.models, now)
         return bool(changes)
 
-    def _catalogued(self, fact: facts.Catalogued, now: float) -> bool:
+    def _catalogued(self, fact: inputs.CatalogueChanged, now: float) -> bool:
         del now
         return self.view.take_catalogue(fact.catalogue)
 
-    def _stop(self, fact: facts.Stopping, now: float) -> bool:
+    def _stop(self, fact: inputs.Stopping, now: float) -> bool:
         self._stopping = ServerStopping(fact.name)
         for ticket in self.waiting.waiting():
             self.waiting.take_out(ticket)

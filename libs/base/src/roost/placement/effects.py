@@ -6,19 +6,19 @@ import enum
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
-from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
+from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
 from roost.placement.decision import Decision
-from roost.placement.waiting_line import Ticket
+from roost.placement.queueing.model_queue import Ticket
 
 
-class Answered(NamedTuple):
+class AnswerEffect(NamedTuple):
     """Tell whoever holds the ticket. Each ticket is answered once, unless it was given up."""
 
     ticket: Ticket
     result: Decision | RoostError
 
 
-class Load(NamedTuple):
+class LoadEffect(NamedTuple):
     """Have the worker load the model, with no request that goes there. Nothing is lost if it cannot: requests go where there is room.
 
     `why` is for an operator, as it reads after what is loaded where.
@@ -27,10 +27,10 @@ class Load(NamedTuple):
     node_id: str
     model: str
     why: str = ""
-    leaving: Leaving = BY_ITS_OWN_ORDER
+    leaving: Victims = BY_ITS_OWN_ORDER
 
 
-class MakeWay(NamedTuple):
+class MigrateEffect(NamedTuple):
     """Have the worker hand the requests of a model over to others, and put it out. `why` as of a load."""
 
     node_id: str
@@ -38,7 +38,7 @@ class MakeWay(NamedTuple):
     why: str = ""
 
 
-class HandOn(NamedTuple):
+class RerouteEffect(NamedTuple):
     """Have the worker hand so many of the requests that wait there for a model on to others, those first that it would serve first. `why`
     as of a load.
     """
@@ -49,7 +49,7 @@ class HandOn(NamedTuple):
     requests: int
 
 
-class Life(enum.Enum):
+class LivenessEffect(enum.Enum):
     """What befell a worker."""
 
     JOINED = "joined"  # never seen before
@@ -61,14 +61,14 @@ class Life(enum.Enum):
     FORGOTTEN = "forgotten"
 
 
-class Changed(NamedTuple):
+class ChangedEffect(NamedTuple):
     """Something befell a worker. `silent_s`: how long nothing was heard of it, where that is why; else 0.0."""
 
     node_id: str
-    life: Life
+    life: LivenessEffect
     silent_s: float = 0.0
 
 
-Errand = Load | MakeWay | HandOn
+Errand = LoadEffect | MigrateEffect | RerouteEffect
 """What a worker is told to do."""
-Effect = Answered | Errand | Changed
+Effect = AnswerEffect | Errand | ChangedEffect

@@ -15,35 +15,35 @@ from typing import NamedTuple
 from roost.cluster.errors import DeadlineImpossible
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import DecisionOutcome
-from roost.placement.bookkeeping import Bookkeeping, ReadySince
-from roost.placement.costs import Costs
+from roost.placement.cost.costs import CostModel
+from roost.placement.cost.demand import Demand
+from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
+from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.decision import Action, Decision
-from roost.placement.demand import Demand
-from roost.placement.estimates import Estimates, LearnedSnapshot
-from roost.placement.failures import Bars, PassedOver, without
-from roost.placement.fleet import Fleet
-from roost.placement.foresight.forecast import Foresight
-from roost.placement.plans.plan import Ground
-from roost.placement.policies.policy import Choice, Patience, Policy, Waiting
-from roost.placement.reasons import reason
-from roost.placement.records import Considered, DecisionRecords, seen_by
-from roost.placement.refusals import check_may_be_loaded, refusal
+from roost.placement.explain.reasons import reason
+from roost.placement.explain.records import Considered, DecisionRecords, seen_by
+from roost.placement.forecast.forecaster import Forecaster
+from roost.placement.plans.plan import PlanContext
+from roost.placement.policies.expected_wait.two_choices import TwoChoices
+from roost.placement.policies.policy import Choice, Deferral, Policy, QueueState
+from roost.placement.queueing.fairness import NOTHING_SHARED, Shares, SharesSnapshot
 from roost.placement.registry import DEFAULT_POLICY, MakePolicy, policy_factory
+from roost.placement.rejections import check_may_be_loaded, refusal
 from roost.placement.request import PlacementRequest
-from roost.placement.reservations import Reservation
 from roost.placement.rng import Rng
-from roost.placement.rooms import Rooms
+from roost.placement.state.failures import Bars, SkippedWorker, without
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.reservations import Reservation
+from roost.placement.state.tracker import ReadySince, StateTracker
 from roost.placement.statistics import PlacementStatistics
-from roost.placement.tenants import NOTHING_SHARED, Shares, SharesSnapshot
-from roost.placement.two_choices import TwoChoices
 
-Priced = Callable[[PlacementRequest, Choice | Patience, int, float], None]
-Instead = Callable[[PlacementRequest, Choice | Patience, float], Choice | None]
+Priced = Callable[[PlacementRequest, Choice | Deferral, int, float], None]
+Instead = Callable[[PlacementRequest, Choice | Deferral, float], Choice | None]
 _SERVE = Action.SERVE  # an enum's member is looked up in Python each time it is named
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
 NO_COPIES: tuple[str, ...] = ()
-NEW = Waiting(is_new=True)
+NEW = QueueState(is_new=True)
 HELD_S = 0.1  # of waiting for memory that is in use, or for a load: from then on it is worth a look who could make way
 
 
@@ -86,8 +86,8 @@ class Placer:
         self._view = view
         self.decider = decider
         self._decisions = 0
-        self._books = Bookkeeping(view, rng, bound_s=reservation_bound_s)
-        self.foresight = Foresight()
+        self._books = StateTracker(view, rng, bound_s=reservation_bound_s)
+        self.foresight = Forecaster()
         self.failures = self._books.failures
         self._failing = self.failures.by_model  # asked with each decision, when nearly always nothing fails
         self.is_view_shared = is_view_shared
@@ -107,8 +107,8 @@ class Placer:
         """A policy that knows nothing but the fleet."""
         # Of the books, what each decision reads.
         self._reservations, self._estimates, self._fleet = self._books.reservations, self._books.estimates, self._books.fleet
-        self._rooms = Rooms(self._fleet, self._estimates)
-        self._costs = Costs(self._fleet, self._rooms)
+        self._rooms = EvictionCosts(self._fleet, self._estimates)
+        self._costs = CostModel(self._fleet, self._rooms)
         self._rooms.now = now
         chosen = self._make_policy(self._fleet, rng, self._costs)
         is_spread = chosen.is_spread or not self.is_view_shared
@@ -163,7 +163,7 @@ class Placer:
         Raises UnknownModel, NoWorkers, ModelTooLarge, and DeadlineImpossible if the chosen worker would start it too late.
         """
         self.asked(request, now)
-        passed_over: tuple[PassedOver, ...] = ()
+        passed_over: tuple[SkippedWorker, ...] = ()
         asked = request
         if request.model in self._failing:
             passed_over = self.failures.passed_over(request, self._fleet, now)
@@ -185,12 +185,12 @@ class Placer:
         return self._place(request, self.choose(without(request, passed_over)), now, passed_over, is_taken=False)
 
     def _planned(
-        self, request: PlacementRequest, choice: Choice | Patience | None, waiting: Waiting, now: float
-    ) -> Choice | Patience | None:
+        self, request: PlacementRequest, choice: Choice | Deferral | None, waiting: QueueState, now: float
+    ) -> Choice | Deferral | None:
         """Plans hear of new requests that will wait for a slot or a load, and may know a better choice."""
         if choice is None or (cost := choice.cost) is None:
             return choice
-        if self.priced is not None and waiting.is_new and (cost.queue_s or cost.load_s or waiting.backlog or type(choice) is Patience):
+        if self.priced is not None and waiting.is_new and (cost.queue_s or cost.load_s or waiting.backlog or type(choice) is Deferral):
             self.priced(request, choice, waiting.backlog, now)
         if self.instead is not None and (cost.memory_s > HELD_S or cost.load_s > HELD_S):
             return self.instead(request, choice, now) or choice
@@ -206,7 +206,7 @@ class Placer:
             self._view.check_known(model)
         self._estimates.demand.arrived(model, now)
 
-    def decide_or_wait(self, request: PlacementRequest, waiting: Waiting, now: float) -> Decision | Patience:
+    def decide_or_wait(self, request: PlacementRequest, waiting: QueueState, now: float) -> Decision | Deferral:
         """As `decide`, or that it is better to wait for another choice. The request was counted by `asked` before.
 
         Raises DeadlineImpossible, too, if it could not be served in time even now, and what `check_may_be_loaded` raises. One that has no
@@ -221,7 +221,7 @@ class Placer:
             waiting = waiting.for_load()
         choice = self.choose(asked, waiting if self._lets_wait else None)
         choice = self._planned(asked, choice, waiting, now)
-        if isinstance(choice, Patience):
+        if isinstance(choice, Deferral):
             if not 0 < request.deadline_s < choice.retry_in_s + choice.cost.own_s:
                 return choice
             choice = self.choose(asked)
@@ -247,7 +247,7 @@ class Placer:
         return self._estimates.demand
 
     @property
-    def estimates(self) -> Estimates:
+    def estimates(self) -> WaitEstimator:
         """How long things take. Other ones after `go_on`."""
         return self._estimates
 
@@ -257,9 +257,9 @@ class Placer:
         return self._fleet
 
     @property
-    def ground(self) -> Ground:
+    def ground(self) -> PlanContext:
         """What plans decide from."""
-        return Ground(self._fleet, self._costs, self.foresight)
+        return PlanContext(self._fleet, self._costs, self.foresight)
 
     def load_of_copy_s(self, request: PlacementRequest) -> float | None:
         """What loading one more of its model takes, as a holder knows it; None where nobody has the model or is getting it."""
@@ -276,9 +276,9 @@ class Placer:
     def _place(  # noqa: C901  # on the way of each request, where a call costs as much as a step
         self,
         request: PlacementRequest,
-        choice: Choice | Patience | None,
+        choice: Choice | Deferral | None,
         now: float,
-        passed_over: tuple[PassedOver, ...] = (),
+        passed_over: tuple[SkippedWorker, ...] = (),
         *,
         is_taken: bool = True,
     ) -> Decision:

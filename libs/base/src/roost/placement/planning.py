@@ -9,25 +9,25 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 
-from roost.cluster.leaving import Leaving
+from roost.cluster.victims import Victims
+from roost.placement.config import SchedulerConfig
 from roost.placement.decision import Decision
-from roost.placement.effects import Errand, Load, MakeWay
-from roost.placement.failures import without
+from roost.placement.effects import Errand, LoadEffect, MigrateEffect
 from roost.placement.placer import Placer
-from roost.placement.plans.initiative import Initiative, owner_of
-from roost.placement.plans.plan import Plan, Wish
+from roost.placement.plans.background import BackgroundPlanner, owner_of
+from roost.placement.plans.plan import Plan, PlannedLoad
 from roost.placement.plans.registry import SHARED_PLANS, plan_factory, plans_with_initiative
-from roost.placement.policies.policy import Choice, Patience
+from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
+from roost.placement.state.failures import without
 
 SAMPLE_S = 0.001  # for each worker, between two hits that plans hear of: they may look at every worker then
 
 
-class Planning:
+class Planner:
     """Mutable, one owner (the decider). `tell` takes each errand, in the order in which they are to be done."""
 
-    def __init__(self, placer: Placer, terms: Terms, tell: Callable[[Errand], None]) -> None:
+    def __init__(self, placer: Placer, terms: SchedulerConfig, tell: Callable[[Errand], None]) -> None:
         self._placer = placer
         self._terms = terms
         self._tell = tell
@@ -42,7 +42,7 @@ class Planning:
         self._paid = tuple(plan for plan in self._plans if type(plan).asked is not Plan.asked)  # on the way of each that waits
         self.samples_at = -math.inf if self._plans and placer.is_patient else math.inf
         on = [name for name in terms.plans if terms.can_tell and (not terms.is_view_shared or name in SHARED_PLANS)]
-        self.initiative = Initiative(plans_with_initiative(ground), on, self._owns)
+        self.initiative = BackgroundPlanner(plans_with_initiative(ground), on, self._owns)
         placer.priced = self._asked if self._plans else None
         placer.instead = self._instead if self._plans else None
 
@@ -59,7 +59,7 @@ class Planning:
         """Whether anything may be begun because of a request."""
         return bool(self._plans)
 
-    def waits(self, request: PlacementRequest, patience: Patience, now: float) -> None:
+    def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> None:
         """The request was asked for, or tried again, and waits."""
         for plan in self._plans:
             self._begin(plan.waits(request, patience, now), request, now)
@@ -76,18 +76,18 @@ class Planning:
     def make_way(self, decision: Decision) -> None:
         """The decision's worker hands over what is in the way there."""
         for model in dict.fromkeys(move.model for move in decision.moves):
-            self._tell(MakeWay(decision.worker_id, model, decision.reason))
+            self._tell(MigrateEffect(decision.worker_id, model, decision.reason))
 
-    def _asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> None:
+    def _asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> None:
         for plan in self._paid:
             for wish in plan.asked(request, choice, backlog, now):
                 self._begin(wish, request, now)
 
-    def _instead(self, request: PlacementRequest, choice: Choice | Patience, now: float) -> Choice | None:
+    def _instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
         """The first plan's that has one."""
         return next(filter(None, (plan.instead(request, choice, now) for plan in self._plans)), None)
 
-    def _begin(self, wish: Wish | None, request: PlacementRequest, now: float) -> None:
+    def _begin(self, wish: PlannedLoad | None, request: PlacementRequest, now: float) -> None:
         if wish is not None:
             self._placer.charge_load(request, wish.node_id, now)
             self._load(wish, now)
@@ -99,17 +99,17 @@ class Planning:
         fleet, costs, foresight = self._placer.ground
         foresight.look(fleet, costs, now, waited_for)
         for step in self.initiative.look(waited_for, now):
-            if isinstance(step, Wish):
+            if isinstance(step, PlannedLoad):
                 self._load(step, now)
             else:
-                self._tell(MakeWay(*step))
+                self._tell(MigrateEffect(*step))
 
-    def _load(self, wish: Wish, now: float) -> None:
+    def _load(self, wish: PlannedLoad, now: float) -> None:
         ground = self._placer.ground
         home = ground.fleet.get(wish.node_id)
         spare_copies = () if wish.in_place_of or home is None else ground.rooms.spare_copies(home, wish.model)
         self._placer.told_to_load(wish.node_id, wish.model, now)
-        self._tell(Load(wish.node_id, wish.model, wish.why, Leaving(wish.in_place_of, spare_copies, wish.evicts_no_other)))
+        self._tell(LoadEffect(wish.node_id, wish.model, wish.why, Victims(wish.in_place_of, spare_copies, wish.evicts_no_other)))
 
     def __repr__(self) -> str:
         return f"<Planning {len(self._plans)} plans, {self.initiative!r}>"

@@ -11,18 +11,18 @@ from typing import cast
 
 from roost.cluster.errors import InvalidField
 from roost.placement import policies
-from roost.placement.costs import Costs
-from roost.placement.fleet import Fleet
+from roost.placement.cost.costs import CostModel
 from roost.placement.policies.policy import Policy
 from roost.placement.rng import Rng
+from roost.placement.state.fleet import Fleet
 
-MakePolicy = Callable[[Fleet, Rng, Costs], Policy]
+MakePolicy = Callable[[Fleet, Rng, CostModel], Policy]
 DEFAULT_POLICY = "expected-wait"
 
 
 def _found() -> Iterator[type[Policy]]:
-    for file in pkgutil.iter_modules(policies.__path__):
-        module = importlib.import_module(f"{policies.__name__}.{file.name}")
+    for file in pkgutil.walk_packages(policies.__path__, f"{policies.__name__}."):
+        module = importlib.import_module(file.name)
         for _, kind in inspect.getmembers(module, inspect.isclass):
             policy = cast("type[Policy]", kind)
             if kind.__module__ == module.__name__ and Policy in kind.__mro__ and policy.name:

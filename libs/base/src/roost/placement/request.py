@@ -9,7 +9,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, check_priority, check_request_id
 from roost.cluster.prefix import MAX_BLOCKS
 from roost.cluster.values import value
-from roost.placement.tenants import Tenant
+from roost.placement.queueing.fairness import Tenant
 
 MAX_EXCLUDED = 256  # that a caller may name; one that was refused this often has another problem
 NO_WORKERS: frozenset[str] = frozenset()

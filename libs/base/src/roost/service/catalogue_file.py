@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from roost.cluster.builtin_models import builtin_catalogue
 from roost.cluster.catalogue import (
     MAX_CATALOGUE_CHARACTERS,
     Catalogue,
@@ -18,14 +17,15 @@ from roost.cluster.catalogue import (
     parse_catalogue,
 )
 from roost.cluster.encodings import decoded
+from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.service.files import Version, version_of
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 
 MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # a device or a model named by mistake has no end, or none that memory holds
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
+class CatalogueChanges:
     """Names, in order, by what became of them."""
 
     added: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class CatalogueFile:
     def _version_now(self) -> Version | None:
         return None if self._path is None else version_of(self._path.expanduser())
 
-    def read(self) -> tuple[Catalogue, Changes]:
+    def read(self) -> tuple[Catalogue, CatalogueChanges]:
         """The file as it is now, and how it differs from what was taken over last. Changes nothing. Raises CannotStart."""
         if self._is_pipe:
             raise CannotStart(f"{self._path} is a pipe, which can be read only once; name a file to have changes taken over")
@@ -95,7 +95,7 @@ def _timed(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
     return tuple(spec for spec in catalogue if spec.copies.keep_warm)
 
 
-def changes_between(old: Catalogue, new: Catalogue) -> Changes:
+def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
     """By name; an entry has changed where anything of it has, or what it is quantized from."""
 
     def whole(catalogue: Catalogue, name: str) -> tuple[str | ModelSpec, ...]:
@@ -105,7 +105,7 @@ def changes_between(old: Catalogue, new: Catalogue) -> Changes:
         base = catalogue.get(spec.quantized_from[0])
         return spec, base.source, base.sha256
 
-    return Changes(
+    return CatalogueChanges(
         added=tuple(name for name in new.names if name not in old),
         removed=tuple(name for name in old.names if name not in new),
         changed=tuple(name for name in new.names if name in old and whole(new, name) != whole(old, name)),

@@ -11,8 +11,8 @@ from typing import Final, cast
 
 from grpc_health.v1 import health_pb2
 
-from roost.service.interceptors import Behaviour, Context
-from roost.service.reread import broken_files
+from roost.service.config_reload import broken_files
+from roost.service.rpc.interceptors import Behaviour, Context
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 HEALTH_SERVICES: Final = {"roost.config.tokens": "tokens", "roost.config.tenants": "tenants"}  # service name -> kind of file
@@ -42,7 +42,7 @@ def with_config_health(check: Behaviour, kinds: Collection[str]) -> Behaviour:
 
     async def checked(request: object, context: Context) -> object:
         try:
-            # Behind grpcio, `roost.service.reception` receives unary requests as streams, and reads them inside `check`.
+            # Behind grpcio, `roost.service.rpc.receive_limit` receives unary requests as streams, and reads them inside `check`.
             return await check(intercept_stream(request) if isinstance(request, AsyncIterable) else intercept(request), context)
         except _ConfigCheck as asked:
             return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(asked.kind) else "SERVING")

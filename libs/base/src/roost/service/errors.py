@@ -35,7 +35,7 @@ def _is_true(word: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class StatusMapping:
     """One kind of refusal: its status, who must act, what it means, and which attributes travel in ErrorInfo.metadata.
 
     Those that its class has a value for were added later: servers of earlier versions do not tell them.
@@ -53,116 +53,124 @@ _ELSEWHERE = "the caller: ask the scheduler for another worker"
 _OPERATOR = "the operator"
 _CODE = grpc.StatusCode
 
-STATUS: Final[Mapping[type[RoostError], Row]] = {
-    errors.NotIdentified: Row(_CODE.UNAUTHENTICATED, _CALLER, "The server asks who calls, and knows no such certificate or token.", {}),
-    errors.NotAllowed: Row(
+STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
+    errors.NotIdentified: StatusMapping(
+        _CODE.UNAUTHENTICATED, _CALLER, "The server asks who calls, and knows no such certificate or token.", {}
+    ),
+    errors.NotAllowed: StatusMapping(
         _CODE.PERMISSION_DENIED, _CALLER, "The caller's role does not have that call; both are named.", {"caller": str, "what": str}
     ),
-    InvalidField: Row(
+    InvalidField: StatusMapping(
         _CODE.INVALID_ARGUMENT, _CALLER, "A field is out of its range; BadRequest names the field.", {"field": str, "problem": str}
     ),
-    errors.UnknownModel: Row(
+    errors.UnknownModel: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "No catalogue knows the model; the nearest names are given.", {"name": str, "nearest": _names}
     ),
-    errors.UnknownWorker: Row(
+    errors.UnknownWorker: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "No such worker is known; the nearest names are given.", {"name": str, "nearest": _names}
     ),
-    errors.UnknownRequest: Row(
+    errors.UnknownRequest: StatusMapping(
         _CODE.NOT_FOUND,
         _CALLER,
         "No decision on that request is remembered by this decider (any more).",
         {"request_id": str, "remembered": int},
     ),
-    errors.ModelTooLarge: Row(
+    errors.ModelTooLarge: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
         "The model does not fit the memory budget even alone; both numbers are given.",
         {"name": str, "size_bytes": int, "budget_bytes": int},
     ),
-    errors.ModelInUse: Row(
+    errors.ModelInUse: StatusMapping(
         _CODE.FAILED_PRECONDITION, _CALLER, "The model serves requests and cannot be put out now.", {"name": str, "requests": int}
     ),
-    errors.StaleAttempt: Row(
+    errors.StaleAttempt: StatusMapping(
         _CODE.ABORTED,
         _CALLER,
         "A later attempt of the generation has come, or this one was made before.",
         {"attempt": int, "last_attempt": int},
     ),
-    errors.ReaderStalled: Row(
+    errors.ReaderStalled: StatusMapping(
         _CODE.ABORTED,
         _CALLER,
         "Its stream was not read for too long, and its slot was freed; it can be resumed.",
         {"stalled_s": float},
     ),
-    errors.NoCapacity: Row(
+    errors.NoCapacity: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED, _RETRY, "A bounded queue or table is full; RetryInfo says when to retry.", {"retry_after_s": float}
     ),
-    errors.TenantLimit: Row(
+    errors.TenantLimit: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED,
         _RETRY,
         "The caller's tenant has reached a limit of its own; it is named, and RetryInfo says when to retry.",
         {"tenant": str, "limit": str, "retry_after_s": float},
     ),
-    errors.NoWorkers: Row(
+    errors.NoWorkers: StatusMapping(
         _CODE.UNAVAILABLE,
         _RETRY,
         "No worker may take the request now; RetryInfo says when to retry.",
         {"retry_after_s": float, "will_try": _is_true},
     ),
-    errors.WorkerDraining: Row(_CODE.UNAVAILABLE, _ELSEWHERE, "The worker takes no new requests.", {"worker_id": str}),
-    errors.HandedOver: Row(
+    errors.WorkerDraining: StatusMapping(_CODE.UNAVAILABLE, _ELSEWHERE, "The worker takes no new requests.", {"worker_id": str}),
+    errors.HandedOver: StatusMapping(
         _CODE.UNAVAILABLE,
         _ELSEWHERE,
         "The worker drains, makes room for another model, or has others waiting while one is free; that one goes on from the last token.",
         {"worker_id": str},
     ),
-    errors.StateGone: Row(
+    errors.StateGone: StatusMapping(
         _CODE.NOT_FOUND,
         _CALLER,
         "No state of that generation is kept, or no longer: it was fetched, or nobody came for it in time.",
         {"worker_id": str},
     ),
-    errors.DeadlineImpossible: Row(
+    errors.DeadlineImpossible: StatusMapping(
         _CODE.DEADLINE_EXCEEDED,
         _CALLER,
         "The request cannot start within its `deadline_s`; the estimate is given.",
         {"deadline_s": float, "estimate_s": float},
     ),
-    errors.WorkerUnreachable: Row(
+    errors.WorkerUnreachable: StatusMapping(
         _CODE.UNAVAILABLE, _RETRY, "The worker holds no command stream, or did not answer in time.", {"worker_id": str}
     ),
-    errors.WorkerSuperseded: Row(
+    errors.WorkerSuperseded: StatusMapping(
         _CODE.ABORTED,
         _OPERATOR,
         "A later life of the worker, or a newer stream of this one, has taken its place.",
         {"worker_id": str, "epoch": int, "current_epoch": int},
     ),
-    errors.NotServedHere: Row(_CODE.UNIMPLEMENTED, _OPERATOR, "The call belongs to another process; the message says which.", {"fix": str}),
-    errors.ServerStopping: Row(
+    errors.NotServedHere: StatusMapping(
+        _CODE.UNIMPLEMENTED, _OPERATOR, "The call belongs to another process; the message says which.", {"fix": str}
+    ),
+    errors.ServerStopping: StatusMapping(
         _CODE.UNAVAILABLE, _RETRY, "The process is shutting down; RetryInfo says when to retry.", {"retry_after_s": float}
     ),
-    errors.NotLeading: Row(_CODE.UNAVAILABLE, _ELSEWHERE, "Of several coordinators another one decides; it is named.", {"leader": str}),
-    errors.StaleCoordinator: Row(
+    errors.NotLeading: StatusMapping(
+        _CODE.UNAVAILABLE, _ELSEWHERE, "Of several coordinators another one decides; it is named.", {"leader": str}
+    ),
+    errors.StaleCoordinator: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
         "The command comes from a coordinator in whose place another one commands by now.",
         {"term": int, "last_term": int},
     ),
-    errors.ModelLoadFailed: Row(
+    errors.ModelLoadFailed: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
         "The engine could not load the model: its file or server is at fault.",
         {"name": str, "why": str},
     ),
-    errors.EngineFailed: Row(_CODE.ABORTED, _ELSEWHERE, "The engine broke while it served the request.", {"name": str, "why": str}),
-    CommandFailed: Row(
+    errors.EngineFailed: StatusMapping(
+        _CODE.ABORTED, _ELSEWHERE, "The engine broke while it served the request.", {"name": str, "why": str}
+    ),
+    CommandFailed: StatusMapping(
         _CODE.UNKNOWN,
         _CALLER,
         "A worker refused a command; the status is the worker's own, `worker_reason` its reason.",
         {"worker_id": str, "code": int, "worker_reason": str},
     ),
 }
-_INTERNAL: Final = Row(_CODE.INTERNAL, "us: please report it", "A bug; the server's log has the details.", {})
+_INTERNAL: Final = StatusMapping(_CODE.INTERNAL, "us: please report it", "A bug; the server's log has the details.", {})
 _KIND_BY_REASON: Final[Mapping[str, type[RoostError]]] = {kind.reason: kind for kind in STATUS}
 _CODE_BY_NUMBER: Final[Mapping[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -185,7 +193,7 @@ class RemoteError(RoostError):
 # --- domain to wire -------------------------------------------------------------------------------
 
 
-def row_of(error: RoostError) -> Row:
+def row_of(error: RoostError) -> StatusMapping:
     """The table's row; a kind that is not in the table is a bug of ours."""
     for kind in type(error).__mro__:
         if kind in STATUS:

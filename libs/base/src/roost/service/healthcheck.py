@@ -54,7 +54,7 @@ def _parsed(words: Sequence[str], environment: Mapping[str, str]) -> tuple[str, 
     import argparse  # noqa: PLC0415
     from pathlib import Path  # noqa: PLC0415
 
-    from roost.service.variables import bare  # noqa: PLC0415
+    from roost.service.environment import bare  # noqa: PLC0415
 
     parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 where a gRPC server is serving.")
     parser.add_argument("target", metavar="HOST:PORT")

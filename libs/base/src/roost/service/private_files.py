@@ -10,7 +10,7 @@ import os
 import stat
 from pathlib import Path
 
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 
 
 def check_private(path: Path, what: str) -> None:

@@ -13,14 +13,14 @@ from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
 from roost.cluster.errors import InvalidField
-from roost.service.access.guard import AccessTerms
-from roost.service.addresses import plain_host
-from roost.service.doors import DEFAULT_FRONT, Front
-from roost.service.exposition import MetricsDoor
-from roost.service.logs import get_logger
-from roost.service.startup import CannotStart, refuse_to_start
+from roost.service.auth.guard import AccessConfig
+from roost.service.environment import LINK_VALUE, bare, misspelt
+from roost.service.process.addresses import plain_host
+from roost.service.process.startup import CannotStart, refuse_to_start
+from roost.service.rpc.listeners import DEFAULT_FRONT, Front
+from roost.service.telemetry.exposition import MetricsEndpoint
+from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
-from roost.service.variables import LINK_VALUE, bare, misspelt
 
 MAX_SHOWN = 80  # characters of a bad value that are worth showing
 _BOUND_WORDS = (
@@ -135,13 +135,13 @@ class ServiceSettings(BaseSettings):
         return self
 
     @property
-    def metrics_door(self) -> MetricsDoor:
-        return MetricsDoor(self.metrics_host, self.metrics_port, self.tls if self.metrics_tls else None, self.access)
+    def metrics_door(self) -> MetricsEndpoint:
+        return MetricsEndpoint(self.metrics_host, self.metrics_port, self.tls if self.metrics_tls else None, self.access)
 
     @property
-    def access(self) -> AccessTerms:
+    def access(self) -> AccessConfig:
         """Who may call what."""
-        return AccessTerms(
+        return AccessConfig(
             trust_domain=self.trust_domain,
             has_certificates=self.tls is not None and self.tls.authority is not None,
             tokens=self.tokens,

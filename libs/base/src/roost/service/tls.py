@@ -12,9 +12,9 @@ from typing import Final, TypeVar
 
 import grpc
 
+from roost.service.auth.bearer_token import BearerToken
 from roost.service.private_files import check_private
-from roost.service.shown_token import ShownToken
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
 
 # What the words of a failed connection mean for whoever must act. The first that is found holds.
 _FAILURES: Final = (
@@ -85,7 +85,7 @@ def channel_credentials(tls: TlsFiles) -> grpc.ChannelCredentials:
     credentials = grpc.ssl_channel_credentials(authority, key, certificate)
     if tls.token is None:
         return credentials
-    return grpc.composite_channel_credentials(credentials, grpc.metadata_call_credentials(ShownToken(tls.token), "roost"))
+    return grpc.composite_channel_credentials(credentials, grpc.metadata_call_credentials(BearerToken(tls.token), "roost"))
 
 
 def checked(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:

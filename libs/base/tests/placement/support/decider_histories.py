@@ -19,14 +19,23 @@ from pathlib import Path
 
 from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, Liveness, ModelStatus, ModelTiming, Phase, WorkerState
-from roost.placement import facts
+from roost.cluster.worker_state import (
+    CacheResult,
+    CatalogueModel,
+    DecisionOutcome,
+    Liveness,
+    ModelPhase,
+    ModelStatus,
+    ModelTiming,
+    WorkerState,
+)
+from roost.placement import inputs
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered, Effect, HandOn, Load, MakeWay
+from roost.placement.effects import AnswerEffect, Effect, LoadEffect, MigrateEffect, RerouteEffect
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
 
 GB = 1_000_000_000
 MODELS = tuple(CatalogueModel(name, "simulated", 10 * GB) for name in "abc")
@@ -55,7 +64,7 @@ class Teller:
         yield from self._verbs[verb](name, dict(_pair(word) for word in words))
 
     def _made(self, words: Words) -> Decider:
-        terms = Terms(
+        terms = SchedulerConfig(
             "d",
             words.get("policy", "expected-wait"),
             is_view_shared="is_view_shared" in words,
@@ -79,18 +88,18 @@ class Teller:
         yield from ()
 
     def _report(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.Reported(self._state(name, words), is_streamed=True, stream=int(words.get("stream", 1))))
+        yield from self._hear(inputs.Reported(self._state(name, words), is_streamed=True, stream=int(words.get("stream", 1))))
 
     def _told(self, name: str, words: Words) -> Iterator[str]:
         liveness = next(each for each in Liveness if each.value in words)
         written_at = float(words.get("written", self._now))
-        yield from self._hear(facts.Told(self._state(name, words), liveness, written_at, written_at - 0.5))
+        yield from self._hear(inputs.Gossiped(self._state(name, words), liveness, written_at, written_at - 0.5))
 
     def _state(self, name: str, words: Words) -> WorkerState:
         self._sequence += 1
-        models = {each: ModelStatus(each, Phase.READY, 10 * GB) for each in _list(words, "ready")}
+        models = {each: ModelStatus(each, ModelPhase.READY, 10 * GB) for each in _list(words, "ready")}
         for each, seconds in map(_split, _list(words, "loading")):
-            models[each] = ModelStatus(each, Phase.LOADING, 10 * GB, ready_in_s=float(seconds))
+            models[each] = ModelStatus(each, ModelPhase.LOADING, 10 * GB, ready_in_s=float(seconds))
         found = [_split(each) for each in _list(words, "outcomes")]
         return WorkerState(
             name,
@@ -110,27 +119,27 @@ class Teller:
         )
 
     def _lost(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.StreamLost(name, 1, int(words.get("stream", 1))))
+        yield from self._hear(inputs.StreamLost(name, 1, int(words.get("stream", 1))))
 
     def _ended(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.StreamEnded(name, 1, int(words.get("stream", 1))))
+        yield from self._hear(inputs.StreamEnded(name, 1, int(words.get("stream", 1))))
 
     def _judge(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.Judged(name, next(each for each in Liveness if each.value in words)))
+        yield from self._hear(inputs.LivenessJudged(name, next(each for each in Liveness if each.value in words)))
 
     def _forget(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.Forgotten(name))
+        yield from self._hear(inputs.Forgotten(name))
 
     def _silence(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.SilenceJudged())
+        yield from self._hear(inputs.SilenceJudged())
 
     def _pass(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.TimePassed())
+        yield from self._hear(inputs.TimePassed())
 
     def _stop(self, name: str, words: Words) -> Iterator[str]:
-        yield from self._hear(facts.Stopping("the coordinator"))
+        yield from self._hear(inputs.Stopping("the coordinator"))
 
-    def _hear(self, fact: facts.Fact) -> Iterator[str]:
+    def _hear(self, fact: inputs.Fact) -> Iterator[str]:
         if not self._decider.hear(fact, self._now):
             yield "nothing new"
         yield from self._effects()
@@ -178,14 +187,14 @@ class Teller:
             yield self._effect(effect)
 
     def _effect(self, effect: Effect) -> str:
-        if isinstance(effect, Answered):
+        if isinstance(effect, AnswerEffect):
             name, result = effect.ticket.request.request_id, effect.result
             return f"{name} {_told_of(result) if isinstance(result, RoostError) else self._decided(name, result)}"
-        if isinstance(effect, Load):
+        if isinstance(effect, LoadEffect):
             return f"load {effect.model} on {effect.node_id}"
-        if isinstance(effect, MakeWay):
+        if isinstance(effect, MigrateEffect):
             return f"{effect.model} makes way on {effect.node_id}"
-        if isinstance(effect, HandOn):
+        if isinstance(effect, RerouteEffect):
             return f"{effect.node_id} hands {effect.requests} on that wait for {effect.model}"
         silent = f" after {effect.silent_s:.1f} s of silence" if effect.silent_s else ""
         return f"{effect.node_id} {effect.life.value}{silent}"

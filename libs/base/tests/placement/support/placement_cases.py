@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelStatus, ModelTiming, Phase, WorkerState
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.decision import Decision
 from roost.placement.placer import Placer
 from roost.placement.request import PlacementRequest
@@ -20,8 +20,8 @@ def worker(node_id: str, *ready: str, **fields: object) -> WorkerState:
     """One report of a streaming worker with these models ready; `loading` maps names to seconds, `fields` are WorkerState's."""
     loading = fields.pop("loading", {})
     assert isinstance(loading, dict)
-    models = {name: ModelStatus(name, Phase.READY, 5 * GB) for name in ready}
-    models |= {name: ModelStatus(name, Phase.LOADING, 5 * GB, ready_in_s=seconds) for name, seconds in loading.items()}
+    models = {name: ModelStatus(name, ModelPhase.READY, 5 * GB) for name in ready}
+    models |= {name: ModelStatus(name, ModelPhase.LOADING, 5 * GB, ready_in_s=seconds) for name, seconds in loading.items()}
     return WorkerState(node_id, **{"models": models, "epoch": 1, "sequence": 1, "catalogue": MODELS} | fields)  # type: ignore[arg-type]
 
 

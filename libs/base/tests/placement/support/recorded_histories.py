@@ -15,39 +15,39 @@ from roost.cluster.worker_state import (
     CacheResult,
     CatalogueModel,
     DecisionOutcome,
-    Failing,
     Liveness,
+    ModelFailure,
+    ModelPhase,
     ModelStatus,
     ModelTiming,
-    Phase,
     WorkerState,
 )
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered, Effect
-from roost.placement.facts import (
-    AskedElsewhere,
-    Catalogued,
+from roost.placement.effects import AnswerEffect, Effect
+from roost.placement.inputs import (
+    CatalogueChanged,
     Fact,
     Forgotten,
-    Judged,
+    Gossiped,
+    LivenessJudged,
+    RemoteDemand,
     Reported,
     SilenceJudged,
     Stopping,
     StreamEnded,
     StreamLost,
     TimePassed,
-    Told,
 )
-from roost.placement.recording import earlier
-from roost.placement.recording.events import Beginning, Event
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.recording import format1
+from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
-from roost.placement.recording.reading import Reader
-from roost.placement.recording.writing import Writer
+from roost.placement.recording.reader import RecordingReader
+from roost.placement.recording.writer import RecordingWriter
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Tenant
-from roost.placement.terms import Terms
-from roost.placement.waiting_line import Ticket
 
 GB = 1_000_000_000
 CATALOGUE = tuple(CatalogueModel(f"model-{number}", "simulated", (2 + number % 5) * GB) for number in range(12))
@@ -74,10 +74,10 @@ class History:
         self._names = [f"worker-{number}" for number in range(workers)]
         self._may_queue = may_queue
         self.tenants: Sequence[Tenant] = ()  # whose requests they are, by chance
-        self._writer = Writer()
+        self._writer = RecordingWriter()
         self._file_events = file_events
         self._left = file_events
-        terms = Terms(
+        terms = SchedulerConfig(
             "d",
             policy,
             is_view_shared=is_view_shared,
@@ -103,8 +103,8 @@ class History:
         seed = self.rng.getrandbits(32)
         return seed, random.Random(seed)
 
-    def _write(self, event: Beginning | Event) -> bool:
-        if isinstance(event, Beginning):
+    def _write(self, event: RecordingHeader | Event) -> bool:
+        if isinstance(event, RecordingHeader):
             self.files.append(self._writer.first_lines(event))
             self._left = self._file_events
             return False
@@ -125,8 +125,8 @@ class History:
         name = rng.choice(self._names)
         models = {}
         for model in rng.sample(NAMES, rng.randrange(7)):
-            phase = rng.choice((Phase.READY, Phase.READY, Phase.LOADING))
-            ready_in_s = rng.random() if phase is Phase.LOADING else 0.0
+            phase = rng.choice((ModelPhase.READY, ModelPhase.READY, ModelPhase.LOADING))
+            ready_in_s = rng.random() if phase is ModelPhase.LOADING else 0.0
             models[model] = ModelStatus(
                 model, phase, rng.randrange(4) * GB, rng.randrange(3), rng.randrange(3), ready_in_s, rng.random() < 0.1
             )
@@ -156,16 +156,16 @@ class History:
             failing=self._failing() if rng.random() < 0.3 else {},
         )
 
-    def _failing(self) -> dict[str, Failing]:
+    def _failing(self) -> dict[str, ModelFailure]:
         rng = self.rng
-        return {model: Failing(rng.randrange(3), rng.randrange(6), "it broke") for model in rng.sample(NAMES, rng.randrange(4))}
+        return {model: ModelFailure(rng.randrange(3), rng.randrange(6), "it broke") for model in rng.sample(NAMES, rng.randrange(4))}
 
     def _report(self) -> None:
         self._hear(Reported(self._state(), is_streamed=self.rng.random() < 0.9, stream=self.rng.randrange(3)))
 
     def _told(self) -> None:
         written_at = self.now - self.rng.choice((0.0, 0.2, 2.0))
-        self._hear(Told(self._state(), self.rng.choice(list(Liveness)), written_at, written_at - 0.5))
+        self._hear(Gossiped(self._state(), self.rng.choice(list(Liveness)), written_at, written_at - 0.5))
 
     def _hear(self, fact: Fact) -> None:
         with suppress(RoostError):
@@ -176,7 +176,7 @@ class History:
 
     def _were_answered(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Answered):
+            if isinstance(effect, AnswerEffect):
                 self._tickets.remove(effect.ticket)
                 if isinstance(effect.result, Decision):
                     self._decisions.append(effect.result)
@@ -225,14 +225,14 @@ class History:
     def _time(self) -> None:
         self._hear(TimePassed())
         if self.rng.random() < 0.2:
-            self._hear(Catalogued(self.rng.choice((CATALOGUE[:3], OTHER_CATALOGUE))))
+            self._hear(CatalogueChanged(self.rng.choice((CATALOGUE[:3], OTHER_CATALOGUE))))
         asked = tuple((each.name, self.rng.random()) for each in CATALOGUE if self.rng.random() < 0.5)
-        self._hear(AskedElsewhere(self.rng.choice(self._names), asked))
+        self._hear(RemoteDemand(self.rng.choice(self._names), asked))
         self._hear(SilenceJudged(self.rng.choice((None, 0.25))))
 
     def _lose(self) -> None:
         name, rng = self.rng.choice(self._names), self.rng
-        losses = (StreamLost(name, 1, 1), Judged(name, rng.choice(list(Liveness))), Forgotten(name), StreamEnded(name, 1, 2))
+        losses = (StreamLost(name, 1, 1), LivenessJudged(name, rng.choice(list(Liveness))), Forgotten(name), StreamEnded(name, 1, 2))
         self._hear(rng.choice(losses))
 
     def _give_up(self) -> None:
@@ -245,9 +245,9 @@ class History:
         self._hear(Stopping("the decider"))
 
 
-def happened(text: str) -> Iterator[Beginning | Event | earlier.Event]:
+def happened(text: str) -> Iterator[RecordingHeader | Event | format1.Event]:
     """What the text of one file tells."""
-    return Reader().read(text.splitlines(keepends=True))
+    return RecordingReader().read(text.splitlines(keepends=True))
 
 
 if __name__ == "__main__":

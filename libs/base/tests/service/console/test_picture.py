@@ -2,23 +2,23 @@ from __future__ import annotations
 
 import pytest
 
-from roost.cluster.worker_state import CacheCounters, Liveness, ModelStatus, Phase, WorkerState
-from roost.service.console.happenings import happened
-from roost.service.console.looks import Look, SeenWorker
-from roost.service.console.picture import MOST_MODELS, MOST_ROWS, Json, Scope, picture
+from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
+from roost.service.console.changes import happened
+from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
+from roost.service.console.view_model import MOST_MODELS, MOST_ROWS, Json, Scope, picture
 
 
-def worker(name: str, *models: ModelStatus, liveness: Liveness = Liveness.LIVE, draining: bool = False, epoch: int = 1) -> SeenWorker:
+def worker(name: str, *models: ModelStatus, liveness: Liveness = Liveness.LIVE, draining: bool = False, epoch: int = 1) -> ConsoleWorker:
     held = {model.name: model for model in models}
-    return SeenWorker(WorkerState(name, held, slots=4, is_draining=draining, epoch=epoch), liveness, 0.5)
+    return ConsoleWorker(WorkerState(name, held, slots=4, is_draining=draining, epoch=epoch), liveness, 0.5)
 
 
 def ready(name: str, **fields: object) -> ModelStatus:
-    return ModelStatus(name, Phase.READY, **fields)  # type: ignore[arg-type]
+    return ModelStatus(name, ModelPhase.READY, **fields)  # type: ignore[arg-type]
 
 
-def look(*workers: SeenWorker) -> Look:
-    return Look("coordinator", "central", "expected-wait", 1000.0, workers, CacheCounters(), 0, ())
+def look(*workers: ConsoleWorker) -> ConsoleSnapshot:
+    return ConsoleSnapshot("coordinator", "central", "expected-wait", 1000.0, workers, CacheCounters(), 0, ())
 
 
 def rows(drawn: dict[str, Json]) -> list[dict[str, Json]]:
@@ -28,7 +28,7 @@ def rows(drawn: dict[str, Json]) -> list[dict[str, Json]]:
 
 
 def test_a_cell_counts_what_a_worker_holds_and_does() -> None:
-    loading = ModelStatus("b", Phase.LOADING)
+    loading = ModelStatus("b", ModelPhase.LOADING)
     drawn = picture(
         look(worker("w-1", ready("a", in_flight=2, queued=3, is_pinned=True), loading), worker("w-2", ready("a"), draining=True))
     )
@@ -71,7 +71,7 @@ def test_of_many_models_those_are_shown_that_most_is_asked_of() -> None:
 
 
 def test_what_happened_between_two_looks_is_told() -> None:
-    loading = ModelStatus("b", Phase.LOADING)
+    loading = ModelStatus("b", ModelPhase.LOADING)
     before = look(worker("w-1", ready("a"), loading), worker("w-2"), worker("w-3"), worker("w-4"), worker("w-5"))
     after = look(
         worker("w-1", ready("b")),

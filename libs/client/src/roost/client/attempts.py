@@ -5,11 +5,11 @@ from __future__ import annotations
 import warnings
 
 from roost.flow.backoff import Backoff
-from roost.flow.setbacks import Setback
+from roost.flow.worker_failures import FailureKind
 from roost.placement.request import MAX_EXCLUDED
 from roost.placement.rng import Rng
 
-__all__ = ["Attempts", "Backoff", "Setback"]
+__all__ = ["Attempts", "Backoff", "FailureKind"]
 
 warnings.warn("roost.client.attempts is deprecated; RoostClient retries by itself", DeprecationWarning, stacklevel=2)
 
@@ -25,11 +25,11 @@ class Attempts:
         self.excluded: set[str] = set()
         self._busy_retry_s: float | None = None
 
-    def worker_failed(self, worker_id: str, setback: Setback, *, server_wish_s: float = 0.0) -> float | None:
+    def worker_failed(self, worker_id: str, setback: FailureKind, *, server_wish_s: float = 0.0) -> float | None:
         """Return the seconds to wait before trying another worker, or None after the last attempt."""
         if len(self.excluded) < MAX_EXCLUDED:
             self.excluded.add(worker_id)
-        if setback is Setback.BUSY:
+        if setback is FailureKind.BUSY:
             self._busy_retry_s = server_wish_s if self._busy_retry_s is None else min(server_wish_s, self._busy_retry_s)
         return self._count_attempt(0.0)
 

@@ -15,14 +15,11 @@ from typing import Self, Unpack
 
 import grpc
 
-from roost.client.caller import WATCH_CALL_S, ClusterCaller
-from roost.client.channels import ChannelCache
 from roost.client.codec import decision_from_wire, forecast_from_wire, outcome_from_wire, planned_from_wire, state_of_cluster_from_wire
+from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable, Failure
-from roost.client.explaining import ExplainedDecision, explained_from_wire
-from roost.client.gathering import Gathering
+from roost.client.explain import ExplainedDecision, explained_from_wire
 from roost.client.generation import GenerationRun
-from roost.client.probing import DeciderProber
 from roost.client.requests import MAX_INT32, GenerateOptions, generate_request
 from roost.client.results import (
     ClusterState,
@@ -35,24 +32,27 @@ from roost.client.results import (
     PlannedStep,
     WorkerOutcome,
 )
-from roost.client.scheduling import Question, Questions
-from roost.client.targets import LOCAL_CLUSTER, Target, parse_deciders, parse_target
+from roost.client.transport.channels import ChannelCache
+from roost.client.transport.cluster_caller import WATCH_CALL_S, ClusterCaller
+from roost.client.transport.prober import SchedulerProber
+from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStreams
+from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_deciders, parse_target
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import prefix_blocks
-from roost.flow.deciders import Deciders
-from roost.flow.effects import Ask, Pause
+from roost.flow.config import MAX_ATTEMPTS, PATIENCE_S, SILENCE_S, WAITING_SILENCE_S, WHOLE_S, FlowConfig
+from roost.flow.effects import CallScheduler, Pause
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorkers
-from roost.flow.served_times import ServedTimes
-from roost.flow.steps import ResumePolicy
-from roost.flow.terms import MAX_ATTEMPTS, PATIENCE_S, SILENCE_S, WAITING_SILENCE_S, WHOLE_S, Terms
+from roost.flow.schedulers import SchedulerPool
+from roost.flow.service_times import ObservedServiceTimes
+from roost.flow.stream_events import ResumePolicy
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.service.channels import open_channel
-from roost.service.decision_codec import request_to_wire
+from roost.service.codec.decisions import request_to_wire
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import coordinator_pb2, scheduler_pb2, worker_pb2
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
@@ -91,11 +91,11 @@ class RoostClient:
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls))
         # A worker that is unavailable is not asked again: the scheduler names another one sooner.
         self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)))
-        self._prober = DeciderProber(self._deciders, self._channels)
+        self._prober = SchedulerProber(self._deciders, self._channels)
         self._caller = ClusterCaller(self._deciders, self._channels, self._prober.look)
         self._question_channels = self._channels if dial_decider is None else ChannelCache(dial_decider)
-        self._questions = Questions(self._question_channels, self._learn)
-        self._served_times = ServedTimes()
+        self._questions = ScheduleStreams(self._question_channels, self._learn)
+        self._served_times = ObservedServiceTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
 
     async def __aenter__(self) -> Self:
@@ -165,7 +165,7 @@ class RoostClient:
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
         timeout_s = options.get("timeout_s")
-        terms = Terms(
+        terms = FlowConfig(
             timeout_s or self._long_timeout_s,
             is_told=bool(timeout_s),
             max_attempts=options.get("max_attempts", MAX_ATTEMPTS),
@@ -181,7 +181,7 @@ class RoostClient:
 
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
 
-        def ask(asked: Ask[Target]) -> Question:
+        def ask(asked: CallScheduler[Target]) -> PendingSchedule:
             self._prober.look()
             question = _schedule_request(request, asked)
             question.tenant, question.asked_priority = tenant, asked_priority
@@ -208,7 +208,7 @@ class RoostClient:
 
     async def generate_text(self, model: str, prompt: Prompt, **options: Unpack[GenerateOptions]) -> Generation:
         """The whole text at once, and how it came about. Options and errors as for `generate`."""
-        gathering = Gathering()
+        gathering = EventCollector()
         async with aclosing(self.generate(model, prompt, **options)) as events:
             async for event in events:
                 gathering.add(event)
@@ -260,7 +260,7 @@ class RoostClient:
         failures: list[Failure] = []
         has_answer = False
         for target in self._deciders.order():
-            caller = ClusterCaller(Deciders([target]), self._channels)
+            caller = ClusterCaller(SchedulerPool([target]), self._channels)
             try:
                 answer = await caller.call(
                     lambda channel: SchedulerStub(channel).ExplainDecision,
@@ -371,7 +371,7 @@ class RoostClient:
         return f"<RoostClient {self._deciders!r} {self._worker_channels!r}>"
 
 
-def _schedule_request(request: worker_pb2.GenerateRequest, asked: Ask[Target]) -> scheduler_pb2.ScheduleRequest:
+def _schedule_request(request: worker_pb2.GenerateRequest, asked: CallScheduler[Target]) -> scheduler_pb2.ScheduleRequest:
     """The question that goes before the request. Raises InvalidField."""
     question = PlacementRequest(
         request_id=request.request_id,

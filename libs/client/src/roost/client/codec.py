@@ -22,10 +22,10 @@ from roost.client.results import (
     WorkerSnapshot,
 )
 from roost.cluster.worker_state import CacheResult, CatalogueModel, Liveness
-from roost.flow.steps import Exactness, Phase, ResumePolicy, Started
-from roost.flow.told import Told
+from roost.flow.stream_events import Exactness, Phase, ResumePolicy, Started
+from roost.flow.transcript import ResumeState
 from roost.placement.decision import Action, Move
-from roost.service.codec import state_from_wire
+from roost.service.codec.workers import state_from_wire
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 
 _ACTIONS = {
@@ -109,7 +109,7 @@ def progress_from_wire(wire: worker_pb2.Progress) -> Progress:
     return Progress(_PHASES.get(wire.phase, Phase.UNKNOWN), wire.ahead, wire.fraction, wire.eta_s)
 
 
-def told_to_wire(told: Told) -> worker_pb2.Generated:
+def told_to_wire(told: ResumeState) -> worker_pb2.Generated:
     """Raises nothing: what does not fit, the worker refuses."""
     return worker_pb2.Generated(
         ids=told.ids,

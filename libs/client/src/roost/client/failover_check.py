@@ -12,14 +12,14 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Final
 
-from roost.client.channels import ChannelCache
 from roost.client.results import Decision
-from roost.client.scheduling import Question
-from roost.client.targets import Target
-from roost.flow.asking import Asking
+from roost.client.transport.channels import ChannelCache
+from roost.client.transport.schedule_stream import PendingSchedule
+from roost.client.transport.targets import Target
+from roost.flow.config import SILENCE_S
+from roost.flow.events import Decided, Unreachable
 from roost.flow.flow import Flow
-from roost.flow.heard import Decided, Unreachable
-from roost.flow.terms import SILENCE_S
+from roost.flow.scheduler_round import SchedulerRound
 
 RECHECK_S: Final = 1.0
 
@@ -32,7 +32,7 @@ class FailoverCheck:
     def __init__(self, flow: Flow[Target, Decision], channels: ChannelCache) -> None:
         self._flow = flow
         self._channels = channels
-        self.question: Question | None = None
+        self.question: PendingSchedule | None = None
         self.task: asyncio.Task[None] | None = None
 
     def start(self, interrupt: Callable[[], None]) -> None:
@@ -60,7 +60,7 @@ class FailoverCheck:
                     await asyncio.sleep(RECHECK_S)
         interrupt()
 
-    async def _has_other_worker(self, asking: Asking[Target]) -> bool:
+    async def _has_other_worker(self, asking: SchedulerRound[Target]) -> bool:
         """Ask the first scheduler that responds. If none does, use the workers that have served this client."""
         assert self.question is not None  # noqa: S101 - a worker is called only after a scheduling request
         clock = asyncio.get_running_loop().time

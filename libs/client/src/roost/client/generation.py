@@ -9,20 +9,20 @@ from typing import Final, Protocol
 
 import grpc
 
-from roost.client.alarm import Alarm
-from roost.client.caller import accepts_connections, has_details, is_token_rejected, is_transport_failure, why
-from roost.client.channels import CannotConnect, ChannelCache, connect
 from roost.client.codec import accepted_from_wire, completed_from_wire, progress_from_wire, started_from_wire, token_from_wire, told_to_wire
 from roost.client.failover_check import FailoverCheck
 from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
-from roost.client.scheduling import Question
-from roost.client.targets import Target
-from roost.flow.effects import Ask, Call, Effect, Emit, Fail, GoOn, Pause
+from roost.client.transport.channels import CannotConnect, ChannelCache, connect
+from roost.client.transport.cluster_caller import accepts_connections, has_details, is_token_rejected, is_transport_failure, why
+from roost.client.transport.deadline_timer import DeadlineTimer
+from roost.client.transport.schedule_stream import PendingSchedule
+from roost.client.transport.targets import Target
+from roost.flow.config import REACH_TIMEOUT_S
+from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause
+from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
-from roost.flow.heard import Declined, Heard, Lost
-from roost.flow.setbacks import Setback, setback_of
-from roost.flow.steps import Started
-from roost.flow.terms import REACH_TIMEOUT_S
+from roost.flow.stream_events import Started
+from roost.flow.worker_failures import FailureKind, failure_kind_of
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
@@ -34,8 +34,8 @@ CONNECT_POLL_S: Final = 0.05
 END_TIMEOUT_S = 1.0  # after its completion a worker has this long to end the call; nothing more is expected of it
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
-AskTarget = Callable[[Ask[Target]], Question]
-_ClientHeard = Heard[Decision]
+AskTarget = Callable[[CallScheduler[Target]], PendingSchedule]
+_ClientHeard = FlowEvent[Decision]
 _ClientEffect = Effect[Target, Decision]
 
 
@@ -47,25 +47,25 @@ class _Doing(Protocol):
     async def aclose(self) -> None: ...
 
 
-_SETBACKS = {grpc.StatusCode.RESOURCE_EXHAUSTED: Setback.BUSY, grpc.StatusCode.UNAVAILABLE: Setback.REFUSED}
+_SETBACKS = {grpc.StatusCode.RESOURCE_EXHAUSTED: FailureKind.BUSY, grpc.StatusCode.UNAVAILABLE: FailureKind.REFUSED}
 
 
-def heard_of(error: grpc.aio.AioRpcError) -> Lost | Declined:
+def heard_of(error: grpc.aio.AioRpcError) -> WorkerLost | WorkerRejected:
     """What a worker's status means for the request."""
     if is_transport_failure(error):
-        return Lost(why(error))
+        return WorkerLost(why(error))
     typed = from_rpc_error(error)
-    setback = setback_of(typed)
+    setback = failure_kind_of(typed)
     if setback is None and isinstance(typed, RemoteError):  # words that we do not know, or none
         is_too_large = not has_details(error) and "larger than max" in (error.details() or "")
         setback = None if is_too_large else _SETBACKS.get(error.code())
-    return Declined(typed, setback, retry_after_s(typed))
+    return WorkerRejected(typed, setback, retry_after_s(typed))
 
 
 class WorkerCall:
     """Generate on one worker, as a flow hears of it: steps, or why there are none."""
 
-    def __init__(self, channels: ChannelCache, call: Call[Decision], request: worker_pb2.GenerateRequest) -> None:
+    def __init__(self, channels: ChannelCache, call: CallWorker[Decision], request: worker_pb2.GenerateRequest) -> None:
         self._channels = channels
         self._call = call
         self._address = call.decision.worker_address
@@ -74,7 +74,7 @@ class WorkerCall:
     async def heard(self) -> AsyncGenerator[_ClientHeard, None]:
         """Ends after Completed, Declined or Lost."""
         if not self._address:
-            yield Lost("it gave no address to call")
+            yield WorkerLost("it gave no address to call")
             return
         async with self._channels.lease(self._address) as channel:
             call: GenerateCall | None = None
@@ -92,15 +92,15 @@ class WorkerCall:
                     if step is not None:
                         yield step
                     answer = await call.read()
-                yield Lost("it ended the call without a completion")
+                yield WorkerLost("it ended the call without a completion")
             except CannotConnect as error:
                 self._channels.forget(self._address)
-                yield Lost(f"{self._address} {error}")
+                yield WorkerLost(f"{self._address} {error}")
             except grpc.aio.AioRpcError as error:
                 if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._channels.forget(self._address)
                 may_be_rotated = answer is not None and is_token_rejected(error)
-                yield Lost("the token that opened the call was revoked") if may_be_rotated else heard_of(error)
+                yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else heard_of(error)
             finally:
                 if call is not None:
                     call.cancel()
@@ -159,7 +159,7 @@ class GenerationRun:
         self._doing: _Doing | None = None
         self.decision: Decision | None = None  # the last
         self._failover = FailoverCheck(flow, channels)
-        self._alarm = Alarm(self._failover.start)
+        self._alarm = DeadlineTimer(self._failover.start)
 
     async def events(self, request: worker_pb2.GenerateRequest, ended: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
         """Scheduled (once an attempt) and what the flow hands on; `ended` hears of the last. Raises as `RoostClient.generate` says."""
@@ -175,9 +175,9 @@ class GenerationRun:
                         return
                     yield step
                     flow.listens(clock())
-                elif not isinstance(effect, GoOn):
+                elif not isinstance(effect, Continue):
                     await self._end_doing()
-                    if isinstance(effect, Call):
+                    if isinstance(effect, CallWorker):
                         yield Scheduled(effect.decision, effect.attempt, effect.previous)
                         flow.listens(clock())
                     self._doing = self._begun(effect, request)
@@ -208,10 +208,10 @@ class GenerationRun:
     def _begun(self, effect: _ClientEffect, request: worker_pb2.GenerateRequest) -> _Doing | None:
         """Raises what the flow fails with."""
         match effect:
-            case Ask():
+            case CallScheduler():
                 question = self._failover.question = self._ask(effect)
                 return question
-            case Call(decision):
+            case CallWorker(decision):
                 self.decision = decision
                 _write_attempt(request, effect)
                 return WorkerCall(self._channels, effect, request).heard()
@@ -223,16 +223,16 @@ class GenerationRun:
 
     def _silent(self, until: float, now: float) -> _ClientEffect:
         """What the flow wants when nothing has come until its time."""
-        if isinstance(self._doing, Question):
+        if isinstance(self._doing, PendingSchedule):
             if now - until > LAG_S and now < self._flow.deadline and self._doing.forgive():
                 self._flow.listens(now)
-                return GoOn()
+                return Continue()
             self._doing.was_silent()
             return self._flow.handle_timer(now)
         return self._flow.handle_timer(now)
 
 
-def _write_attempt(request: worker_pb2.GenerateRequest, call: Call[Decision]) -> None:
+def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decision]) -> None:
     """Makes it the request of this call: by whom it was sent, and what it goes on from."""
     decision = call.decision
     request.request_id, request.decision_id = decision.request_id, decision.decision_id

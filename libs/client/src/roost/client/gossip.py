@@ -12,12 +12,12 @@ from typing import Self
 import grpc
 from grpc_health.v1 import health_pb2
 
-from roost.client.caller import WATCH_CALL_S, ClusterCaller
-from roost.client.channels import ChannelCache
-from roost.client.targets import DEFAULT_SIDECAR, parse_deciders
+from roost.client.transport.channels import ChannelCache
+from roost.client.transport.cluster_caller import WATCH_CALL_S, ClusterCaller
+from roost.client.transport.targets import DEFAULT_SIDECAR, parse_deciders
 from roost.cluster.errors import NotServedHere, RoostError
-from roost.service.channels import open_channel
 from roost.service.errors import RemoteError
+from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
 from roost.v1 import gossip_pb2
 from roost.v1.gossip_pb2_grpc import GossipStub

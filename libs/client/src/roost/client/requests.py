@@ -12,7 +12,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import MAX_PROMPT_BYTES
 from roost.cluster.names import check_model_name
 from roost.flow.effects import Pause
-from roost.flow.steps import ResumePolicy
+from roost.flow.stream_events import ResumePolicy
 from roost.v1 import worker_pb2
 
 MAX_INT32 = 2**31 - 1

@@ -7,7 +7,19 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from roost.cluster.worker_state import CacheResult, CatalogueModel, Liveness, WorkerState
-from roost.flow.steps import Accepted, Completed, Exactness, FinishReason, Phase, Progress, Resumed, ResumePolicy, Timings, Token, Usage
+from roost.flow.stream_events import (
+    Accepted,
+    Completed,
+    Exactness,
+    FinishReason,
+    Phase,
+    Progress,
+    Resumed,
+    ResumePolicy,
+    Timings,
+    Token,
+    Usage,
+)
 from roost.placement.decision import Action, Move
 
 __all__ = [

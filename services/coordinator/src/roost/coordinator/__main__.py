@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import sys
 
-from roost.service.beginning import begin_to_serve
+from roost.service.process.early_signals import begin_to_serve
 
 begin_to_serve()
 
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.service.logs import configure, get_logger
-from roost.service.process import Signals, freeze_after_start, reloading, run
+from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
+from roost.service.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """Routes inference requests to the worker that already holds the model. Workers connect to it and report what they hold;
 clients ask it where a request should run. Every flag can also be set in the environment; flags win."""

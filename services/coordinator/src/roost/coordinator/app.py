@@ -21,34 +21,34 @@ from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, server_of_pod
 from roost.coordinator.lease.leadership import Leadership
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.coordinator.plane import NAME, CentralPlane, LivesTap, ends_streams
-from roost.coordinator.second_opinion import SecondOpinion
+from roost.coordinator.plane import NAME, CentralPlane, LivenessObserver, ends_streams
 from roost.coordinator.servicers.coordinator import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
+from roost.coordinator.shadow_decisions import ShadowDecisions
 from roost.coordinator.worker_streams import WorkerStreams
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import Errand
+from roost.placement.explain.records import DecisionRecords
 from roost.placement.plans.registry import plans_named
-from roost.placement.records import DecisionRecords
-from roost.placement.terms import Terms
-from roost.service.access.tenants import Tenants
+from roost.service.admin.dispatch import CommandDispatcher
+from roost.service.admin.operations import Operations
+from roost.service.auth.tenants import Tenants
 from roost.service.console.pages import console
-from roost.service.exposition import serve_metrics
-from roost.service.logs import get_logger
-from roost.service.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.operating.errands import Errands
-from roost.service.operating.operations import Operations
-from roost.service.scheduler.cataloguing import DeciderCatalogue
-from roost.service.scheduler.desk import Desk
-from roost.service.scheduler.recorder import RecordingTap, recording
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.rpc.streams import StopSignal
+from roost.service.scheduler.api import SchedulerApi
+from roost.service.scheduler.catalogue import SchedulerCatalogue
+from roost.service.scheduler.console_source import SchedulerConsoleSource
+from roost.service.scheduler.observers import Observer
+from roost.service.scheduler.recorder import RecordingObserver, recording
 from roost.service.scheduler.servicer import SchedulerServicer
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.showing import ShownDecider
 from roost.service.scheduler.sidecars import Sidecars
-from roost.service.scheduler.taps import Tap
-from roost.service.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.streams import StopSignal
-from roost.service.tracing import Spans, exporting
+from roost.service.telemetry.exposition import serve_metrics
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
+from roost.service.telemetry.tracing import Spans, exporting
 from roost.v1 import coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 SCHEDULER: Final = "roost.v1.Scheduler"
@@ -64,7 +64,7 @@ class RunningCoordinator:
 
     port: int
     metrics_port: int
-    reload: DeciderCatalogue
+    reload: SchedulerCatalogue
 
 
 @contextlib.asynccontextmanager
@@ -118,7 +118,7 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
                         task.cancel()
 
 
-def _recording(settings: CoordinatorSettings, metrics: CoordinatorMetrics) -> contextlib.AbstractContextManager[RecordingTap | None]:
+def _recording(settings: CoordinatorSettings, metrics: CoordinatorMetrics) -> contextlib.AbstractContextManager[RecordingObserver | None]:
     wall_offset_s = time.time() - time.monotonic()
     return recording(
         settings.record, settings.record_bytes, plane="central", wall_offset_s=wall_offset_s, changed=metrics.recorded, log=get_logger()
@@ -129,32 +129,32 @@ def _recording(settings: CoordinatorSettings, metrics: CoordinatorMetrics) -> co
 class _Parts:
     plane: CentralPlane
     streams: WorkerStreams
-    errands: Errands
+    errands: CommandDispatcher
     services: Sequence[ServiceBinding]
-    catalogue: DeciderCatalogue
+    catalogue: SchedulerCatalogue
     leadership: Leadership
-    shown: ShownDecider
-    second_opinion: SecondOpinion
+    shown: SchedulerConsoleSource
+    second_opinion: ShadowDecisions
 
 
 def _build(
-    settings: CoordinatorSettings, metrics: CoordinatorMetrics, stop: StopSignal, recorded: RecordingTap | None, spans: Spans
+    settings: CoordinatorSettings, metrics: CoordinatorMetrics, stop: StopSignal, recorded: RecordingObserver | None, spans: Spans
 ) -> _Parts:
     epoch = time.time_ns()
     log = get_logger()
-    catalogue = DeciderCatalogue(settings.models, "ROOST_COORDINATOR_MODELS", log=log)
+    catalogue = SchedulerCatalogue(settings.models, "ROOST_COORDINATOR_MODELS", log=log)
     view = ClusterView(
         dead_after_s=settings.dead_after_s,
         max_workers=settings.max_workers,
         catalogue=catalogue.models,
     )
     rng = random.Random()  # noqa: S311  # spreads load; guards nothing
-    terms = Terms(f"c{epoch:x}", settings.policy, can_tell=True, aging_s=settings.aging_s, plans=plans_named(settings.plans))
+    terms = SchedulerConfig(f"c{epoch:x}", settings.policy, can_tell=True, aging_s=settings.aging_s, plans=plans_named(settings.plans))
     decider = Decider(view, terms, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
     leadership = Leadership(time.monotonic, is_alone=settings.is_alone)
     streams = WorkerStreams(terms.decider, leadership.check, leadership.observe)
-    errands = Errands(timeout_s=settings.command_timeout_s, log=log)
-    taps: list[Tap] = [metrics, LivesTap(log, ends_streams(streams))]
+    errands = CommandDispatcher(timeout_s=settings.command_timeout_s, log=log)
+    taps: list[Observer] = [metrics, LivenessObserver(log, ends_streams(streams))]
     if recorded is not None:
         recorded.begin(decider)
         taps.append(recorded)
@@ -169,7 +169,7 @@ def _build(
     connections = Connections(plane, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = Sidecars()
-    desk = Desk(
+    desk = SchedulerApi(
         shell,
         stop=stop,
         sidecars=sidecars,
@@ -182,8 +182,8 @@ def _build(
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
     )
-    shown = ShownDecider(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
-    second_opinion = SecondOpinion(shell, sidecars, metrics, tls=settings.tls)
+    shown = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
+    second_opinion = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
     return _Parts(plane, streams, errands, services, catalogue, leadership, shown, second_opinion)
 
 

@@ -6,8 +6,8 @@ import enum
 import warnings
 from dataclasses import dataclass
 
+from roost.cluster.tracking.worker_entry import LivenessChange, room_bytes
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_entry import LivenessChange, room_bytes
 from roost.cluster.worker_state import WorkerState
 from roost.placement.decision import Decision
 from roost.placement.placer import Placer

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.connections import Downward, Welcome
-from roost.service.operating.codec import command_to_wire, result_from_wire
-from roost.service.operating.serving import Upward
-from roost.service.report_changes import ReportReader
+from roost.service.admin.codec import command_to_wire, result_from_wire
+from roost.service.admin.worker_session import Upward
+from roost.service.codec.report_deltas import ReportReader
 from roost.v1 import coordinator_pb2
 
 

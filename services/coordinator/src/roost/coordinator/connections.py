@@ -14,10 +14,10 @@ from typing import Final
 from roost.cluster.worker_state import WorkerState
 from roost.coordinator.plane import CentralPlane
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.service.incoming import Incoming
-from roost.service.operating.commands import Command
-from roost.service.operating.serving import Upward, first_report, serve_stream
-from roost.service.streams import StopSignal, Write
+from roost.service.admin.commands import Command
+from roost.service.admin.worker_session import Upward, first_report, serve_stream
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import StopSignal, Write
 
 BREAK_SHOWS_S: Final = 0.1  # a broken stream looks like one that was ended, until gRPC cancels its call a moment later
 

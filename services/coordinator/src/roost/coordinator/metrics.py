@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from roost.cluster.errors import WorkerSuperseded
 from roost.cluster.worker_state import Liveness
+from roost.placement.autoscaling import WorkersWanted
 from roost.placement.decider import Decider
-from roost.placement.workers_wanted import WorkersWanted
-from roost.service.operating.metrics import CommandMetrics
+from roost.service.admin.metrics import CommandMetrics
 from roost.service.scheduler.metrics import DecisionMetrics
-from roost.service.tallies import CounterTally
+from roost.service.telemetry.collectors import FastCounter
 
 REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # as requests wait
 
@@ -27,7 +27,7 @@ class CoordinatorMetrics(DecisionMetrics):
         workers = Gauge("roost_workers", "Known workers by what is believed of their life.", ["liveness"], registry=registry)
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
-        reports = CounterTally("roost_reports", "Reports received, by what became of them.", ["result"], registry)
+        reports = FastCounter("roost_reports", "Reports received, by what became of them.", ["result"], registry)
         self._accepted_reports = reports.series("accepted")
         self._stale_reports = reports.series("stale")
         self._invalid_reports = reports.series("invalid")

@@ -8,21 +8,21 @@ from typing import Final
 
 from roost.cluster.errors import WorkerSuperseded, WorkerUnreachable
 from roost.cluster.worker_state import WorkerState
+from roost.coordinator.log_throttle import LogThrottle
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.coordinator.seldom import Seldom
 from roost.coordinator.worker_streams import WorkerStreams
-from roost.placement.effects import Changed, Effect, Life
-from roost.placement.facts import Fact, Reported, SilenceJudged, Stopping, StreamEnded, StreamLost
-from roost.service.logs import Logger
+from roost.placement.effects import ChangedEffect, Effect, LivenessEffect
+from roost.placement.inputs import Fact, Reported, SilenceJudged, Stopping, StreamEnded, StreamLost
+from roost.service.scheduler.observers import Observer
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.taps import Tap
+from roost.service.telemetry.logs import Logger
 
 WARN_EVERY_S: Final = 60.0  # of one worker: the loser of a shared name comes back every two seconds
 NAME: Final = "the coordinator"
-_QUIET: Final = {Life.JOINED, Life.RESTARTED, Life.RETURNED, Life.LEFT}
+_QUIET: Final = {LivenessEffect.JOINED, LivenessEffect.RESTARTED, LivenessEffect.RETURNED, LivenessEffect.LEFT}
 
 
-class LivesTap(Tap):
+class LivenessObserver(Observer):
     """Logs what befell workers; `ended` is told of those that are dead, and how long they were silent."""
 
     def __init__(self, log: Logger, ended: Callable[[str, float], None]) -> None:
@@ -32,18 +32,18 @@ class LivesTap(Tap):
     def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
         del now
         for effect in effects:
-            if isinstance(effect, Changed):
+            if isinstance(effect, ChangedEffect):
                 self._tell(fact, effect)
 
-    def _tell(self, fact: Fact, changed: Changed) -> None:
+    def _tell(self, fact: Fact, changed: ChangedEffect) -> None:
         node_id, life, silent_s = changed
         tell = self._log.info if life in _QUIET else self._log.warning
         tell(f"worker_{_WORDS[life]}", worker_id=node_id, **_details(fact, silent_s))
-        if life is Life.DIED:
+        if life is LivenessEffect.DIED:
             self._ended(node_id, silent_s)
 
 
-_WORDS: Final = {**{life: life.value for life in Life}, Life.DIED: "dead"}
+_WORDS: Final = {**{life: life.value for life in LivenessEffect}, LivenessEffect.DIED: "dead"}
 
 
 def _details(fact: Fact, silent_s: float) -> dict[str, str | int | float]:
@@ -62,7 +62,7 @@ class CentralPlane:
         self._streams = streams
         self._metrics = metrics
         self._log = log
-        self._warnings = Seldom(every_s=WARN_EVERY_S)
+        self._warnings = LogThrottle(every_s=WARN_EVERY_S)
 
     # --- what workers say -------------------------------------------------------------------------
 

@@ -12,11 +12,11 @@ from pydantic_settings import SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.coordinator.lease.election import KEY
-from roost.placement.dispatcher import AGING_S
+from roost.placement.explain.records import DEFAULT_CAPACITY
 from roost.placement.plans.registry import DEFAULT_PLANS, plan_names, plans_named
-from roost.placement.records import DEFAULT_CAPACITY
+from roost.placement.queueing.dispatcher import AGING_S
 from roost.placement.registry import DEFAULT_POLICY, policy_factory, policy_names
-from roost.service.codec import check_address
+from roost.service.codec.workers import check_address
 from roost.service.scheduler.recorder import DEFAULT_BYTES, LEAST_BYTES
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import RoostError, StaleCoordinator, WorkerSuperseded, WorkerUnreachable
-from roost.service.operating.commands import Action, CommandResult
-from roost.service.operating.streams import CommandIds, WorkerStream, alone
+from roost.service.admin.commands import Action, CommandResult
+from roost.service.admin.streams import CommandIds, WorkerStream, alone
 
 NEW_TERM_WAIT_S: Final = 5.0  # several election rounds
 NEW_TERM_POLL_S: Final = 0.05

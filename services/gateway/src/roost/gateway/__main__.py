@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from roost.service.beginning import begin_to_serve
+from roost.service.process.early_signals import begin_to_serve
 
 begin_to_serve()
 
@@ -13,9 +13,9 @@ import uvloop
 
 from roost.gateway.app import gateway
 from roost.gateway.settings import GatewaySettings
-from roost.service.logs import configure, get_logger
-from roost.service.process import Signals, freeze_after_start, run
+from roost.service.process.lifecycle import Signals, freeze_after_start, run
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
+from roost.service.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """One address for every client: OpenAI's HTTP API and gRPC, in front of a Roost cluster. Stateless: run as many as you
 like behind one name. Every flag can also be set in the environment; flags win."""

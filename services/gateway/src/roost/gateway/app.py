@@ -13,9 +13,10 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.client import RoostClient
+from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.endpoints import Endpoints
 from roost.gateway.generations import Generations, Limits
-from roost.gateway.listening import http_server
+from roost.gateway.http_server import http_server
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
 from roost.gateway.openai.authentication import HttpAuthenticator
@@ -26,15 +27,14 @@ from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import GatewaySettings
-from roost.gateway.showing import ShownGateway
-from roost.service.access.tenants import Tenants
-from roost.service.calling.channel import open_native_channel
+from roost.service.auth.tenants import Tenants
 from roost.service.console.pages import console
-from roost.service.exposition import serve_metrics
-from roost.service.logs import get_logger
-from roost.service.metrics import ServiceMetrics
-from roost.service.server import ServiceBinding, rpc_server
-from roost.service.tracing import exporting
+from roost.service.rpc.h2.client.channel import open_native_channel
+from roost.service.rpc.server import ServiceBinding, rpc_server
+from roost.service.telemetry.exposition import serve_metrics
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import ServiceMetrics
+from roost.service.telemetry.tracing import exporting
 from roost.v1 import endpoint_picking_pb2_grpc, inference_pb2_grpc, open_inference_pb2_grpc
 
 STOP_GRACE_S: Final = 30.0  # as a worker that drains: what runs may end
@@ -89,7 +89,7 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
                 interceptors=(TrackingInterceptor(requests),),
             )
         )
-        pages = open_things.enter_context(console(ShownGateway(client, generations, clock=time.monotonic), settings.access))
+        pages = open_things.enter_context(console(GatewayConsoleSource(client, generations, clock=time.monotonic), settings.access))
         exposition = open_things.enter_context(serve_metrics(registry, settings.metrics_door, console=pages))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())

@@ -11,7 +11,7 @@ from roost.cluster.chat import Chat, ChatMessage, check_messages
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.names import check_request_id
 from roost.cluster.worker_state import CacheResult
-from roost.gateway.generations import Asked
+from roost.gateway.generations import GatewayRequest
 from roost.v1 import inference_pb2, messages_pb2, worker_pb2
 
 PROTOCOL: Final = "grpc"
@@ -43,7 +43,7 @@ _CACHE_RESULTS: Final = {
 Asking = inference_pb2.InferenceGenerateRequest | inference_pb2.ChatRequest | inference_pb2.EmbedRequest
 
 
-def asked_from_wire(wire: Asking) -> Asked:
+def asked_from_wire(wire: Asking) -> GatewayRequest:
     """Raises InvalidField, named as on the wire."""
     options = wire.options
     check_request_id(options.request_id)
@@ -60,7 +60,7 @@ def asked_from_wire(wire: Asking) -> Asked:
         logprobs=options.logprobs if options.HasField("logprobs") else None,
         priority=options.priority,
     )
-    return Asked(PROTOCOL, wire.model, _prompt(wire), options.request_id or uuid.uuid4().hex, asked, options.tenant[:128])
+    return GatewayRequest(PROTOCOL, wire.model, _prompt(wire), options.request_id or uuid.uuid4().hex, asked, options.tenant[:128])
 
 
 def _prompt(wire: Asking) -> Input:

@@ -15,18 +15,18 @@ from roost.cluster.embedding import Input
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
 from roost.cluster.names import PRIORITIES
 from roost.gateway.metrics import Exemplar, GatewayMetrics
-from roost.service.access.tenants import Tenants, tenant_of_caller
-from roost.service.console.looks import LAST_DECISIONS
-from roost.service.held import HeldRequests
-from roost.service.logs import get_logger
-from roost.service.tracing import OpenSpan, Spans, trace_id, traceparent
+from roost.service.auth.tenants import Tenants, tenant_of_caller
+from roost.service.console.snapshots import LAST_DECISIONS
+from roost.service.process.request_memory import RequestMemory
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
 RETRY_S: Final = 1.0  # a full gateway has room again when any of its requests ends
 NAME: Final = "the gateway"
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class GatewayRequest:
     """One request for text. `protocol` is the door it came by; `user` is who it is for, as its caller says, or empty."""
 
     protocol: str
@@ -54,7 +54,7 @@ class Limits:
 class ServedRequest:
     """What is known of one request. State: counted from its events."""
 
-    def __init__(self, asked: Asked, tenant: str, now: float) -> None:
+    def __init__(self, asked: GatewayRequest, tenant: str, now: float) -> None:
         self.asked = asked
         self.tenant = tenant
         self.began_at = now
@@ -119,7 +119,7 @@ class Generations:
         self._client = client
         self._metrics = metrics
         self._limits = limits
-        self.held = HeldRequests(limits.request_bytes)
+        self.held = RequestMemory(limits.request_bytes)
         self._tenants = tenants
         self._clock = clock
         self._spans = Spans() if spans is None else spans
@@ -127,7 +127,7 @@ class Generations:
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # that began; the latest last
         self.is_stopping = False
 
-    async def run(self, asked: Asked) -> AsyncGenerator[Event, None]:
+    async def run(self, asked: GatewayRequest) -> AsyncGenerator[Event, None]:
         """What `RoostClient.generate` yields, and raises; NoCapacity, TenantLimit and ServerStopping of the gateway itself.
 
         Close it to leave early.

@@ -6,8 +6,8 @@ from typing import Final, TypeAlias
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from roost.service.access.tenants import OTHERS
-from roost.service.labels import BoundedLabels
+from roost.service.auth.tenants import OTHERS
+from roost.service.telemetry.labels import BoundedLabels
 
 _FIRST_TOKEN: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _WHOLE: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 
 from roost.cluster.errors import RoostError, ServerStopping
 from roost.gateway.generations import NAME
-from roost.service.interceptors import Behaviour, Context, WrappingInterceptor
+from roost.service.rpc.interceptors import Behaviour, Context, WrappingInterceptor
 
 
 class OpenRequest:

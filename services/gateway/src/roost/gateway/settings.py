@@ -8,11 +8,11 @@ from typing import Final
 from pydantic import Field, field_validator
 from pydantic_settings import SettingsConfigDict
 
-from roost.client.targets import DEFAULT_TARGET, parse_deciders
+from roost.client.transport.targets import DEFAULT_TARGET, parse_deciders
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
-from roost.service.doors import DEFAULT_FRONT, Front
-from roost.service.exposition import MetricsDoor
+from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
+from roost.service.telemetry.exposition import MetricsEndpoint
 from roost.service.tls import TlsFiles
 
 SIBLINGS: Final = 10  # gateways of one machine, each with a port of its own for metrics
@@ -103,7 +103,7 @@ class GatewaySettings(ServiceSettings):
         return cluster
 
     @property
-    def metrics_door(self) -> MetricsDoor:
+    def metrics_door(self) -> MetricsEndpoint:
         """Whoever shares a port for metrics would tell now its own numbers, and now another's."""
         return super().metrics_door._replace(ports=SIBLINGS if self.share_ports and self.metrics_port else 1)
 

@@ -6,15 +6,15 @@ import asyncio
 import os
 import sys
 
-from roost.service.beginning import begin_to_serve
+from roost.service.process.early_signals import begin_to_serve
 
 begin_to_serve()
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
-from roost.service.logs import configure, get_logger
-from roost.service.process import Signals, freeze_after_start, reloading, run
+from roost.service.process.lifecycle import Signals, freeze_after_start, reloading, run
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
+from roost.service.telemetry.logs import configure, get_logger
 
 DESCRIPTION = """Spreads what its worker holds to the other sidecars, learns of theirs, and answers where a request should run from what it
 knows: a cluster without a coordinator. Clients and operators call it as they call a coordinator. Every flag can also be set in the

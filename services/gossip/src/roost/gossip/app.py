@@ -15,49 +15,49 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.view import NEVER_S, ClusterView
-from roost.gossip.codec import BytesCodec
+from roost.gossip.admin import SidecarAdmin
+from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
 from roost.gossip.core.local_view import LocalView, sidecar_terms
-from roost.gossip.core.publishing import Publishing
+from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import SidecarRecord
-from roost.gossip.driver import Driver, driving
-from roost.gossip.keyring import BOOT_BYTES, Keyring
+from roost.gossip.driver import NodeDriver, driving
 from roost.gossip.keys import Keys, read_key_file
-from roost.gossip.metrics import GossipMetrics, Seen
-from roost.gossip.operator import Operator
-from roost.gossip.own_worker import OwnWorker, Voice
+from roost.gossip.local_worker import LocalWorker, Voice
+from roost.gossip.metrics import GossipGauges, GossipMetrics
 from roost.gossip.plane import NAME, GossipPlane
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
-from roost.gossip.reach import OtherSidecars, SidecarReach
-from roost.gossip.record_format import record_from_bytes, record_to_bytes
 from roost.gossip.roster import Roster
+from roost.gossip.servicers.admin import SidecarOperatorServicer
 from roost.gossip.servicers.gossip import GossipServicer
-from roost.gossip.servicers.operating import SidecarOperatorServicer
 from roost.gossip.settings import GossipSettings
 from roost.gossip.sockets import Sockets, advertised, bound, split
+from roost.gossip.wire.codec import BytesCodec
+from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
+from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
+from roost.placement.explain.records import DecisionRecords
 from roost.placement.plans.registry import plans_named
-from roost.placement.records import DecisionRecords
-from roost.service.addresses import join
+from roost.service.admin.dispatch import CommandDispatcher
+from roost.service.admin.operations import Operations
+from roost.service.admin.streams import CommandIds
 from roost.service.console.pages import console
-from roost.service.exposition import serve_metrics
-from roost.service.logs import get_logger
-from roost.service.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.operating.errands import Errands
-from roost.service.operating.operations import Operations
-from roost.service.operating.streams import CommandIds
-from roost.service.scheduler.cataloguing import DeciderCatalogue
-from roost.service.scheduler.desk import Desk
-from roost.service.scheduler.recorder import RecordingTap, recording
+from roost.service.process.addresses import join
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.rpc.streams import StopSignal
+from roost.service.scheduler.api import SchedulerApi
+from roost.service.scheduler.catalogue import SchedulerCatalogue
+from roost.service.scheduler.console_source import SchedulerConsoleSource
+from roost.service.scheduler.observers import Observer
+from roost.service.scheduler.recorder import RecordingObserver, recording
 from roost.service.scheduler.servicer import SchedulerServicer
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.showing import ShownDecider
-from roost.service.scheduler.taps import Tap
-from roost.service.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.streams import StopSignal
-from roost.service.tracing import Spans, exporting
+from roost.service.telemetry.exposition import serve_metrics
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
+from roost.service.telemetry.tracing import Spans, exporting
 from roost.v1 import coordinator_pb2_grpc, gossip_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 TICK_S: Final = 0.25
@@ -77,11 +77,11 @@ class RunningSidecar:
     grpc_port: int
     metrics_port: int
     address: Address
-    driver: Driver
+    driver: NodeDriver
     plane: GossipPlane
-    worker: OwnWorker
+    worker: LocalWorker
     left: asyncio.Event
-    reload: DeciderCatalogue
+    reload: SchedulerCatalogue
 
 
 @contextlib.asynccontextmanager
@@ -107,7 +107,7 @@ async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
                 front=settings.front,
             )
             async with asyncio.TaskGroup() as tasks, listening as server:
-                shown = ShownDecider(core.plane.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP)
+                shown = SchedulerConsoleSource(core.plane.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP)
                 with (
                     console(shown, settings.access) as pages,
                     serve_metrics(registry, settings.metrics_door, console=pages) as exposition,
@@ -130,22 +130,22 @@ class _Core:
     node: Node[bytes]
     ring: Keyring | None
     plane: GossipPlane
-    errands: Errands
+    errands: CommandDispatcher
     metrics: GossipMetrics
     counters: Counters
-    catalogue: DeciderCatalogue
+    catalogue: SchedulerCatalogue
 
 
-def _recording(settings: GossipSettings, metrics: GossipMetrics) -> contextlib.AbstractContextManager[RecordingTap | None]:
+def _recording(settings: GossipSettings, metrics: GossipMetrics) -> contextlib.AbstractContextManager[RecordingObserver | None]:
     wall_offset_s = time.time() - time.monotonic()
     return recording(
         settings.record, settings.record_bytes, plane="gossip", wall_offset_s=wall_offset_s, changed=metrics.recorded, log=get_logger()
     )
 
 
-def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: RecordingTap | None) -> _Core:
+def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: RecordingObserver | None) -> _Core:
     """Raises CannotStart."""
-    catalogue = DeciderCatalogue(settings.models, "ROOST_GOSSIP_MODELS", log=get_logger())
+    catalogue = SchedulerCatalogue(settings.models, "ROOST_GOSSIP_MODELS", log=get_logger())
     ring = None if settings.key_file is None else _ring(read_key_file(settings.key_file), settings.cluster, settings.name)
     address = advertised(settings.advertise, settings.host, sockets, settings.seed_addresses)
     config = Config(name=settings.name, address=address, epoch=time.time_ns() // 1_000_000, swim=settings.swim)
@@ -160,8 +160,8 @@ def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, re
         rng=rng,
         records=DecisionRecords(settings.remember) if settings.remember else None,
     )
-    errands = Errands(timeout_s=settings.command_timeout_s, log=get_logger())
-    taps: list[Tap] = [metrics]
+    errands = CommandDispatcher(timeout_s=settings.command_timeout_s, log=get_logger())
+    taps: list[Observer] = [metrics]
     if recorded is not None:
         recorded.begin(decider)
         taps.append(recorded)
@@ -182,7 +182,7 @@ def _ring(keys: tuple[bytes, ...], cluster: str, name: str) -> Keyring:
 class _Life:
     """The parts that need the driver, and the steps of beginning, keeping and ending."""
 
-    def __init__(self, core: _Core, driver: Driver, settings: GossipSettings, spans: Spans) -> None:
+    def __init__(self, core: _Core, driver: NodeDriver, settings: GossipSettings, spans: Spans) -> None:
         log = get_logger()
         self._core = core
         self._driver = driver
@@ -190,12 +190,12 @@ class _Life:
         self._spans = spans
         self._stop = StopSignal(NAME)
         self._left = asyncio.Event()
-        self._publishing = Publishing(driver.publish_keys, core.counters, write=record_to_bytes)
+        self._publishing = Publisher(driver.publish_keys, core.counters, write=record_to_bytes)
         ids = CommandIds(f"g{core.node.config.epoch:x}")
-        self._worker = OwnWorker(
+        self._worker = LocalWorker(
             settings.name, core.plane, Voice(self._publishing, driver), dead_after_s=settings.dead_after_s, ids=ids, log=log
         )
-        reach = SidecarReach(self._worker, OtherSidecars(core.node, settings.peer_tls), core.plane, ids=ids)
+        reach = SidecarCommandRouter(self._worker, OtherSidecars(core.node, settings.peer_tls), core.plane, ids=ids)
         self._reach = reach
         self._operations = Operations(core.plane.shell, reach, metrics=core.metrics.commands, log=log)
         self._roster = Roster(core.node, settings.cluster)
@@ -203,10 +203,12 @@ class _Life:
 
     @property
     def services(self) -> tuple[ServiceBinding, ...]:
-        operator = Operator(self._driver, self._roster, self._keys, self._left)
+        operator = SidecarAdmin(self._driver, self._roster, self._keys, self._left)
         timeout_s = self._settings.command_timeout_s
         gossip = GossipServicer(self._core.plane, self._worker, operator, command_timeout_s=timeout_s, stop=self._stop)
-        scheduler = SchedulerServicer(Desk(self._core.plane.shell, stop=self._stop), kind=scheduler_pb2.PLANE_GOSSIP, spans=self._spans)
+        scheduler = SchedulerServicer(
+            SchedulerApi(self._core.plane.shell, stop=self._stop), kind=scheduler_pb2.PLANE_GOSSIP, spans=self._spans
+        )
         operating = SidecarOperatorServicer(self._operations, command_timeout_s=timeout_s)
         return (
             ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
@@ -244,12 +246,12 @@ class _Life:
             self._core.metrics.foresaw(self._core.plane.shell.placer.foresight.prewarmed)
             await asyncio.sleep(GAUGES_EVERY_S)
 
-    def _seen(self) -> Seen:
+    def _seen(self) -> GossipGauges:
         node, plane = self._core.node, self._core.plane
         decider, peers, now = plane.shell.decider, self._roster.peers(), plane.shell.now
         plane.local.refresh_lives(now)
         alive = [node.load_of(peer.name, now) for peer in peers if peer.status is Status.ALIVE and peer.name != node.identity.name]
-        return Seen(
+        return GossipGauges(
             members=Counter(peer.status for peer in peers),
             workers=decider.view.counts(),
             ages_s=[load[1] for load in alive if load is not None],

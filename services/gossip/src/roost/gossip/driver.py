@@ -16,10 +16,10 @@ from roost.gossip.exchanges import Exchanges
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import Event, LeaveCompleted, StreamRequest
-from roost.gossip.protocol.hot_state import Load
 from roost.gossip.protocol.node import Node
+from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.sockets import Sockets
-from roost.service.listening import stop_listening
+from roost.service.process.listening import stop_listening
 
 MAX_DRAINED: Final = 1_024  # datagrams read before timers run: a second of what a node may be sent; the loop calls again for the rest
 READ_BYTES: Final = 2_048  # longer than any datagram allowed, so that an oversized one is seen to be
@@ -28,7 +28,7 @@ LEAVE_S: Final = 3.0  # a goodbye takes 1 s
 Heard = Callable[[Event, float], None]
 
 
-class Driver:
+class NodeDriver:
     """Made by `driving`. Must be used from the loop that it runs on."""
 
     def __init__(self, node: Node[bytes], sockets: Sockets, tasks: asyncio.TaskGroup, *, clock: Callable[[], float], heard: Heard) -> None:
@@ -190,10 +190,10 @@ class Driver:
 
 
 @contextlib.asynccontextmanager
-async def driving(node: Node[bytes], sockets: Sockets, *, clock: Callable[[], float], heard: Heard) -> AsyncIterator[Driver]:
+async def driving(node: Node[bytes], sockets: Sockets, *, clock: Callable[[], float], heard: Heard) -> AsyncIterator[NodeDriver]:
     """The node lives on these sockets for as long as the block lasts. `heard` is called with each event, after the node took it in."""
     async with asyncio.TaskGroup() as tasks:
-        driver = Driver(node, sockets, tasks, clock=clock, heard=heard)
+        driver = NodeDriver(node, sockets, tasks, clock=clock, heard=heard)
         server = await asyncio.start_server(driver.serve, sock=sockets.tcp)
         driver.start()
         try:

@@ -24,7 +24,7 @@ _LENGTH_BYTES: Final = 4
 Answer = Callable[[bytes], bytes | None]
 
 
-class Refused(Exception):
+class ExchangeRejected(Exception):
     """The other side sent what no exchange has; `reason` is a counter's name."""
 
     def __init__(self, reason: str) -> None:
@@ -54,7 +54,7 @@ class Exchanges:
         try:
             async with asyncio.timeout(SERVE_S):
                 await self._answer(reader, writer, answer)
-        except Refused as refused:
+        except ExchangeRejected as refused:
             self._counters.count(refused.reason)
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             self._counters.count("streams_broken")
@@ -64,7 +64,7 @@ class Exchanges:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Answer) -> None:
         length = await self._length(reader)
         if self._held_bytes + length > MAX_SERVED_BYTES:
-            raise Refused("streams_crowded")
+            raise ExchangeRejected("streams_crowded")
         self._held_bytes += length
         try:
             reply = answer(await reader.readexactly(length))
@@ -81,7 +81,7 @@ class Exchanges:
         try:
             async with asyncio.timeout(request.timeout_s):
                 return await self._ask(request)
-        except Refused as refused:
+        except ExchangeRejected as refused:
             self._counters.count(refused.reason)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError):  # the last: a host name that cannot be one
             pass
@@ -117,7 +117,7 @@ class Exchanges:
     async def _length(self, reader: asyncio.StreamReader) -> int:
         length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
         if length > self._max_bytes:
-            raise Refused("rejected_oversized")
+            raise ExchangeRejected("rejected_oversized")
         return length
 
     async def _write(self, writer: asyncio.StreamWriter, data: bytes) -> None:

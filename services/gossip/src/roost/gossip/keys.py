@@ -15,10 +15,10 @@ from pathlib import Path
 
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
-from roost.gossip.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
-from roost.service.logs import Logger
+from roost.gossip.wire.keyring import KEY_BYTES, MAX_KEYS, Keyring, key_id
 from roost.service.private_files import check_private
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
+from roost.service.telemetry.logs import Logger
 
 MAX_FILE_BYTES = 64 * 1024
 

@@ -13,7 +13,7 @@ from prometheus_client.registry import Collector
 from roost.cluster.worker_state import Liveness
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.wire import REJECTIONS
-from roost.service.operating.metrics import CommandMetrics
+from roost.service.admin.metrics import CommandMetrics
 from roost.service.scheduler.metrics import DecisionMetrics
 
 # What the node and the driver count, by what the count means. Everything else that they count is in roost_gossip_events_total.
@@ -33,7 +33,7 @@ _DROPS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class GossipGauges:
     """What the metrics show, at one moment. `counts` are all counters by name."""
 
     members: Mapping[Status, int]
@@ -73,7 +73,7 @@ class GossipMetrics(DecisionMetrics):
         self._counts = _Counts()
         registry.register(self._counts)
 
-    def measure(self, seen: Seen) -> None:
+    def measure(self, seen: GossipGauges) -> None:
         """Shows what was seen, until this is called again."""
         self._counts.seen = seen.counts
         for status, gauge in self._members.items():

@@ -8,16 +8,25 @@ from __future__ import annotations
 from typing import Final
 
 from roost.gossip.core.local_view import LocalView
-from roost.gossip.protocol.events import ClusterJoined, ColdChanged, EpochRaised, Event, Happening, MemberChanged, NameConflict, SeedsSilent
+from roost.gossip.protocol.events import (
+    ClusterJoined,
+    ColdChanged,
+    EpochRaised,
+    Event,
+    MemberChanged,
+    MemberTransition,
+    NameConflict,
+    SeedsSilent,
+)
 from roost.gossip.protocol.node import Node
-from roost.placement.facts import Fact, Stopping, TimePassed
-from roost.service.addresses import join
-from roost.service.logs import Logger
+from roost.placement.inputs import Fact, Stopping, TimePassed
+from roost.service.process.addresses import join
 from roost.service.scheduler.shell import DeciderShell
-from roost.service.scheduler.watching import Changes
+from roost.service.scheduler.watchers import ChangeNotifier
+from roost.service.telemetry.logs import Logger
 
 NAME: Final = "this sidecar"
-_WARNED: Final = {Happening.SUSPECTED, Happening.DIED}
+_WARNED: Final = {MemberTransition.SUSPECTED, MemberTransition.DIED}
 
 
 class GossipPlane:
@@ -26,7 +35,7 @@ class GossipPlane:
     def __init__(self, shell: DeciderShell, local: LocalView, node: Node[bytes], *, log: Logger) -> None:
         self.shell = shell
         self.local = local
-        self.member_changes = Changes()
+        self.member_changes = ChangeNotifier()
         self.members_version = 0
         self._node = node
         self._log = log

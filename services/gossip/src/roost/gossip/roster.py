@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from roost.gossip.protocol.events import Peer
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
-from roost.gossip.record_format import presence_of, sidecar_of
-from roost.service.addresses import join
+from roost.gossip.wire.record_format import presence_of, sidecar_of
+from roost.service.process.addresses import join
 from roost.v1 import gossip_pb2
 
 _STATUSES = {

@@ -15,12 +15,12 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.gossip.protocol.config import LAN, SERVING, Address, SwimParameters
 from roost.gossip.sockets import split
-from roost.placement.dispatcher import AGING_S
+from roost.placement.explain.records import DEFAULT_CAPACITY
 from roost.placement.plans.registry import DEFAULT_PLANS, plan_names, plans_named
-from roost.placement.records import DEFAULT_CAPACITY
+from roost.placement.queueing.dispatcher import AGING_S
 from roost.placement.registry import DEFAULT_POLICY, policy_factory, policy_names
-from roost.service.addresses import is_every_address, is_here_only
-from roost.service.codec import check_address
+from roost.service.codec.workers import check_address
+from roost.service.process.addresses import is_every_address, is_here_only
 from roost.service.scheduler.recorder import DEFAULT_BYTES, LEAST_BYTES
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from roost.gossip.protocol.config import Address
-from roost.service.addresses import check_free, join, reachable_host
-from roost.service.startup import CannotStart, PortTaken
+from roost.service.process.addresses import check_free, join, reachable_host
+from roost.service.process.startup import CannotStart, PortTaken
 
 RECEIVE_BUFFER_BYTES = 4 * 2**20  # a stalled second of a large cluster; the kernel grants what it may
 BACKLOG = 64

@@ -7,20 +7,20 @@ import os
 import sys
 from collections.abc import Sequence
 
-from roost.service.beginning import begin_to_serve
+from roost.service.process.early_signals import begin_to_serve
 
 if sys.argv[1:2] != ["prepare"]:
     begin_to_serve()
 
 from roost.cluster.errors import RoostError
 from roost.service.catalogue_file import read_catalogue
-from roost.service.logs import configure, get_logger
-from roost.service.process import EXIT_OK, Signals, freeze_after_start, reloading, run, start_anew
+from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, run, start_anew
+from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
-from roost.service.startup import CannotStart, refuse_to_start
+from roost.service.telemetry.logs import configure, get_logger
 from roost.worker.app import MODELS_VARIABLE, worker
-from roost.worker.model_store import prepare_models
 from roost.worker.settings import WorkerSettings
+from roost.worker.store.model_store import prepare_models
 from roost.worker.tasks import until
 
 PROGRAM = "python -m roost.worker"

@@ -13,35 +13,35 @@ from prometheus_client import CollectorRegistry
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.service.catalogue_file import CatalogueFile
-from roost.service.exposition import serve_metrics
-from roost.service.logs import get_logger
-from roost.service.metrics import ServiceMetrics
-from roost.service.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.tracing import exporting
+from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
+from roost.service.telemetry.exposition import serve_metrics
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.metrics import ServiceMetrics
+from roost.service.telemetry.tracing import exporting
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
-from roost.worker.checks import Checks
-from roost.worker.core.pace import SMALLEST_GAP_S, Backoff, ReportPace
+from roost.worker.control.catalogue_reload import CatalogueReload
+from roost.worker.control.commands import CommandHandler
+from roost.worker.control.peers import CoordinatorStream, LastTerm, Neighbour, SidecarStream
+from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, Source
+from roost.worker.control.reporter import Clocks, Reporter
+from roost.worker.control.restart import HANDOVER_S
+from roost.worker.core.report_schedule import SMALLEST_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.core.worker_core import Capacity, WorkerCore
-from roost.worker.delivery import Deliveries
-from roost.worker.driver import Driver
-from roost.worker.engines import border
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine
 from roost.worker.engines.registry import build_engines
-from roost.worker.fresh_start import HANDOVER_S
 from roost.worker.gpu import GpuMeter, find_devices
-from roost.worker.lines import CoordinatorLine, LastTerm, Neighbour, SidecarLine
-from roost.worker.memory_plan import MemoryPlan
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
-from roost.worker.model_store import ModelStore
-from roost.worker.obedience import Obedience
-from roost.worker.reloading import CatalogueReload
-from roost.worker.report import Clocks, Reporter
-from roost.worker.report_link import LinkTiming, Peer, ReportLink, Source
+from roost.worker.requests.delivery import Deliveries
+from roost.worker.requests.kv_transfer import KvTransfer
+from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.runtime import Runtime
 from roost.worker.servicer import WorkerServicer
 from roost.worker.settings import WorkerSettings
-from roost.worker.states import States
+from roost.worker.store.memory_plan import MemoryPlan
+from roost.worker.store.model_store import ModelStore
 from roost.worker.tasks import task_scope
 
 SERVICE = worker_pb2.DESCRIPTOR.services_by_name["Worker"].full_name
@@ -94,7 +94,7 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     reporter = Reporter(runtime.core, gpu, epoch=time.time_ns(), clocks=clocks, **addresses)
     links = build_links(settings, runtime, reporter, metrics)
     reload = CatalogueReload(file, runtime, links)
-    states = States(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
+    states = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
     deliveries = Deliveries(runtime, states, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
         exporting("worker") as spans,
@@ -140,34 +140,36 @@ def build_runtime(settings: WorkerSettings, catalogue: Catalogue, engines: Mappi
         return 0.0 if engine is None else engine.expected_load_s(spec)
 
     capacity = Capacity(settings.memory_budget_bytes, settings.slots, settings.queue_capacity, settings.aging_s, settings.eviction)
-    driver = Driver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=unmeasured_load_s))
+    driver = EffectDriver(WorkerCore(settings.name, catalogue, capacity, unmeasured_load_s=unmeasured_load_s))
     host = ModelHost(driver, engines, metrics, clock=time.monotonic, load_timeout_s=settings.load_timeout_s)
-    return Runtime(driver, host, Checks(engines, clock=time.monotonic), metrics, clock=time.monotonic)
+    return Runtime(driver, host, PreflightChecks(engines, clock=time.monotonic), metrics, clock=time.monotonic)
 
 
 def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:
     """The streams to the coordinators and to the sidecar, to whichever there are, not yet dialled."""
 
     def timing() -> LinkTiming:
-        backoff = Backoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
-        return LinkTiming(pace=ReportPace(settings.report_interval_s), backoff=backoff, clock=time.monotonic)
+        backoff = ReconnectBackoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
+        return LinkTiming(pace=ReportSchedule(settings.report_interval_s), backoff=backoff, clock=time.monotonic)
 
     links: list[Link] = []
     sidecar, last_term = Neighbour(), LastTerm()
     for number, coordinator in enumerate(settings.coordinators, 1):
         outcomes = runtime.core.further_outcomes() if links else runtime.core.outcomes
-        peer, source = Peer(coordinator, settings.coordinator_tls), Source(runtime, reporter, outcomes)
-        line = CoordinatorLine(Obedience(runtime, clock=time.monotonic), sidecar, last_term, number)
+        peer, source = ReportPeer(coordinator, settings.coordinator_tls), Source(runtime, reporter, outcomes)
+        line = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, last_term, number)
         links.append(ReportLink(line, peer, source, metrics, timing=timing()))
     if settings.sidecar:
         outcomes = runtime.core.further_outcomes() if links else runtime.core.outcomes
-        peer, source = Peer(settings.sidecar, settings.sidecar_tls), Source(runtime, reporter, outcomes)
-        links.append(ReportLink(SidecarLine(Obedience(runtime, clock=time.monotonic), sidecar), peer, source, metrics, timing=timing()))
+        peer, source = ReportPeer(settings.sidecar, settings.sidecar_tls), Source(runtime, reporter, outcomes)
+        links.append(
+            ReportLink(SidecarStream(CommandHandler(runtime, clock=time.monotonic), sidecar), peer, source, metrics, timing=timing())
+        )
     return tuple(links)
 
 
 async def _wind_down(
-    server: RpcServer, runtime: Runtime, states: States, linking: Sequence[tuple[Link, asyncio.Task[None]]], drain_timeout_s: float
+    server: RpcServer, runtime: Runtime, states: KvTransfer, linking: Sequence[tuple[Link, asyncio.Task[None]]], drain_timeout_s: float
 ) -> None:
     """Not serving, drained, what has not ended handed over and its state fetched, said goodbye: in this order."""
     await server.set_serving(False)
@@ -236,4 +238,4 @@ async def _closing(engines: Mapping[str, Engine]) -> AsyncIterator[None]:
         yield
     finally:
         for name, engine in engines.items():
-            await border.close(engine, name)
+            await boundary.close(engine, name)

@@ -10,10 +10,18 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.worker_state import CacheResult
 from roost.v1 import state_pb2, worker_pb2
-from roost.worker.core.standing import GenerationPhase, Standing
+from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
-from roost.worker.generated import NOTHING, UNKNOWN_REASON, Generated
-from roost.worker.generation import Accepted, Completed, GenerationEvent, GenerationRequest, NumberedToken, PhaseTimes, Started
+from roost.worker.requests.generation import (
+    AcceptedEvent,
+    CompletedEvent,
+    GenerationEvent,
+    GenerationRequest,
+    NumberedToken,
+    PhaseTimes,
+    StartedEvent,
+)
+from roost.worker.requests.resume_point import NOTHING, UNKNOWN_REASON, Generated
 
 CACHE_RESULTS = {
     CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
@@ -161,16 +169,16 @@ def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.GenerateRespo
     match event:
         case NumberedToken(index, token_id, text, delta):
             return worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=token_id, text=text, delta_json=delta))
-        case Accepted():
+        case AcceptedEvent():
             return worker_pb2.GenerateResponse(accepted=_accepted_to_wire(event))
-        case Started(fingerprint, because):
+        case StartedEvent(fingerprint, because):
             started = worker_pb2.GenerationStarted(fingerprint=fingerprint, exactness=_exactness(because), approximate_because=because)
             return worker_pb2.GenerateResponse(started=started)
-        case Completed():
+        case CompletedEvent():
             return worker_pb2.GenerateResponse(completion=_completion_to_wire(event))
 
 
-def standing_to_wire(standing: Standing) -> worker_pb2.GenerateResponse:
+def standing_to_wire(standing: RequestStatus) -> worker_pb2.GenerateResponse:
     progress = worker_pb2.Progress(
         phase=GENERATION_PHASES[standing.phase], ahead=standing.ahead, fraction=standing.fraction, eta_s=standing.eta_s
     )
@@ -181,7 +189,7 @@ def _exactness(approximate_because: str) -> worker_pb2.Exactness.ValueType:
     return worker_pb2.EXACTNESS_APPROXIMATE if approximate_because else worker_pb2.EXACTNESS_EXACT
 
 
-def _accepted_to_wire(accepted: Accepted) -> worker_pb2.GenerationAccepted:
+def _accepted_to_wire(accepted: AcceptedEvent) -> worker_pb2.GenerationAccepted:
     return worker_pb2.GenerationAccepted(
         request_id=accepted.request_id,
         worker_id=accepted.worker_id,
@@ -193,7 +201,7 @@ def _accepted_to_wire(accepted: Accepted) -> worker_pb2.GenerationAccepted:
     )
 
 
-def _completion_to_wire(completed: Completed) -> worker_pb2.Completion:
+def _completion_to_wire(completed: CompletedEvent) -> worker_pb2.Completion:
     return worker_pb2.Completion(
         finish_reason=FINISH_REASONS[completed.reason],
         usage=worker_pb2.Usage(prompt_tokens=completed.prompt_tokens, completion_tokens=completed.completion_tokens),

@@ -10,7 +10,7 @@ from roost.worker.core.worker_core import WorkerCore
 Tap = Callable[[Effect], None]
 
 
-class Driver:
+class EffectDriver:
     """State: who taps, in the order in which they are told of each effect, and whether effects are being told now."""
 
     def __init__(self, core: WorkerCore) -> None:

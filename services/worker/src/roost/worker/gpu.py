@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pynvml
 
 from roost.cluster.worker_state import GpuSource
-from roost.service.logs import get_logger
+from roost.service.telemetry.logs import get_logger
 
 SAMPLE_INTERVAL_S = 1.0  # the driver averages over up to a second itself
 

@@ -8,10 +8,10 @@ from collections.abc import Collection, Sequence
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from roost.cluster.names import PRIORITIES
-from roost.cluster.worker_state import CacheResult, GpuSource, Phase, WorkerState
-from roost.service.labels import MOST_LABELS, BoundedLabels
+from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
+from roost.service.telemetry.labels import MOST_LABELS, BoundedLabels
 from roost.worker.core.effects import Close, Effect, Grant
-from roost.worker.generation import Completed
+from roost.worker.requests.generation import CompletedEvent
 
 LOOKUP_RESULTS = {CacheResult.HIT: "hit", CacheResult.COLD_START: "miss", CacheResult.JOIN: "join"}
 
@@ -118,7 +118,7 @@ class WorkerMetrics:
         """A generation that another run began goes on here."""
         self._resumes.labels(self._labels.of(model), "exact" if is_exact else "approximate").inc()
 
-    def completed(self, model: str, completed: Completed, tokens_here: int) -> None:
+    def completed(self, model: str, completed: CompletedEvent, tokens_here: int) -> None:
         """A generation came to its end, with so many of its tokens made here."""
         label, times = self._labels.of(model), completed.times
         self._finished.labels(label, completed.reason.value).inc()
@@ -166,7 +166,7 @@ class WorkerMetrics:
         self._cache_bytes.set(state.memory_used_bytes)
         self._cache_capacity.set(state.memory_capacity_bytes)
         phases = Tally(status.phase for status in state.models.values())
-        for phase in Phase:
+        for phase in ModelPhase:
             self._resident.labels(phase.value).set(phases[phase])
         for priority in range(PRIORITIES):
             self._queue_depth.labels(str(priority)).set(state.queue_by_priority[priority])

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
-from roost.service.logs import get_logger
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.cache.residency import Residency
 from roost.worker.core.effects import Close, Effect, StartLoad
 from roost.worker.core.jobs import Job
-from roost.worker.core.residency import Residency
-from roost.worker.driver import Driver
-from roost.worker.engines import border
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine, LoadedModel
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.tasks import task_scope, until
@@ -39,7 +39,7 @@ class ModelHost:
 
     def __init__(
         self,
-        driver: Driver,
+        driver: EffectDriver,
         engines: Mapping[str, Engine],
         metrics: WorkerMetrics,
         *,
@@ -138,7 +138,7 @@ class ModelHost:
             raise ModelLoadFailed(spec.name, f"this worker has no engine named {spec.engine}")
         try:
             async with asyncio.timeout(self._load_timeout_s):
-                model = await border.load(engine, spec)
+                model = await boundary.load(engine, spec)
         except TimeoutError:
             raise ModelLoadFailed(spec.name, f"it took longer than {self._load_timeout_s:g} s") from None
         elapsed_s = self._clock() - started
@@ -147,12 +147,12 @@ class ModelHost:
         return model
 
     async def _keep(self, residency: Residency, model: LoadedModel, end: asyncio.Event) -> None:
-        why = await until(end, border.wait_lost(model, residency.name))
+        why = await until(end, boundary.wait_lost(model, residency.name))
         if why is not None:
             self.lose(residency, why)
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                await border.close(model, residency.name)
+                await boundary.close(model, residency.name)
         except TimeoutError:
             log.warning("model_close_stuck", model=residency.name, timeout_s=CLOSE_TIMEOUT_S)
 

@@ -25,11 +25,11 @@ import structlog
 
 from roost.cluster.errors import RoostError, WorkerUnreachable
 from roost.placement.request import PlacementRequest
-from roost.service.channels import open_channel
-from roost.service.decision_codec import decision_from_wire, request_to_wire
+from roost.service.codec.decisions import decision_from_wire, request_to_wire
 from roost.service.errors import from_rpc_error
+from roost.service.process.startup import CannotStart
+from roost.service.rpc.channels import open_channel
 from roost.service.settings import parse_settings
-from roost.service.startup import CannotStart
 from roost.v1 import scheduler_pb2_grpc
 from roost.worker.app import RunningWorker, worker
 from roost.worker.runtime import LoadResult

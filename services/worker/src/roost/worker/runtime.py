@@ -14,22 +14,22 @@ from roost.cluster.chat import Chat
 from roost.cluster.deltas import is_plain_text
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, RoostError
-from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
+from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
 from roost.cluster.worker_state import CacheResult
-from roost.service.logs import get_logger
-from roost.worker.checks import Checks
-from roost.worker.core.effects import Effect, Grant, Ready, Refuse, Say
+from roost.service.telemetry.logs import get_logger
+from roost.worker.control.restart import Restart
+from roost.worker.core.effects import Effect, Grant, Ready, Reject, ReportChange
 from roost.worker.core.jobs import Holder, Job
-from roost.worker.core.standing import Standing, waiting
-from roost.worker.driver import Driver
-from roost.worker.engines import border
-from roost.worker.engines.interface import Finished, GeneratedToken, Left, PromptRead, Reading, Resume, Sampling, Stalled
-from roost.worker.fresh_start import FreshStart
-from roost.worker.generation import Accepted, Completed, GenerationEvent, GenerationRequest, NumberedToken, Started
+from roost.worker.core.request_status import RequestStatus, waiting
+from roost.worker.driver import EffectDriver
+from roost.worker.engines import boundary
+from roost.worker.engines.interface import Exported, Finished, GeneratedToken, PrefillDone, PrefillProgress, Resume, Sampling, Stalled
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
-from roost.worker.progress import Progress
-from roost.worker.states import Coming
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken, StartedEvent
+from roost.worker.requests.kv_transfer import Coming
+from roost.worker.requests.preflight import PreflightChecks
+from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
 
@@ -45,7 +45,9 @@ class LoadResult:
 class Runtime:
     """One worker's work. State: the futures of those who wait for the core's word; everything else is the core's."""
 
-    def __init__(self, driver: Driver, host: ModelHost, checks: Checks, metrics: WorkerMetrics, *, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, driver: EffectDriver, host: ModelHost, checks: PreflightChecks, metrics: WorkerMetrics, *, clock: Callable[[], float]
+    ) -> None:
         self.core = driver.core
         self.host = host
         self._driver = driver
@@ -56,7 +58,7 @@ class Runtime:
         self._listeners: list[Callable[[], None]] = []
         self._idle = asyncio.Event()
         self._changed = asyncio.Event()
-        self.fresh_start = FreshStart()
+        self.fresh_start = Restart()
         driver.tap(self._carry_out)
         driver.tap(metrics.watch)
         checks.tap(self._cannot_load)
@@ -78,8 +80,8 @@ class Runtime:
             raise
 
     async def generate(
-        self, request: GenerationRequest, progress: Progress | None = None, state: Coming | None = None
-    ) -> AsyncGenerator[GenerationEvent | Left, None]:
+        self, request: GenerationRequest, progress: RequestProgress | None = None, state: Coming | None = None
+    ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Accepted, Started where that says more, then tokens, then Completed (or Left). Closing it at any point frees the slot within one
         token.
 
@@ -90,7 +92,7 @@ class Runtime:
         with self.refusals(request.model, request.decision_id):
             await self._look(self.core.catalogue.get(request.model), request.asked)
         job, sampling, position = self._admit(request)
-        progress = progress or Progress()
+        progress = progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)
         progress.approximate_because = request.generated.approximate_because
         result = "failed"
@@ -101,7 +103,7 @@ class Runtime:
             progress.granted(self._clock(), job.lease.residency.ready_at)
             model = self.host.model(job)
             resume = await _with_state(request.resume, state)
-            async with aclosing(border.generate(model, job.model, request.asked, sampling, resume)) as events:
+            async with aclosing(boundary.generate(model, job.model, request.asked, sampling, resume)) as events:
                 async for event in events:
                     if isinstance(event, GeneratedToken):
                         yield self._count_token(request, job, progress, event)
@@ -129,14 +131,14 @@ class Runtime:
             self._metrics.request_ended(job.model, result, self._clock() - job.accepted_at)
         yield completed  # the slot is free: a caller that takes its time with the last word holds nothing
 
-    def standing(self, progress: Progress) -> Standing | None:
+    def standing(self, progress: RequestProgress) -> RequestStatus | None:
         """Where a generation stands; None before it is accepted."""
         if progress.job is None:
             return None
         now = self._clock()
         return progress.running(now) or waiting(self.core, progress.job, now)
 
-    async def load(self, name: str, *, is_pinned: bool = False, leaving: Leaving = BY_ITS_OWN_ORDER) -> LoadResult:
+    async def load(self, name: str, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> LoadResult:
         """Makes a model ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         await self._look(self.core.catalogue.get(name))
@@ -250,8 +252,8 @@ class Runtime:
         self._wait(job)
         return job, sampling, position
 
-    def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int) -> Accepted:
-        return Accepted(
+    def _accepted(self, request: GenerationRequest, job: Job, sampling: Sampling, position: int) -> AcceptedEvent:
+        return AcceptedEvent(
             request.request_id or secrets.token_hex(8),
             self.core.node_id,
             job.cache_result,
@@ -282,11 +284,11 @@ class Runtime:
         match effect:
             case Grant(holder) | Ready(holder):
                 _resolve(self._waiting[holder])
-            case Refuse(holder, error):
+            case Reject(holder, error):
                 word = self._waiting[holder]
                 if not word.done():  # each who hears it raises it, with a traceback of its own
                     word.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
-            case Say():
+            case ReportChange():
                 self._changed.set()
                 if not self.core.slots.unfinished:
                     self._idle.set()
@@ -296,27 +298,31 @@ class Runtime:
     # --- tokens ---------------------------------------------------------------------------------------
 
     def _hear(
-        self, event: Reading | PromptRead | Finished | Left, progress: Progress, accepted: Accepted, fingerprint: str
-    ) -> GenerationEvent | Left | None:
+        self,
+        event: PrefillProgress | PrefillDone | Finished | Exported,
+        progress: RequestProgress,
+        accepted: AcceptedEvent,
+        fingerprint: str,
+    ) -> GenerationEvent | Exported | None:
         """What the caller is told of it."""
         match event:
-            case Reading(read, of):
+            case PrefillProgress(read, of):
                 progress.reading(read, of)
-            case PromptRead():
+            case PrefillDone():
                 progress.prompt_read(event)
                 if accepted.resumed_from and progress.job is not None:
                     self._metrics.resumed(progress.job.model, is_exact=not event.approximate_because)
                 if accepted.resumed_from or accepted.fingerprint != fingerprint:
-                    return Started(fingerprint, progress.approximate_because)
+                    return StartedEvent(fingerprint, progress.approximate_because)
             case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s):
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 if prompt_token_s and progress.job is not None:
                     self.core.times.prompt_read(progress.job.model, prompt_token_s)
-            case Left():
+            case Exported():
                 return event
         return None
 
-    def _hear_nothing(self, request: GenerationRequest, job: Job, progress: Progress, silence: Stalled) -> None:
+    def _hear_nothing(self, request: GenerationRequest, job: Job, progress: RequestProgress, silence: Stalled) -> None:
         """Deciders ask others meanwhile. Raises HandedOver if the caller can, too."""
         log.warning("engine_silent", model=job.model, why=silence.why, request_id=request.request_id)
         self.core.failures.fell_silent(job.model, EngineFailed(job.model, silence.why))
@@ -324,7 +330,7 @@ class Runtime:
         if request.may_leave_silence and progress.is_plain_text:
             raise HandedOver(self.core.node_id)
 
-    def _count_token(self, request: GenerationRequest, job: Job, progress: Progress, token: GeneratedToken) -> NumberedToken:
+    def _count_token(self, request: GenerationRequest, job: Job, progress: RequestProgress, token: GeneratedToken) -> NumberedToken:
         index = progress.token(self._clock())
         if token.delta and progress.is_plain_text:
             progress.is_plain_text = is_plain_text(token.delta)
@@ -336,12 +342,12 @@ class Runtime:
         self._metrics.generated(job.model)
         return NumberedToken(index, token.id, token.text, token.delta)
 
-    def _complete(self, request: GenerationRequest, job: Job, progress: Progress) -> Completed:
+    def _complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         if progress.reason is None:
             raise EngineFailed(job.model, "it ended without saying why")
         times = progress.times(self._clock())
         self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # several came as one
-        completed = Completed(
+        completed = CompletedEvent(
             progress.reason,
             progress.prompt_tokens,
             progress.completion_tokens,

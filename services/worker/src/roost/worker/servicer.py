@@ -8,32 +8,32 @@ from contextlib import ExitStack
 import grpc
 
 from roost.cluster.names import check_model_name
-from roost.service.codec import catalogue_model_to_wire, model_to_wire, state_to_wire
-from roost.service.held import HeldRequests
-from roost.service.operating.codec import grace_from_wire
-from roost.service.tracing import Spans
+from roost.service.admin.codec import grace_from_wire
+from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, state_to_wire
+from roost.service.process.request_memory import RequestMemory
+from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.codec import CACHE_RESULTS, generation_id_from_wire, generation_request_from_wire
-from roost.worker.delivery import Deliveries
-from roost.worker.report import Reporter
-from roost.worker.request_memory import memory_of
+from roost.worker.control.reporter import Reporter
+from roost.worker.requests.delivery import Deliveries
+from roost.worker.requests.kv_transfer import KvTransfer
+from roost.worker.requests.memory import memory_of
 from roost.worker.runtime import Runtime
 from roost.worker.spans import generation_spans
-from roost.worker.states import States
 
 
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     """Holds no state of its own but how much its requests take."""
 
     def __init__(
-        self, runtime: Runtime, reporter: Reporter, deliveries: Deliveries, states: States, *, request_memory_bytes: int, spans: Spans
+        self, runtime: Runtime, reporter: Reporter, deliveries: Deliveries, states: KvTransfer, *, request_memory_bytes: int, spans: Spans
     ) -> None:
         self._runtime = runtime
         self._reporter = reporter
         self._deliveries = deliveries
         self._states = states
         self._spans = spans
-        self._held = HeldRequests(request_memory_bytes)
+        self._held = RequestMemory(request_memory_bytes)
 
     async def Generate(  # type: ignore[override]  # a method that writes its answers, which the stubs do not know
         self,

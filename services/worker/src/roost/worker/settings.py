@@ -14,12 +14,12 @@ from pydantic_settings import SettingsConfigDict
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
-from roost.service.addresses import join, plain_host, reachable_host
-from roost.service.codec import check_address
-from roost.service.machine import model_memory_bytes
+from roost.service.codec.workers import check_address
+from roost.service.process.addresses import join, plain_host, reachable_host
+from roost.service.process.memory_limit import model_memory_bytes
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
-from roost.worker.packages import SHIPPED, AllowedPackages
+from roost.worker.store.packages import SHIPPED, AllowedPackages
 
 
 class WorkerSettings(ServiceSettings):

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from roost.cluster.errors import RoostError
-from roost.service.tracing import Spans
+from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2
-from roost.worker.generation import GenerationRequest
+from roost.worker.requests.generation import GenerationRequest
 
 Write = Callable[[worker_pb2.GenerateResponse], Awaitable[None]]
 

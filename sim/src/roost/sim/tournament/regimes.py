@@ -12,15 +12,15 @@ from random import Random
 from statistics import fmean
 
 from roost.cluster.catalogue import ModelSpec
-from roost.sim.clients import Delays
-from roost.sim.distributions import exponential, gamma_time
-from roost.sim.fleet_of import equal_models
-from roost.sim.links import Reports
-from roost.sim.popularity import drifting, zipf
+from roost.sim.load.clients import Delays
+from roost.sim.load.distributions import exponential, gamma_time
+from roost.sim.load.popularity import drifting, zipf
+from roost.sim.planes.report_links import Reports
 from roost.sim.seeds import rng_for
 from roost.sim.simulation import Simulation
+from roost.sim.workers.models import equal_models
 from roost.sim.workload import Ask
-from roost.worker.core.published import BANDWIDTH_BY_TIER, DEFAULT_TIER
+from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, DEFAULT_TIER
 
 POISSON, BURSTY, BURST = "poisson", "bursty", "burst"
 EQUAL, UNEQUAL = "equal", "unequal"

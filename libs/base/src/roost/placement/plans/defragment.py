@@ -14,10 +14,10 @@ import itertools
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from roost.placement.candidate import Candidate
-from roost.placement.plans.elsewhere import home_for, slots_elsewhere
+from roost.placement.plans.destinations import home_for, slots_elsewhere
 from roost.placement.plans.migration import LOOKED_AT, MARGIN, PAUSE_S
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step, Wish
+from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
+from roost.placement.state.candidate import Candidate
 
 
 class _Way(NamedTuple):
@@ -30,7 +30,7 @@ class _Way(NamedTuple):
 class Defragment(Plan):
     """Keeps no state."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
@@ -69,7 +69,7 @@ class Defragment(Plan):
             short -= victim.size_bytes
         if short > 0:
             return None
-        copies = tuple(step for step in steps if isinstance(step, Wish))
+        copies = tuple(step for step in steps if isinstance(step, PlannedLoad))
         return _Way(running, copies or tuple(steps))  # nobody is moved before all can be
 
     def _away(self, candidate: Candidate, model: str, running: int, wanted: str) -> Step | None:
@@ -79,7 +79,7 @@ class Defragment(Plan):
             return None  # more of them are on their way
         stays_s = ground.rooms.estimates.own_service_s(candidate, model)
         if slots_elsewhere(ground, model, but=here) >= running:
-            return Clearing(here, model, f"{wanted} fits there without it") if stays_s >= MARGIN * PAUSE_S else None
+            return PlannedMigration(here, model, f"{wanted} fits there without it") if stays_s >= MARGIN * PAUSE_S else None
         takes_s = ground.rooms.estimates.whole_load_s(candidate, model) + PAUSE_S
         home = home_for(ground, model, running, but=here) if stays_s >= MARGIN * takes_s else ""
-        return Wish(home, model, f"so that it can leave {here}, where {wanted} fits without it") if home else None
+        return PlannedLoad(home, model, f"so that it can leave {here}, where {wanted} fits without it") if home else None

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.plans.elsewhere import home_for, slots_elsewhere
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step, Wish
+from roost.placement.plans.destinations import home_for, slots_elsewhere
+from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
 
 
-class Emptying(Plan):
+class DrainMigration(Plan):
     """Keeps no state."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
@@ -37,8 +37,10 @@ class Emptying(Plan):
     def _step(self, node_id: str, model: str, running: int, promised: int) -> Step | None:
         free = slots_elsewhere(self._ground, model) - promised
         if free >= running:
-            return Clearing(node_id, model, f"{node_id} drains, and others have {free} free slots for its {running} running")
+            return PlannedMigration(node_id, model, f"{node_id} drains, and others have {free} free slots for its {running} running")
         if self._ground.fleet.loading_on(model):
             return None
         home = home_for(self._ground, model, running - max(0, free))
-        return Wish(home, model, f"{node_id} drains with {running} running, and others have too few slots for them") if home else None
+        return (
+            PlannedLoad(home, model, f"{node_id} drains with {running} running, and others have too few slots for them") if home else None
+        )

@@ -19,14 +19,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
-from roost.placement.candidate import Candidate
-from roost.placement.cost import Cost
-from roost.placement.costs import FIRST_TOKEN_SHARE
-from roost.placement.decision import Move
-from roost.placement.plans.elsewhere import free_slots
-from roost.placement.plans.plan import Ground, Plan
-from roost.placement.policies.policy import Choice, Patience
+from roost.placement.cost.costs import FIRST_TOKEN_SHARE
+from roost.placement.decision import Cost, Move
+from roost.placement.plans.destinations import free_slots
+from roost.placement.plans.plan import Plan, PlanContext
+from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
 
 # A stream that goes on elsewhere stands still for so long, and for as long as its first token took; 0.03-0.36 s were seen in all.
 PAUSE_S = 0.3
@@ -51,14 +50,14 @@ class _Way(NamedTuple):
 class Migration(Plan):
     """State: when each model left each worker, or came there; when it was looked at last; and when each worker took part."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._fleet, self._costs, _ = ground
         self._left: dict[tuple[str, str], float] = {}
         self._came: dict[tuple[str, str], float] = {}
         self._looked_at: dict[str, float] = {}
         self._took_part: dict[str, float] = {}
 
-    def instead(self, request: PlacementRequest, choice: Choice | Patience, now: float) -> Choice | None:
+    def instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
         model = request.model
         if choice.cost is None or self._fleet.has_ready(model) or _is_within(self._looked_at, model, LOOK_AGAIN_S, now):
             return None

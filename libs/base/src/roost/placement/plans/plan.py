@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
-from roost.placement.costs import Costs
-from roost.placement.fleet import Fleet
-from roost.placement.foresight.forecast import Foresight
-from roost.placement.policies.policy import Choice, Patience
+from roost.placement.cost.costs import CostModel
+from roost.placement.cost.eviction import EvictionCosts
+from roost.placement.forecast.forecaster import Forecaster
+from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
-from roost.placement.rooms import Rooms
+from roost.placement.state.fleet import Fleet
 
 
-class Wish(NamedTuple):
+class PlannedLoad(NamedTuple):
     """A worker should load a model. `why` is for an operator, as it reads after "loads gemma on worker-3: ".
 
     `in_place_of` leave first if memory is short; where it names none, copies that nobody would miss do. `evicts_no_other`: it is worth no
@@ -27,7 +27,7 @@ class Wish(NamedTuple):
     evicts_no_other: bool = False
 
 
-class Clearing(NamedTuple):
+class PlannedMigration(NamedTuple):
     """A worker should hand the requests of a model over to others, and put it out. `why` as it reads after "moves gemma off worker-3: "."""
 
     node_id: str
@@ -35,18 +35,18 @@ class Clearing(NamedTuple):
     why: str = ""
 
 
-Step = Wish | Clearing
+Step = PlannedLoad | PlannedMigration
 
 
-class Ground(NamedTuple):
+class PlanContext(NamedTuple):
     """What a plan decides from: the decider's own, to read and not to write."""
 
     fleet: Fleet
-    costs: Costs
-    foresight: Foresight
+    costs: CostModel
+    foresight: Forecaster
 
     @property
-    def rooms(self) -> Rooms:
+    def rooms(self) -> EvictionCosts:
         """What is in each worker's memory: enough for a plan that prices no single request."""
         return self.costs.rooms
 
@@ -62,7 +62,7 @@ class Plan(Protocol):
         """Whether it may begin something by itself at all, as things are."""
         return True
 
-    def asked(self, request: PlacementRequest, choice: Choice | Patience, backlog: int, now: float) -> Sequence[Wish]:
+    def asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
         """A new request will wait for a slot or a load, by what was chosen for it.
 
         It waits behind `backlog` others in the decider that want its model.
@@ -70,12 +70,12 @@ class Plan(Protocol):
         del request, choice, backlog, now
         return ()
 
-    def served(self, request: PlacementRequest, now: float) -> Wish | None:
+    def served(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
         """The request was sent to a worker that has its model ready. Where many are, plans hear of a sample."""
         del request, now
         return None
 
-    def instead(self, request: PlacementRequest, choice: Choice | Patience, now: float) -> Choice | None:
+    def instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
         """The request would wait for memory that is in use: a better choice, if there is one, which is then taken."""
         del request, choice, now
         return None
@@ -88,7 +88,7 @@ class Plan(Protocol):
         del waited_for, now
         return ()
 
-    def waits(self, request: PlacementRequest, patience: Patience, now: float) -> Wish | None:
+    def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> PlannedLoad | None:
         """The request was asked for, or tried again, and waits; what should be begun because of it."""
         del request, patience, now
         return None

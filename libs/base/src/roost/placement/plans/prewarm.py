@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import islice
 
-from roost.placement.candidate import Candidate
 from roost.placement.plans.migration import LOOKED_AT
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step, Wish
+from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
+from roost.placement.state.candidate import Candidate
 
 MOST_AT_ONCE = 4  # models a look: loads take longer than looks are apart
 LIKELIER = 2.0  # times as likely as what would leave for it: a swap costs a load, and both chances are guesses
@@ -25,7 +25,7 @@ LIKELIER = 2.0  # times as likely as what would leave for it: a swap costs a loa
 class Prewarm(Plan):
     """Keeps no state: what it knows is the decider's `Foresight`."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
@@ -44,13 +44,13 @@ class Prewarm(Plan):
             if homes:
                 home = min(homes, key=lambda each: (costs.rooms.busy_share(each), each.node_id))
                 taken.add(home.node_id)
-                yield Wish(home.node_id, model, "it is expected to be asked for soon")
+                yield PlannedLoad(home.node_id, model, "it is expected to be asked for soon")
                 continue
             for candidate in idle[:LOOKED_AT]:
                 leaves = self._less_likely(candidate, model, now, until)
                 if leaves:
                     taken.add(candidate.node_id)
-                    yield Clearing(candidate.node_id, leaves, f"it is not expected back soon, and {model} is")
+                    yield PlannedMigration(candidate.node_id, leaves, f"it is not expected back soon, and {model} is")
                     break
 
     def _less_likely(self, candidate: Candidate, model: str, now: float, until: float) -> str:

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.candidate import Candidate
-from roost.placement.plans.elsewhere import slots_elsewhere
+from roost.placement.plans.destinations import slots_elsewhere
 from roost.placement.plans.migration import MARGIN, PAUSE_S
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
+from roost.placement.state.candidate import Candidate
 
 LEFT_SHARE = 0.5  # of an answer that is under way, on average
 
@@ -22,7 +22,7 @@ LEFT_SHARE = 0.5  # of an answer that is under way, on average
 class Rebalance(Plan):
     """Keeps no state."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
@@ -38,7 +38,7 @@ class Rebalance(Plan):
         if movable:
             running, model = max(movable)
             why = f"{waiting} wait there for a slot, and others have free ones for its {running} requests"
-            yield Clearing(node_id, model, why)
+            yield PlannedMigration(node_id, model, why)
 
     def _is_worth_it(self, candidate: Candidate, model: str, running: int, waiting: int) -> bool:
         status, ground = candidate.state.models[model], self._ground

@@ -6,32 +6,32 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from roost.cluster.errors import InvalidField
-from roost.placement.plans.bounds import WithinBounds
-from roost.placement.plans.copies import Copies
 from roost.placement.plans.defragment import Defragment
-from roost.placement.plans.drain import Emptying
-from roost.placement.plans.housing import Housing
+from roost.placement.plans.drain import DrainMigration
 from roost.placement.plans.migration import Migration
-from roost.placement.plans.plan import Ground, Plan
+from roost.placement.plans.model_balance import ModelBalance
+from roost.placement.plans.plan import Plan, PlanContext
 from roost.placement.plans.prewarm import Prewarm
 from roost.placement.plans.rebalance import Rebalance
 from roost.placement.plans.release import Release
+from roost.placement.plans.replica_bounds import EnforceReplicaBounds
+from roost.placement.plans.replicas import Replicate
 from roost.placement.plans.scale_in import ScaleIn
-from roost.placement.plans.spare_memory import SpareMemory
+from roost.placement.plans.spare_replicas import SpareReplicas
 
-MakePlan = Callable[[Ground], Plan]
+MakePlan = Callable[[PlanContext], Plan]
 PLANS: Mapping[str, MakePlan] = MappingProxyType(
     {
-        "copies": Copies,
-        "spare-memory": SpareMemory,
-        "housing": Housing,
+        "copies": Replicate,
+        "spare-memory": SpareReplicas,
+        "housing": ModelBalance,
         "migration": Migration,
-        "drain": Emptying,
+        "drain": DrainMigration,
         "defragment": Defragment,
         "rebalance": Rebalance,
         "scale-in": ScaleIn,
         "prewarm": Prewarm,
-        "bounds": WithinBounds,
+        "bounds": EnforceReplicaBounds,
         "release": Release,
     }
 )
@@ -40,7 +40,7 @@ SHARED_PLANS: frozenset[str] = frozenset({"prewarm", "bounds", "release"})
 """Those that deciders with a shared view begin by themselves, too, each for the models that it owns."""
 
 
-def plans_with_initiative(ground: Ground) -> Mapping[str, Plan]:
+def plans_with_initiative(ground: PlanContext) -> Mapping[str, Plan]:
     """Those that begin something without a request that causes it, on or not."""
     plans = {name: make(ground) for name, make in PLANS.items()}
     return {name: plan for name, plan in plans.items() if type(plan).look is not Plan.look}

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
 
 STEADY_S = 30.0
 
@@ -21,7 +21,7 @@ STEADY_S = 30.0
 class Release(Plan):
     """State: since when each last copy has not been worth holding, by the last look."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
         self._since: dict[str, float] = {}
 
@@ -39,4 +39,6 @@ class Release(Plan):
                 continue
             for node_id, candidate in fleet.ready_on(model).items():
                 if not candidate.state.models[model].is_pinned and model not in candidate.reserved.by_model:
-                    yield Clearing(node_id, model, f"nobody has asked for it for {idle[model]:.0f} s, and it is not expected back soon")
+                    yield PlannedMigration(
+                        node_id, model, f"nobody has asked for it for {idle[model]:.0f} s, and it is not expected back soon"
+                    )

@@ -11,16 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.candidate import Candidate
-from roost.placement.plans.elsewhere import slots_elsewhere
-from roost.placement.plans.plan import Clearing, Ground, Plan, Step
-from roost.placement.workers_wanted import WorkersWanted
+from roost.placement.autoscaling import WorkersWanted
+from roost.placement.plans.destinations import slots_elsewhere
+from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
+from roost.placement.state.candidate import Candidate
 
 
 class ScaleIn(Plan):
     """State: how many workers were wanted lately."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
         self._wanted = WorkersWanted()
 
@@ -31,7 +31,7 @@ class ScaleIn(Plan):
         # Of equals the last by name, which is the one that Kubernetes stops first.
         least = max(fleet.candidates(), key=lambda each: (-each.outstanding, each.node_id))
         why = f"{wanted} of {len(fleet)} workers are enough, and this one does least"
-        yield from (Clearing(least.node_id, model, why) for model in self._leaving(least))
+        yield from (PlannedMigration(least.node_id, model, why) for model in self._leaving(least))
 
     def _leaving(self, candidate: Candidate) -> list[str]:
         """What others have, too; nothing where a request would have nowhere to go."""

@@ -6,15 +6,15 @@ and when more models are in use than fit, for then every miss puts out a model t
 
 from __future__ import annotations
 
-from roost.placement.candidate import Candidate
-from roost.placement.fleet import Fleet
-from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
-from roost.placement.load_index import lightest
-from roost.placement.policies.coming import Coming
+from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.indexes import IndexByGroup, IndexByModel
+from roost.placement.state.load_index import lightest
 
 
 class Affinity(Policy):
@@ -25,9 +25,9 @@ class Affinity(Policy):
         self._rng = rng
         self._holders = IndexByModel(fleet, lambda _model: load)
         self._everyone = IndexByGroup(fleet, load)
-        self._coming = Coming(fleet)
+        self._coming = PendingLoads(fleet)
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         holders = self._holders.get(request.model)
         ready = None if holders is None else lightest((holders,), self._rng, request.excluded)

@@ -7,10 +7,9 @@ from dataclasses import field
 from types import MappingProxyType
 
 from roost.cluster.values import value
-from roost.placement.candidate import Candidate
-from roost.placement.cost import Cost
-from roost.placement.costs import Priced
-from roost.placement.decision import Move
+from roost.placement.cost.costs import Priced
+from roost.placement.decision import Cost, Move
+from roost.placement.state.candidate import Candidate
 
 Best = tuple[Candidate, Cost]
 Considered = dict[Candidate, Priced]  # what has been priced for one question
@@ -18,7 +17,7 @@ NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
 
 
 @value
-class Waiting:
+class QueueState:
     """Who waits in the decider for the same model as a request, and so what it costs to let them wait.
 
     `backlog` of them are served before it. Together they, and it, have waited `waited_s`, and `weight` more each second; a request counts
@@ -39,9 +38,9 @@ class Waiting:
     is_one_tenant: bool = False
     crowd: int = 0
 
-    def for_load(self) -> Waiting:
+    def for_load(self) -> QueueState:
         """The same, of those who may wait for nothing else."""
-        return Waiting(self.backlog, self.waited_s, self.weight, self.is_due, self.can_tell, self.is_new, is_for_load=True)
+        return QueueState(self.backlog, self.waited_s, self.weight, self.is_due, self.can_tell, self.is_new, is_for_load=True)
 
 
 @value
@@ -62,7 +61,7 @@ def the(candidate: Candidate) -> Choice:
 
 
 @value
-class Patience:
+class Deferral:
     """It is better to wait: `retry_in_s` is when that may have changed if no report comes before; `cost` is what binding now would cost.
 
     `copy_to` names a worker that should load the model meanwhile, "" for none. `is_hedge`: the loads that are under way have been

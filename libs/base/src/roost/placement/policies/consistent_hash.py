@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 
-from roost.placement.candidate import Candidate
-from roost.placement.fleet import Fleet
-from roost.placement.ordered import Ordered, ordered
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.sorted_list import Ordered, ordered
 
 LOAD_BOUND = 1.25  # 1 + epsilon: how far above the mean a worker may be
 PLACES = 32  # of each worker on the ring: shares of the ring then differ by about 1 / sqrt(32) = 18 %
@@ -43,7 +43,7 @@ class ConsistentHash(Policy):
         self._ring: Ordered[tuple[int, str]] = ordered()
         fleet.follow(self)
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         groups = self._fleet.groups_for(request.model)
         barred = [candidate for node_id in request.excluded if (candidate := self._fleet.get(node_id)) and candidate.group in groups]

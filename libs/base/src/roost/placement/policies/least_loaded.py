@@ -6,13 +6,13 @@ holds: it sends a request away from the worker that has its model ready to one t
 
 from __future__ import annotations
 
-from roost.placement.fleet import Fleet
-from roost.placement.fleet_indexes import IndexByGroup
-from roost.placement.load_index import lightest
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.indexes import IndexByGroup
+from roost.placement.state.load_index import lightest
 
 
 class LeastLoaded(Policy):
@@ -23,7 +23,7 @@ class LeastLoaded(Policy):
         self._rng = rng
         self._everyone = IndexByGroup(fleet, load)
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         chosen = lightest(self._everyone.for_model(request.model), self._rng, request.excluded)
         return None if chosen is None else the(chosen)

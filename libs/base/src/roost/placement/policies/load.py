@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from roost.placement.candidate import Candidate
+from roost.placement.state.candidate import Candidate
 
 # Below one request on the largest worker there may be (10,000 slots), so that utilisation decides between equals and nothing else.
 _UTILIZATION_WEIGHT = 1e-5

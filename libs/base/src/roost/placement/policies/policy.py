@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Protocol
 
-from roost.placement.candidate import Candidate
-from roost.placement.policies.choice import Choice, Patience, Waiting, the
+from roost.placement.policies.choice import Choice, Deferral, QueueState, the
 from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
 
-__all__ = ["Choice", "Patience", "Policy", "Waiting", "the"]
+__all__ = ["Choice", "Deferral", "Policy", "QueueState", "the"]
 
 
 class Policy(Protocol):
@@ -23,7 +23,7 @@ class Policy(Protocol):
     is_spread: bool = False
     """Whether deciders with the same view choose differently by themselves, and a coin on top would only spoil that."""
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | Patience | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | Deferral | None:
         """A candidate that can take the request and is not excluded; None only if there is none. Equals are told apart by chance.
 
         `waiting` None: the request may not wait, or has no time to, and there is no Patience. Nothing but the chance that it draws is

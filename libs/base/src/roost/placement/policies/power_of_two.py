@@ -7,12 +7,12 @@ more models than one worker holds: it does not know what a worker has in memory.
 
 from __future__ import annotations
 
-from roost.placement.fleet import Fleet
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.sampling import draw
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.sampling import draw
 
 
 class PowerOfTwo(Policy):
@@ -26,7 +26,7 @@ class PowerOfTwo(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         drawn = draw(self._fleet, request, self._rng, self._choices)
         return the(min(drawn, key=load)) if drawn else None  # of equals the first drawn, and either was as likely to be

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from roost.placement.candidate import Candidate
-from roost.placement.fleet import Fleet
-from roost.placement.ordered import Ordered, ordered
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.sorted_list import Ordered, ordered
 
 
 class RoundRobin(Policy):
@@ -32,7 +32,7 @@ class RoundRobin(Policy):
         self._last: str | None = None
         fleet.follow(self)
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         last = self._last
         if last is None and len(self._names):

@@ -7,11 +7,11 @@ is ready where the request goes only as often as it is ready anywhere.
 
 from __future__ import annotations
 
-from roost.placement.fleet import Fleet
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.sampling import draw
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.sampling import draw
 
 
 class UniformRandom(Policy):
@@ -22,7 +22,7 @@ class UniformRandom(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         drawn = draw(self._fleet, request, self._rng, 1)
         return the(drawn[0]) if drawn else None

@@ -9,13 +9,13 @@ arrives: every idle worker loads its own copy.
 
 from __future__ import annotations
 
-from roost.placement.candidate import Candidate
-from roost.placement.fleet import Fleet
-from roost.placement.fleet_indexes import IndexByGroup, IndexByModel
-from roost.placement.load_index import lightest
-from roost.placement.policies.policy import Choice, Policy, Waiting, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, the
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.indexes import IndexByGroup, IndexByModel
+from roost.placement.state.load_index import lightest
 
 
 def _with_model(candidate: Candidate) -> float:
@@ -42,7 +42,7 @@ class WeightedScore(Policy):
         self._holders = IndexByModel(fleet, lambda _model: _with_model)
         self._everyone = IndexByGroup(fleet, _without_model)
 
-    def choose(self, request: PlacementRequest, waiting: Waiting | None = None) -> Choice | None:
+    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         holders = self._holders.get(request.model)
         if holders is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Generic, TypeVar
 
-from roost.cluster.worker_state import CacheResult, GpuSource, Liveness, Phase
+from roost.cluster.worker_state import CacheResult, GpuSource, Liveness, ModelPhase
 from roost.placement.decision import Action
 
 E = TypeVar("E")
@@ -34,4 +34,4 @@ CACHE_RESULT: Final = EnumCodec(
 )
 GPU_SOURCE: Final = EnumCodec({"unknown": GpuSource.UNKNOWN, "nvml": GpuSource.NVML, "busy_slots": GpuSource.BUSY_SLOTS})
 LIVENESS: Final = EnumCodec({"live": Liveness.LIVE, "suspect": Liveness.SUSPECT, "dead": Liveness.DEAD})
-PHASE: Final = EnumCodec({"loading": Phase.LOADING, "ready": Phase.READY})
+PHASE: Final = EnumCodec({"loading": ModelPhase.LOADING, "ready": ModelPhase.READY})

@@ -9,30 +9,30 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
+from roost.placement.config import SchedulerConfig
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.decision import Decision
-from roost.placement.facts import Fact
+from roost.placement.inputs import Fact
 from roost.placement.request import PlacementRequest
-from roost.placement.terms import Terms
 
 
-class Refusal(NamedTuple):
+class RecordedRejection(NamedTuple):
     """A refusal as it is written down: its machine-readable word and its sentence."""
 
     reason: str
     message: str
 
     @classmethod
-    def of(cls, error: RoostError) -> Refusal:
+    def of(cls, error: RoostError) -> RecordedRejection:
         return cls(error.reason, str(error))
 
 
-Answer = Decision | Refusal
+Answer = Decision | RecordedRejection
 Answers = tuple[tuple[int, Answer], ...]
 """Tickets that were answered, by their numbers, in order."""
 
 
-class Heard(NamedTuple):
+class RecordedEvent(NamedTuple):
     """`Decider.hear`."""
 
     fact: Fact
@@ -40,7 +40,7 @@ class Heard(NamedTuple):
     answers: Answers = ()
 
 
-class Asked(NamedTuple):
+class RecordedRequest(NamedTuple):
     """`Decider.ask`. The answer, or the number of the ticket under which the request waits from now on."""
 
     request: PlacementRequest
@@ -48,7 +48,7 @@ class Asked(NamedTuple):
     answer: Answer | int
 
 
-class Previewed(NamedTuple):
+class RecordedDryRun(NamedTuple):
     """`Decider.preview`: nothing came of it but that it drew on chance."""
 
     request: PlacementRequest
@@ -56,21 +56,21 @@ class Previewed(NamedTuple):
     answer: Answer
 
 
-class GaveUp(NamedTuple):
+class RecordedCancel(NamedTuple):
     """`Decider.give_up` of one that still waited."""
 
     number: int
     now: float
 
 
-class TimerRang(NamedTuple):
+class RecordedTimer(NamedTuple):
     """`Decider.handle_timer`."""
 
     now: float
     answers: Answers = ()
 
 
-Event = Heard | Asked | Previewed | GaveUp | TimerRang
+Event = RecordedEvent | RecordedRequest | RecordedDryRun | RecordedCancel | RecordedTimer
 
 
 class Origin(NamedTuple):
@@ -81,10 +81,10 @@ class Origin(NamedTuple):
     wall_offset_s: float
 
 
-class Beginning(NamedTuple):
+class RecordingHeader(NamedTuple):
     """The first thing in a file: all from which the decider itself went on. `seed` is of the chance that it drew on from there."""
 
-    terms: Terms
+    terms: SchedulerConfig
     origin: Origin
     seed: int
     state: DeciderSnapshot

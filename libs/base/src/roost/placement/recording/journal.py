@@ -11,14 +11,26 @@ from collections.abc import Callable, Iterable
 from roost.cluster.errors import RoostError
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered, Effect
-from roost.placement.facts import Fact
-from roost.placement.recording.events import Answer, Answers, Asked, Beginning, Event, GaveUp, Heard, Origin, Previewed, Refusal, TimerRang
+from roost.placement.effects import AnswerEffect, Effect
+from roost.placement.inputs import Fact
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.recording.events import (
+    Answer,
+    Answers,
+    Event,
+    Origin,
+    RecordedCancel,
+    RecordedDryRun,
+    RecordedEvent,
+    RecordedRejection,
+    RecordedRequest,
+    RecordedTimer,
+    RecordingHeader,
+)
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
-from roost.placement.waiting_line import Ticket
 
-Sink = Callable[[Beginning | Event], bool]
+Sink = Callable[[RecordingHeader | Event], bool]
 """Takes what is to be written, in order. True: the recording should begin anew now, in another file."""
 FreshChance = Callable[[], tuple[int, Rng]]
 """A seed that nobody has used, and the chance that comes of it."""
@@ -35,26 +47,26 @@ class Journal:
         self.begin()
 
     def heard(self, fact: Fact, now: float, effects: Iterable[Effect]) -> None:
-        self._put(Heard(fact, now, answers_of(effects)))
+        self._put(RecordedEvent(fact, now, answers_of(effects)))
 
     def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError) -> None:
-        self._put(Asked(request, now, answer.number if isinstance(answer, Ticket) else written(answer)))
+        self._put(RecordedRequest(request, now, answer.number if isinstance(answer, Ticket) else written(answer)))
 
     def previewed(self, request: PlacementRequest, now: float, answer: Decision | RoostError) -> None:
-        self._put(Previewed(request, now, written(answer)))
+        self._put(RecordedDryRun(request, now, written(answer)))
 
     def gave_up(self, ticket: Ticket, now: float) -> None:
-        self._put(GaveUp(ticket.number, now))
+        self._put(RecordedCancel(ticket.number, now))
 
     def rang(self, now: float, effects: Iterable[Effect]) -> None:
-        self._put(TimerRang(now, answers_of(effects)))
+        self._put(RecordedTimer(now, answers_of(effects)))
 
     def begin(self) -> None:
         """A file begins, and the decider goes on from what it says."""
         seed, rng = self._fresh_chance()
         snapshot = self._decider.snapshot()
         self._decider.go_on(snapshot, rng)
-        self._sink(Beginning(self._decider.terms, self._origin, seed, snapshot))
+        self._sink(RecordingHeader(self._decider.terms, self._origin, seed, snapshot))
 
     def _put(self, event: Event) -> None:
         if self._sink(event):
@@ -63,9 +75,9 @@ class Journal:
 
 def answers_of(effects: Iterable[Effect]) -> Answers:
     """The tickets among them."""
-    return tuple([(each.ticket.number, written(each.result)) for each in effects if isinstance(each, Answered)])
+    return tuple([(each.ticket.number, written(each.result)) for each in effects if isinstance(each, AnswerEffect)])
 
 
 def written(answer: Decision | RoostError) -> Answer:
     """As it is written down."""
-    return Refusal.of(answer) if isinstance(answer, RoostError) else answer
+    return RecordedRejection.of(answer) if isinstance(answer, RoostError) else answer

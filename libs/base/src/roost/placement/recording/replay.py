@@ -1,13 +1,15 @@
-"""Replays recorded decisions with the policy that made them, and finds whether they come out the same: worker, action, wait and reason."""
+"""Replays recorded decisions with the policy that made them, and finds whether they come out the same: worker, action and wait."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
-from roost.placement.recording import earlier, events
-from roost.placement.recording.retelling import MakeRng, Retelling, Told
-from roost.placement.records import DecisionRecords
+from roost.placement.decision import Decision
+from roost.placement.explain.records import DecisionRecords
+from roost.placement.recording import events, format1
+from roost.placement.recording.player import MakeRng, Player, ReplayedAnswer
 
 
 class Difference(NamedTuple):
@@ -39,60 +41,67 @@ class Verified(NamedTuple):
 class Replay:
     """One file. State: how far it agreed. `records`: where its decisions are kept, to be explained."""
 
-    def __init__(self, beginning: events.Beginning, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
-        self._retelling = Retelling(beginning, make_rng, records=records)
-        self._earlier = earlier.EarlierRetelling(self._retelling.decider, beginning)
+    def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
+        self._retelling = Player(beginning, make_rng, records=records)
+        self._earlier = format1.V1Player(self._retelling.decider, beginning)
         self._decisions = 0
         self._identical = 0
         self._difference: Difference | None = None
 
-    def take(self, event: events.Event | earlier.Event) -> None:
+    def take(self, event: events.Event | format1.Event) -> None:
         """The next one."""
         if self._difference is not None:
             self._decisions += _answers_in(event)
             return
-        told = self._earlier.tell(event) if isinstance(event, earlier.KINDS) else self._retelling.tell(event)
+        told = self._earlier.tell(event) if isinstance(event, format1.KINDS) else self._retelling.tell(event)
         for each in told:
             self._compare(each)
 
     def result(self) -> Verified:
         return Verified(self._decisions, self._identical, self._difference)
 
-    def _compare(self, told: Told) -> None:
+    def _compare(self, told: ReplayedAnswer) -> None:
         request_id, recorded, again = told
         if recorded is not None:
             self._decisions += 1
         if self._difference is not None:
             return
-        if recorded != again:
+        if _without_prose(recorded) != _without_prose(again):
             self._difference = Difference(max(1, self._decisions), request_id, recorded, again)
         elif recorded is not None:
             self._identical += 1
 
 
-def _answers_in(event: events.Event | earlier.Event) -> int:
+def _without_prose(answer: events.Answer | None) -> events.Answer | None:
+    """Drop the reason or error message, whose wording differs between releases."""
+    if isinstance(answer, Decision):
+        return replace(answer, reason="")
+    return answer._replace(message="") if isinstance(answer, events.RecordedRejection) else answer
+
+
+def _answers_in(event: events.Event | format1.Event) -> int:
     match event:
-        case events.Heard(answers=answers) | events.TimerRang(answers=answers) | earlier.WasBound(answers=answers):
+        case events.RecordedEvent(answers=answers) | events.RecordedTimer(answers=answers) | format1.V1Bound(answers=answers):
             return len(answers)
-        case events.Asked(answer=answer):
+        case events.RecordedRequest(answer=answer):
             return not isinstance(answer, int)
-        case events.Previewed():
+        case events.RecordedDryRun():
             return 1
-        case earlier.Placed(answer=answer):
+        case format1.V1Placed(answer=answer):
             return answer is not None
-        case earlier.BeganToWait(refusal=refusal):
+        case format1.V1Queued(refusal=refusal):
             return refusal is not None
         case _:
             return 0
 
 
 def verify(
-    happened: Iterable[events.Beginning | events.Event | earlier.Event], make_rng: MakeRng, *, records: DecisionRecords | None = None
+    happened: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, *, records: DecisionRecords | None = None
 ) -> Verified:
     """One file from its beginning to its end. Raises InvalidField if its policy is not known here, and what reading it raises."""
     replay: Replay | None = None
     for each in happened:
-        if isinstance(each, events.Beginning):
+        if isinstance(each, events.RecordingHeader):
             replay = Replay(each, make_rng, records=records)
         elif replay is not None:
             replay.take(each)

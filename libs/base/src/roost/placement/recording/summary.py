@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from roost.placement.decision import Action, Decision
-from roost.placement.recording.comparing import Both, Fate
-from roost.placement.recording.events import Refusal
+from roost.placement.recording.compare import PolicyResult, ResultPair
+from roost.placement.recording.events import RecordedRejection
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,26 +34,26 @@ class Compared:
     other: PolicySummary
 
 
-def summary(asked: Sequence[Both]) -> Compared:
+def summary(asked: Sequence[ResultPair]) -> Compared:
     """Of all requests."""
     elsewhere = sum(_worker(each.recorded) != _worker(each.other) for each in asked)
     return Compared(len(asked), elsewhere, _summary([each.recorded for each in asked]), _summary([each.other for each in asked]))
 
 
-def by_model(asked: Iterable[Both]) -> dict[str, Compared]:
+def by_model(asked: Iterable[ResultPair]) -> dict[str, Compared]:
     """Of each model's requests; those first of which most go elsewhere."""
-    found: dict[str, list[Both]] = {}
+    found: dict[str, list[ResultPair]] = {}
     for each in asked:
         found.setdefault(each.request.model, []).append(each)
     compared = {model: summary(some) for model, some in found.items()}
     return dict(sorted(compared.items(), key=lambda item: (-item[1].elsewhere, -item[1].asked, item[0])))
 
 
-def _worker(fate: Fate) -> str:
+def _worker(fate: PolicyResult) -> str:
     return fate.answer.worker_id if isinstance(fate.answer, Decision) else ""
 
 
-def _summary(fates: Sequence[Fate]) -> PolicySummary:
+def _summary(fates: Sequence[PolicyResult]) -> PolicySummary:
     actions = Counter(fate.answer.action for fate in fates if isinstance(fate.answer, Decision))
     waits = sorted(wait_s for fate in fates if (wait_s := fate.expected_wait_s) is not None)
     unanswered = [fate for fate in fates if fate.answer is None]
@@ -61,7 +61,7 @@ def _summary(fates: Sequence[Fate]) -> PolicySummary:
     return PolicySummary(
         served=actions[Action.SERVE],
         cold_starts=len(waits) - actions[Action.SERVE],
-        refused=sum(isinstance(fate.answer, Refusal) for fate in fates),
+        refused=sum(isinstance(fate.answer, RecordedRejection) for fate in fates),
         gave_up=gave_up,
         still_waiting=len(unanswered) - gave_up,
         median_s=_quantile(waits, 0.5),

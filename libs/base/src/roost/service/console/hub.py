@@ -19,9 +19,9 @@ from typing import Final, TypeVar
 from google.protobuf.json_format import MessageToDict
 
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
-from roost.service.console.happenings import News, happened
-from roost.service.console.looks import Look, Viewpoint
-from roost.service.console.picture import Json, Scope, picture
+from roost.service.console.changes import RecentChanges, happened
+from roost.service.console.snapshots import ConsoleSnapshot, ConsoleSource
+from roost.service.console.view_model import Json, Scope, picture
 from roost.service.scheduler.recorder import REST_S
 from roost.v1 import scheduler_pb2
 
@@ -37,19 +37,19 @@ T = TypeVar("T")
 class Hub:
     """Must be made in the event loop that `source` is called in. Its other methods are called from any other thread."""
 
-    def __init__(self, source: Viewpoint) -> None:
+    def __init__(self, source: ConsoleSource) -> None:
         self._source = source
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._watchers = 0
         self._closing = threading.Event()
-        self._look: Look | None = None
-        self._followed: Look | None = None  # the look that the next one's news are told against
+        self._look: ConsoleSnapshot | None = None
+        self._followed: ConsoleSnapshot | None = None  # the look that the next one's news are told against
         self._looked_at = -EVERY_S
         self._every_s = EVERY_S
         self._worked_s = 0.0
         self._pictures: dict[tuple[Scope, bool], bytes] = {}
-        self._happened: deque[News] = deque(maxlen=MOST_HAPPENINGS)
+        self._happened: deque[RecentChanges] = deque(maxlen=MOST_HAPPENINGS)
 
     def watch(self, scope: Scope, *, with_requests: bool) -> Generator[bytes, None, None]:
         """A picture now and each time there is a new one, until the process stops; or why there is none.
@@ -107,7 +107,7 @@ class Hub:
         if before is not None:
             self._happened.extend(self._timed(lambda: tuple(happened(before, look))))
 
-    def _drawn(self, look: Look, scope: Scope, *, with_requests: bool) -> bytes:
+    def _drawn(self, look: ConsoleSnapshot, scope: Scope, *, with_requests: bool) -> bytes:
         drawn = picture(look, scope, lambda: time.sleep(REST_S))
         drawn["happened"] = tuple(self._happened)
         drawn["told"] = tuple(look.told) if with_requests else 0

@@ -15,16 +15,16 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, RoostError
 from roost.cluster.names import check_request_id, check_worker_name
-from roost.service.access import callers
-from roost.service.access.audit import Audit
-from roost.service.access.browsers import Browser, BrowserGuard, browser_of
-from roost.service.access.callers import Caller
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import roles_for
+from roost.service.auth import callers
+from roost.service.auth.audit import Audit
+from roost.service.auth.callers import Caller
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.http_guard import Browser, BrowserGuard, browser_of
+from roost.service.auth.roles import roles_for
 from roost.service.console.hub import Hub
-from roost.service.console.looks import Viewpoint
-from roost.service.console.picture import Scope
-from roost.service.logs import get_logger
+from roost.service.console.snapshots import ConsoleSource
+from roost.service.console.view_model import Scope
+from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
 
 PATH: Final = "/console/"
@@ -42,7 +42,7 @@ _STYLE: Final = re.compile(rb"<style>(.*?)</style>", re.DOTALL)
 class Console:
     """A WSGI application that answers what is under PATH, and sends people who ask for the root there."""
 
-    def __init__(self, hub: Hub, terms: AccessTerms) -> None:
+    def __init__(self, hub: Hub, terms: AccessConfig) -> None:
         """Raises CannotStart if the tokens cannot be read or the audit not be written."""
         self._hub = hub
         self._audit = Audit(terms.audit_log, get_logger())
@@ -127,7 +127,7 @@ class Console:
 
 
 @contextmanager
-def console(source: Viewpoint, terms: AccessTerms) -> Iterator[WSGIApplication]:
+def console(source: ConsoleSource, terms: AccessConfig) -> Iterator[WSGIApplication]:
     """The console of what `source` knows while the block runs. To be entered in the event loop. Raises CannotStart."""
     hub = Hub(source)
     try:

@@ -1,4 +1,4 @@
-"""The scheduler's streams, to and from the wire. Requests and decisions are in `roost.service.decision_codec`."""
+"""The scheduler's streams, to and from the wire. Requests and decisions are in `roost.service.codec.decisions`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.placement.decision import Decision
-from roost.service.decision_codec import request_from_wire, write_decision
+from roost.service.codec.decisions import request_from_wire, write_decision
 from roost.service.errors import to_refusal
-from roost.service.scheduler.conversation import Answer, Question
+from roost.service.rpc.streams import Rest
 from roost.service.scheduler.shell import QueuePosition
-from roost.service.scheduler.spans import QuestionSpans
-from roost.service.streams import Rest
+from roost.service.scheduler.spans import ScheduleSpans
+from roost.service.scheduler.stream import StreamedRequest, StreamedResponse
 from roost.v1 import scheduler_pb2
 
 DEFAULT_WATCH_S: Final = 1.0
@@ -21,14 +21,14 @@ LONGEST_WATCH_S: Final = 60.0
 USES: Final = 32  # of one message, which keeps all that was ever written into it; to make one takes a quarter of the time of an answer
 
 
-class QuestionStream:
+class ScheduleStreamCodec:
     """One ScheduleStream, both ways. `plane` is what its answers say of who decided."""
 
     def __init__(
         self,
         send: Callable[[scheduler_pb2.ScheduleStreamResponse], Rest | None],
         plane: scheduler_pb2.Plane.ValueType,
-        spans: QuestionSpans,
+        spans: ScheduleSpans,
     ) -> None:
         self._send = send
         self._plane = plane
@@ -37,14 +37,14 @@ class QuestionStream:
         self._response = self._wire.response
         self._uses = self._number = 0
 
-    def read(self, message: scheduler_pb2.ScheduleStreamRequest) -> Question:
+    def read(self, message: scheduler_pb2.ScheduleStreamRequest) -> StreamedRequest:
         """Raises nothing: what is wrong with the request becomes its answer."""
         wire = message.request  # made anew each time that nobody holds it
         if wire.traceparent:
             self._spans.asked(message)
         return _question(message, wire)
 
-    def post(self, answer: Answer) -> Rest | None:
+    def post(self, answer: StreamedResponse) -> Rest | None:
         """As `streams.open_poster` says."""
         result = answer.result
         wire = self._decided(answer, result) if isinstance(result, Decision) else _undecided(answer, result)
@@ -52,7 +52,7 @@ class QuestionStream:
             self._spans.answered(wire)
         return self._send(wire)
 
-    def _decided(self, answer: Answer, decision: Decision) -> scheduler_pb2.ScheduleStreamResponse:
+    def _decided(self, answer: StreamedResponse, decision: Decision) -> scheduler_pb2.ScheduleStreamResponse:
         """Good until the next one."""
         if self._uses >= USES:
             self._wire = scheduler_pb2.ScheduleStreamResponse()
@@ -66,15 +66,15 @@ class QuestionStream:
         return wire
 
 
-def _question(message: scheduler_pb2.ScheduleStreamRequest, wire: scheduler_pb2.ScheduleRequest) -> Question:
+def _question(message: scheduler_pb2.ScheduleStreamRequest, wire: scheduler_pb2.ScheduleRequest) -> StreamedRequest:
     number = message.number
     try:
         if message.withdrawn:
-            return Question("", _withdrawn(message), number=number, is_withdrawn=number > 0)
+            return StreamedRequest("", _withdrawn(message), number=number, is_withdrawn=number > 0)
         request = request_from_wire(wire)
     except RoostError as refusal:
-        return Question(wire.request_id[:256], refusal, number=number)
-    return Question(request.request_id, request, wire.dry_run, number)
+        return StreamedRequest(wire.request_id[:256], refusal, number=number)
+    return StreamedRequest(request.request_id, request, wire.dry_run, number)
 
 
 def _withdrawn(message: scheduler_pb2.ScheduleStreamRequest) -> InvalidField:
@@ -82,7 +82,7 @@ def _withdrawn(message: scheduler_pb2.ScheduleStreamRequest) -> InvalidField:
     return InvalidField("number", f"is {message.number} beside withdrawn; name the question that is withdrawn")
 
 
-def _undecided(answer: Answer, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:
+def _undecided(answer: StreamedResponse, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:
     request_id, number = answer.request_id, answer.number
     if isinstance(result, RoostError):
         return scheduler_pb2.ScheduleStreamResponse(request_id=request_id, number=number, refusal=to_refusal(result))

@@ -8,7 +8,7 @@ from roost.cluster.view import ClusterView
 from roost.placement.placer import Placer
 
 
-class Knowledge(NamedTuple):
+class SchedulerState(NamedTuple):
     """What the decider knows, as of `now`, its own time. `is_alone`: nobody else decides for the same workers."""
 
     view: ClusterView

@@ -10,15 +10,15 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from roost.cluster.errors import RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.decision import Action, Decision
-from roost.placement.effects import Answered, Effect
-from roost.placement.facts import Fact
+from roost.placement.effects import AnswerEffect, Effect
+from roost.placement.inputs import Fact
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.tenants import Tenant
-from roost.placement.waiting_line import Ticket
-from roost.service.access.tenants import OTHERS
-from roost.service.labels import BoundedLabels
-from roost.service.scheduler.taps import Tap
-from roost.service.tallies import CounterTally, HistogramTally
+from roost.service.auth.tenants import OTHERS
+from roost.service.scheduler.observers import Observer
+from roost.service.telemetry.collectors import FastCounter, FastHistogram
+from roost.service.telemetry.labels import BoundedLabels
 
 # A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).
 DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2)
@@ -29,15 +29,15 @@ WAIT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0
 _SERVE: Final = Action.SERVE  # an enum's members are looked up, and hashed, in Python: worth avoiding for each decision
 
 
-class DecisionMetrics(Tap):
+class DecisionMetrics(Observer):
     """State: the collectors, registered once. `policy` is the label of every decision."""
 
     def __init__(self, registry: CollectorRegistry, policy: str) -> None:
-        decisions = CounterTally("roost_decisions", "Requests given a worker, by what it will do.", ["policy", "action"], registry)
+        decisions = FastCounter("roost_decisions", "Requests given a worker, by what it will do.", ["policy", "action"], registry)
         self._decisions = {action: decisions.series(policy, action.value) for action in Action}
         self._served = self._decisions[_SERVE]
         self._refusals = Counter("roost_refusals", "Requests given no worker, by reason.", ["reason"], registry=registry)
-        self._decision_seconds = HistogramTally(
+        self._decision_seconds = FastHistogram(
             "roost_decision_seconds",
             "Time one decision took, without the call around it.",
             registry,
@@ -101,10 +101,10 @@ class DecisionMetrics(Tap):
 
     def rang(self, now: float, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Answered):
+            if isinstance(effect, AnswerEffect):
                 self._answered(effect, now)
 
-    def _answered(self, answered: Answered, now: float) -> None:
+    def _answered(self, answered: AnswerEffect, now: float) -> None:
         """A request that waited was bound, or refused."""
         ticket, result = answered
         tenant = ticket.request.tenant

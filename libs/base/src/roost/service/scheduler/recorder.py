@@ -24,16 +24,16 @@ from roost.cluster.errors import RoostError
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
 from roost.placement.effects import Effect
-from roost.placement.facts import Fact
-from roost.placement.recording.events import Beginning, Event
+from roost.placement.inputs import Fact
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
-from roost.placement.recording.writing import MARK, Writer
+from roost.placement.recording.writer import MARK, RecordingWriter
 from roost.placement.request import PlacementRequest
-from roost.placement.waiting_line import Ticket
 from roost.service.files import PRIVATE, open_file
-from roost.service.logs import Logger
-from roost.service.scheduler.taps import Tap
-from roost.service.startup import CannotStart
+from roost.service.process.startup import CannotStart
+from roost.service.scheduler.observers import Observer
+from roost.service.telemetry.logs import Logger
 
 DEFAULT_BYTES: Final = 100_000_000
 LEAST_BYTES: Final = 100_000
@@ -60,8 +60,8 @@ class Recorder:
         self._max_waiting = max_waiting
         self._changed = changed
         self._log = log
-        self._writer = Writer()
-        self._waiting: deque[Beginning | Event] = deque()
+        self._writer = RecordingWriter()
+        self._waiting: deque[RecordingHeader | Event] = deque()
         self._why = ""  # it has stopped
         self._is_due = False  # the file is full
         self._bytes = self._limit = 0
@@ -72,7 +72,7 @@ class Recorder:
 
     # --- in the event loop's thread -----------------------------------------------------------------
 
-    def take(self, event: Beginning | Event) -> bool:
+    def take(self, event: RecordingHeader | Event) -> bool:
         """True if it is to begin anew now, because the file is full."""
         if self._why:
             return False
@@ -80,7 +80,7 @@ class Recorder:
             self._why = f"{self._max_waiting} events waited to be written"
             return False
         self._waiting.append(event)
-        if self._is_due and not isinstance(event, Beginning):
+        if self._is_due and not isinstance(event, RecordingHeader):
             self._is_due = False
             return True
         return False
@@ -120,7 +120,7 @@ class Recorder:
             lines: list[str] = []
             while waiting and len(lines) < BATCH:
                 event = waiting.popleft()
-                if isinstance(event, Beginning):
+                if isinstance(event, RecordingHeader):
                     self._write("".join(lines))
                     lines.clear()
                     self._begin(event)
@@ -130,7 +130,7 @@ class Recorder:
             if len(waiting) < HURRIES_AT and not self._is_closing.is_set():
                 time.sleep(REST_S)
 
-    def _begin(self, beginning: Beginning) -> None:
+    def _begin(self, beginning: RecordingHeader) -> None:
         if self._bytes:
             os.close(self._fd)
             self._path.replace(self._before)
@@ -198,7 +198,7 @@ def fresh_chance() -> tuple[int, random.Random]:
     return seed, random.Random(seed)  # noqa: S311  # spreads load; guards nothing
 
 
-class RecordingTap(Tap):
+class RecordingObserver(Observer):
     """Hands everything to a journal, once there is one."""
 
     def __init__(self, recorder: Recorder, *, plane: str, wall_offset_s: float) -> None:
@@ -237,13 +237,13 @@ class RecordingTap(Tap):
 @contextlib.contextmanager
 def recording(
     path: Path | None, max_bytes: int, *, plane: str, wall_offset_s: float, changed: Callable[[bool, int], None], log: Logger
-) -> Iterator[RecordingTap | None]:
+) -> Iterator[RecordingObserver | None]:
     """What a decider is to be recorded with while the block runs; None without a path. Raises CannotStart."""
     if path is None:
         yield None
         return
     recorder = Recorder(path, max_bytes, changed=changed, log=log)
     try:
-        yield RecordingTap(recorder, plane=plane, wall_offset_s=wall_offset_s)
+        yield RecordingObserver(recorder, plane=plane, wall_offset_s=wall_offset_s)
     finally:
         recorder.close()

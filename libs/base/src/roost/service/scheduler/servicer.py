@@ -9,17 +9,17 @@ from collections.abc import AsyncIterable, Awaitable
 from grpc import aio
 
 from roost.cluster.errors import RoostError
-from roost.service.decision_codec import decision_to_wire, request_from_wire
-from roost.service.incoming import Incoming
-from roost.service.prompt import prompt
-from roost.service.scheduler.codec import QuestionStream, watch_interval
-from roost.service.scheduler.desk import Desk
-from roost.service.scheduler.explaining import explained_from_wire, record_to_wire
-from roost.service.scheduler.knowledge import Knowledge
-from roost.service.scheduler.spans import QuestionSpans, tell
+from roost.service.codec.decisions import decision_to_wire, request_from_wire
+from roost.service.rpc.eager import prompt
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import open_poster, open_writer
+from roost.service.scheduler.api import SchedulerApi
+from roost.service.scheduler.codec import ScheduleStreamCodec, watch_interval
+from roost.service.scheduler.explain_codec import explained_from_wire, record_to_wire
+from roost.service.scheduler.knowledge import SchedulerState
+from roost.service.scheduler.spans import ScheduleSpans, tell
 from roost.service.scheduler.state_codec import cluster_state_to_wire
-from roost.service.streams import open_poster, open_writer
-from roost.service.tracing import Spans
+from roost.service.telemetry.tracing import Spans
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc
 
 UnaryContext = aio.ServicerContext[scheduler_pb2.ScheduleRequest, scheduler_pb2.ScheduleResponse]
@@ -32,7 +32,7 @@ WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, sched
 class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     """`kind` is what the answers say of who decided."""
 
-    def __init__(self, desk: Desk, *, kind: scheduler_pb2.Plane.ValueType, spans: Spans | None = None) -> None:
+    def __init__(self, desk: SchedulerApi, *, kind: scheduler_pb2.Plane.ValueType, spans: Spans | None = None) -> None:
         self._desk = desk
         self._kind = kind
         self._spans = Spans() if spans is None else spans
@@ -61,7 +61,7 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
     async def ScheduleStream(  # type: ignore[override]  # a coroutine, not a generator: see `streams`
         self, request_iterator: AsyncIterable[scheduler_pb2.ScheduleStreamRequest], context: StreamContext
     ) -> None:
-        stream = QuestionStream(await open_poster(context), self._kind, QuestionSpans(self._spans))
+        stream = ScheduleStreamCodec(await open_poster(context), self._kind, ScheduleSpans(self._spans))
         await self._desk.stream(Incoming(request_iterator, stream.read).each, stream.post)
 
     async def GetClusterState(
@@ -76,7 +76,7 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
         interval_s = watch_interval(request.interval_s)
         send = await open_writer(context)
 
-        def write(known: Knowledge) -> Awaitable[None]:
+        def write(known: SchedulerState) -> Awaitable[None]:
             return send(scheduler_pb2.WatchClusterStateResponse(state=self._state(known)))
 
         await self._desk.watch(interval_s, write)
@@ -90,5 +90,5 @@ class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
             records=[record_to_wire(record, self._kind, wall_offset_s=wall_offset_s) for record in records]
         )
 
-    def _state(self, known: Knowledge) -> scheduler_pb2.GetClusterStateResponse:
+    def _state(self, known: SchedulerState) -> scheduler_pb2.GetClusterStateResponse:
         return cluster_state_to_wire(known, self._kind)

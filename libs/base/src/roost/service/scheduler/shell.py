@@ -15,14 +15,14 @@ from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import Answered, Effect, Errand
-from roost.placement.facts import Fact
+from roost.placement.effects import AnswerEffect, Effect, Errand
+from roost.placement.inputs import Fact
 from roost.placement.placer import Placer
-from roost.placement.plans.initiative import Initiative
+from roost.placement.plans.background import BackgroundPlanner
+from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.placement.waiting_line import Ticket
-from roost.service.scheduler.taps import Tap, calls
-from roost.service.scheduler.watching import Changes
+from roost.service.scheduler.observers import Observer, calls
+from roost.service.scheduler.watchers import ChangeNotifier
 
 FIRST_WORD_S: Final = 0.1  # whoever waits longer is told so; callers leave a decider that says nothing for 0.25 s
 NEXT_WORD_S: Final = 1.0
@@ -48,9 +48,11 @@ class DeciderShell:
     `refresh` is called with the time before each look at the view, where bringing it up to date was put off until somebody looks.
     """
 
-    def __init__(self, decider: Decider, *, clock: Clock, taps: Sequence[Tap] = (), load: Callable[[Errand], None] | None = None) -> None:
+    def __init__(
+        self, decider: Decider, *, clock: Clock, taps: Sequence[Observer] = (), load: Callable[[Errand], None] | None = None
+    ) -> None:
         self.decider = decider
-        self.changes = Changes()
+        self.changes = ChangeNotifier()
         self.refresh: Callable[[float], None] | None = None
         self._clock = clock
         self._load = load
@@ -79,7 +81,7 @@ class DeciderShell:
         return self.decider.placer
 
     @property
-    def initiative(self) -> Initiative:
+    def initiative(self) -> BackgroundPlanner:
         """What plans would begin."""
         return self.decider.planning.initiative
 
@@ -215,12 +217,12 @@ class DeciderShell:
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Answered):
+            if isinstance(effect, AnswerEffect):
                 self._tell(effect)
             elif isinstance(effect, Errand) and self._load is not None:
                 self._load(effect)
 
-    def _tell(self, answered: Answered) -> None:
+    def _tell(self, answered: AnswerEffect) -> None:
         answer = self._answers.get(answered.ticket)
         if answer is None or answer.done():
             return

@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from roost.service.tracing import Spans
+from roost.service.telemetry.tracing import Spans
 from roost.v1 import scheduler_pb2
 
 SCHEDULE: Final = "schedule"
 
 
-class QuestionSpans:
+class ScheduleSpans:
     """Those of one stream. State: the trace of each sampled question without an answer, and when it was asked."""
 
     def __init__(self, spans: Spans) -> None:

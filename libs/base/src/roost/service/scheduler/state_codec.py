@@ -7,13 +7,13 @@ from typing import Final
 
 from roost.cluster.errors import UnknownModel
 from roost.cluster.names import nearest_names
-from roost.cluster.view import ClusterView, Residency, WorkerEntry
+from roost.cluster.view import ClusterView, ResidentModel, WorkerEntry
 from roost.cluster.worker_state import CatalogueModel
-from roost.placement.failures import PassedOver
 from roost.placement.placer import Placer
+from roost.placement.state.failures import SkippedWorker
 from roost.placement.statistics import PlacementStatistics
-from roost.service.codec import LIVENESSES, catalogue_model_to_wire, state_to_wire
-from roost.service.scheduler.knowledge import Knowledge
+from roost.service.codec.workers import LIVENESSES, catalogue_model_to_wire, state_to_wire
+from roost.service.scheduler.knowledge import SchedulerState
 from roost.v1 import scheduler_pb2
 
 Wanted = scheduler_pb2.GetClusterStateRequest
@@ -21,7 +21,7 @@ EVERYTHING: Final = Wanted()
 
 
 def cluster_state_to_wire(
-    known: Knowledge, plane: scheduler_pb2.Plane.ValueType, wanted: Wanted = EVERYTHING
+    known: SchedulerState, plane: scheduler_pb2.Plane.ValueType, wanted: Wanted = EVERYTHING
 ) -> scheduler_pb2.GetClusterStateResponse:
     """Workers ordered by node_id, models by name. Raises UnknownModel if that is wanted."""
     view, placer, now, is_alone = known
@@ -36,7 +36,8 @@ def cluster_state_to_wire(
         total_queue_depth=min(totals.total_queue_depth, 2**32 - 1),
         workers=[_worker_to_wire(view.entries[node_id], placer, view.namesakes.address_of(node_id, now), now) for node_id in workers],
         models=[
-            _model_view_to_wire(model, residency.get(name, Residency()), placer.failures.told(name), now) for name, model in models.items()
+            _model_view_to_wire(model, residency.get(name, ResidentModel()), placer.failures.told(name), now)
+            for name, model in models.items()
         ],
         cache_hits=statistics.hits,
         cold_starts=statistics.cold_starts,
@@ -63,7 +64,7 @@ def _workers(view: ClusterView, wanted: Wanted) -> tuple[Sequence[str], bool]:
         return [wanted.worker] if wanted.worker in view.entries else [], False
     if wanted.models_only:
         return (), False
-    where = view.residency().get(view.meant(wanted.model), Residency())
+    where = view.residency().get(view.meant(wanted.model), ResidentModel())
     among: Iterable[str] = {*where.ready_on, *where.loading_on} if wanted.model else view.entries
     names = sorted(name for name in among if name > wanted.after_worker)
     page = names[: wanted.max_workers or None]
@@ -87,7 +88,9 @@ def _worker_to_wire(entry: WorkerEntry, placer: Placer, namesake_address: str, n
     )
 
 
-def _model_view_to_wire(model: CatalogueModel, where: Residency, passed_over: Iterable[PassedOver], now: float) -> scheduler_pb2.ModelView:
+def _model_view_to_wire(
+    model: CatalogueModel, where: ResidentModel, passed_over: Iterable[SkippedWorker], now: float
+) -> scheduler_pb2.ModelView:
     return scheduler_pb2.ModelView(
         model=catalogue_model_to_wire(model),
         ready_on=where.ready_on,
@@ -96,5 +99,5 @@ def _model_view_to_wire(model: CatalogueModel, where: Residency, passed_over: It
     )
 
 
-def passed_over_to_wire(passed_over: PassedOver, now: float) -> scheduler_pb2.PassedOverWorker:
+def passed_over_to_wire(passed_over: SkippedWorker, now: float) -> scheduler_pb2.PassedOverWorker:
     return scheduler_pb2.PassedOverWorker(worker_id=passed_over.node_id, why=passed_over.why, retry_in_s=max(0.0, passed_over.until - now))

@@ -22,11 +22,11 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from roost.cluster.tables import Table, table
+from roost.cluster.json_tables import Table, table
 from roost.coordinator.lease.leadership import Leadership
-from roost.service.addresses import join
-from roost.service.logs import get_logger
-from roost.service.startup import CannotStart
+from roost.service.process.addresses import join
+from roost.service.process.startup import CannotStart
+from roost.service.telemetry.logs import get_logger
 
 LEASE_S: Final = 8  # how long the others wait for a leader that is silent
 MARGIN_S: Final = 0.5  # a leader stops that much earlier: decisions take time, and clocks differ in their pace

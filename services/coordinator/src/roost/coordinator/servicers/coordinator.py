@@ -11,16 +11,16 @@ from roost.cluster.errors import InvalidField
 from roost.coordinator.codec import downward_to_wire, upward_from_wire
 from roost.coordinator.connections import Connections, Downward
 from roost.coordinator.plane import CentralPlane
-from roost.service.access.callers import check_speaks_for
-from roost.service.codec import check_address, state_from_wire
-from roost.service.incoming import Incoming
-from roost.service.operating.operations import Operations
-from roost.service.operating.servicer import OperatorServicer
-from roost.service.operating.serving import Upward
-from roost.service.prompt import prompt
-from roost.service.report_changes import ReportReader
+from roost.service.admin.operations import Operations
+from roost.service.admin.servicer import OperatorServicer
+from roost.service.admin.worker_session import Upward
+from roost.service.auth.callers import check_speaks_for
+from roost.service.codec.report_deltas import ReportReader
+from roost.service.codec.workers import check_address, state_from_wire
+from roost.service.rpc.eager import prompt
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import open_writer
 from roost.service.scheduler.sidecars import Sidecars
-from roost.service.streams import open_writer
 from roost.v1 import coordinator_pb2
 
 ConnectContext = aio.ServicerContext[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]

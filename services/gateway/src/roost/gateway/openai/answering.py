@@ -53,7 +53,7 @@ class Writing:
             "created": created,
             "model": question.model,
         }
-        self.choices = [Choice(self, index) for index in range(question.choices)]
+        self.choices = [ResponseChoice(self, index) for index in range(question.choices)]
         self._left = question.choices
         self._usage = Usage(0, 0)
         self.worker_id = ""
@@ -100,7 +100,7 @@ class Writing:
             raise EngineFailed(self.question.model, "its embedding has numbers that are none (NaN, infinity)") from error
 
 
-class Choice:
+class ResponseChoice:
     """One text of an answer. State: whether any of it was told, how many characters, the signs of life since then, and what is kept
     for an answer in one piece.
     """

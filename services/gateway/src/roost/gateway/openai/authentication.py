@@ -7,12 +7,12 @@ from typing import Final
 from starlette.types import Scope
 
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.gateway.listening import CERTIFICATE_NAMES
+from roost.gateway.http_server import CERTIFICATE_NAMES
 from roost.gateway.openai.naming import header
-from roost.service.access.callers import Caller, of_certificate, token_in
-from roost.service.access.guard import AccessTerms
-from roost.service.access.roles import Role, roles_for
-from roost.service.access.tokens import PREFIX, KnownTokens
+from roost.service.auth.callers import Caller, of_certificate, token_in
+from roost.service.auth.guard import AccessConfig
+from roost.service.auth.roles import Role, roles_for
+from roost.service.auth.tokens import PREFIX, KnownTokens
 
 EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
 
@@ -20,7 +20,7 @@ EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it
 class HttpAuthenticator:
     """Apply the gateway's `--tokens` and `--tls-authority` to HTTP requests. With both set, either credential is enough."""
 
-    def __init__(self, terms: AccessTerms) -> None:
+    def __init__(self, terms: AccessConfig) -> None:
         """Raise CannotStart if the tokens file cannot be read."""
         self._terms = terms
         self._tokens = None if terms.tokens is None else KnownTokens(terms.tokens)

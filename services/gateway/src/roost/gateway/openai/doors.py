@@ -22,7 +22,7 @@ from roost.client import Event, RoostClient
 from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.cluster.worker_state import CatalogueModel
-from roost.gateway.generations import Asked, Generations
+from roost.gateway.generations import GatewayRequest, Generations
 from roost.gateway.openai.answering import Writing
 from roost.gateway.openai.asking import Body, Question, read_body, read_chat, read_completion, read_embedding
 from roost.gateway.openai.naming import header, naming, request_id_of
@@ -32,9 +32,9 @@ from roost.gateway.openai.responses import read_response
 from roost.gateway.openai.together import together
 from roost.gateway.openai.unpacking import unpacked
 from roost.gateway.openai.ways import WAYS, way_meant
-from roost.service.held import let_go
-from roost.service.logs import get_logger
-from roost.service.tracing import enter_trace
+from roost.service.process.request_memory import let_go
+from roost.service.telemetry.logs import get_logger
+from roost.service.telemetry.tracing import enter_trace
 
 PROTOCOL: Final = "openai"
 SENT: Final = 2  # copies of a text on its way to a worker: the message and its bytes
@@ -46,7 +46,7 @@ _EVENTS: Final = b"text/event-stream; charset=utf-8"
 Headers = list[tuple[bytes, bytes]]
 
 
-class Left(Exception):
+class ClientDisconnected(Exception):
     """The client has gone before its request was whole."""
 
 
@@ -95,7 +95,7 @@ class TextDoor:
                 if len(body) > len(sent):
                     held.enter_context(self._holding(len(body) - len(sent)))
                 del sent
-            except Left:
+            except ClientDisconnected:
                 return
             except RoostError as error:
                 await answer.refuse(refusal_of(error))
@@ -141,7 +141,7 @@ class TextDoor:
             get_logger().exception("request_broke", request_id=answer.request_id)
             await answer.refuse(Refusal(500, "server_error", "internal", f"internal error; the log has it as {answer.request_id}"))
 
-    def _understood(self, scope: Scope, body: bytes, request_id: str) -> tuple[Question, list[Asked]]:
+    def _understood(self, scope: Scope, body: bytes, request_id: str) -> tuple[Question, list[GatewayRequest]]:
         """Raises InvalidField, of which the log has heard."""
         try:
             question = self._read(read_body(body))
@@ -204,7 +204,7 @@ def _made_by(writing: AnswerInMaking) -> Headers:
     return [(b"x-roost-worker", writing.worker_id.encode("latin-1", "replace")), (b"x-roost-action", writing.action.encode())]
 
 
-def _asked(scope: Scope, question: Question, request_id: str) -> list[Asked]:
+def _asked(scope: Scope, question: Question, request_id: str) -> list[GatewayRequest]:
     """A request for each text of the answer, all with names and seeds of their own."""
     priority = header(scope, b"x-roost-priority")
     if priority:
@@ -218,7 +218,7 @@ def _asked(scope: Scope, question: Question, request_id: str) -> list[Asked]:
         if seed is not None:
             options["seed"] = (seed + copy) % 2**32
         name = f"{request_id}-{index}" if index else request_id
-        asked.append(Asked(PROTOCOL, question.model, question.prompts[prompt], name, options, question.user))
+        asked.append(GatewayRequest(PROTOCOL, question.model, question.prompts[prompt], name, options, question.user))
     return asked
 
 
@@ -233,7 +233,7 @@ async def _body(scope: Scope, receive: Receive, most: int, hold: Callable[[int],
     while True:
         message = await receive()
         if message["type"] == "http.disconnect":
-            raise Left
+            raise ClientDisconnected
         body += message.get("body", b"")
         if len(body) > most:
             raise too_long

@@ -15,9 +15,9 @@ from roost.gateway.openai.authentication import HttpAuthenticator
 from roost.gateway.openai.naming import header, request_id_of
 from roost.gateway.openai.pages import AllowedOrigins
 from roost.gateway.openai.refusals import refusal_of
-from roost.service.access.callers import caller, token_in
-from roost.service.addresses import join
-from roost.service.logs import get_logger
+from roost.service.auth.callers import caller, token_in
+from roost.service.process.addresses import join
+from roost.service.telemetry.logs import get_logger
 
 OPEN_PATHS: Final = frozenset({"/health", "/healthz", "/"})  # probes have no credentials
 TOKEN_POLL_S: Final = 1.0

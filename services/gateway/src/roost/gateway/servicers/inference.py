@@ -13,11 +13,11 @@ from roost.client import Completed, Event, RoostClient, Token
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.errors import InvalidField
 from roost.gateway.codec import Asking, asked_from_wire, event_to_wire
+from roost.gateway.errors import COPIES, passed_on, passing_on
 from roost.gateway.generations import Generations
 from roost.gateway.openai.answering import numbers_of
-from roost.gateway.passing_on import COPIES, passed_on, passing_on
-from roost.service.codec import catalogue_model_to_wire
-from roost.service.tracing import enter_trace
+from roost.service.codec.workers import catalogue_model_to_wire
+from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import inference_pb2, inference_pb2_grpc
 
 PAGE: Final = 1_000

@@ -13,11 +13,11 @@ from grpc import aio
 from roost.client import ModelSnapshot, RoostClient, Token
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.names import nearest_names
-from roost.gateway.generations import Asked, Generations
+from roost.gateway.errors import COPIES, passed_on, passing_on
+from roost.gateway.generations import GatewayRequest, Generations
 from roost.gateway.open_inference.tensors import TextRequest, answer, final, metadata, read_request
-from roost.gateway.passing_on import COPIES, passed_on, passing_on
-from roost.service.access.delegation import authenticated_operator
-from roost.service.tracing import enter_trace
+from roost.service.auth.delegation import authenticated_operator
+from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
 
@@ -141,7 +141,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
             yield final(request)
 
     async def _texts(self, request: wire.ModelInferRequest, asked: TextRequest) -> AsyncGenerator[str, None]:
-        call = Asked(PROTOCOL, request.model_name, asked.prompt, request.id[:128] or uuid.uuid4().hex, asked.options)
+        call = GatewayRequest(PROTOCOL, request.model_name, asked.prompt, request.id[:128] or uuid.uuid4().hex, asked.options)
         with self._generations.held.holding(COPIES * request.ByteSize()):
             async with aclosing(passed_on(self._generations.run(call))) as events:
                 async for event in events:

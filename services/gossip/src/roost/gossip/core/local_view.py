@@ -13,19 +13,18 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from roost.cluster.errors import InvalidField, NoCapacity
-from roost.cluster.worker_entry import WorkerEntry
+from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import Liveness
-from roost.gossip.core.hearing import Hearing, ReadRecord, Told
+from roost.gossip.core.remote_worker import ReadRecord, RemoteReport, RemoteWorker
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.events import ColdChanged, Event, Happening, HotChanged, MemberChanged, Peer
-from roost.gossip.protocol.hot_state import Load
+from roost.gossip.protocol.events import ColdChanged, Event, HotChanged, MemberChanged, MemberTransition, Peer
 from roost.gossip.protocol.messages import Status
-from roost.placement.demand import Rates
-from roost.placement.dispatcher import AGING_S
-from roost.placement.facts import AskedElsewhere, Fact, Forgotten, Judged
-from roost.placement.facts import Told as ToldOf
+from roost.gossip.protocol.state.hot_state import Load
+from roost.placement.config import SchedulerConfig
+from roost.placement.cost.demand import Rates
+from roost.placement.inputs import Fact, Forgotten, Gossiped, LivenessJudged, RemoteDemand
 from roost.placement.plans.registry import DEFAULT_PLANS
-from roost.placement.terms import Terms
+from roost.placement.queueing.dispatcher import AGING_S
 
 # A request has reached its worker this long after its decision; a load written later counts it. Who is wrong by being too early knows no
 # less than the other sidecars; who is too late counts it twice, and still when it has been answered.
@@ -35,9 +34,9 @@ RESERVATION_BOUND_S = 3.0  # a load record that counts the request has come by t
 
 def sidecar_terms(
     decider: str, policy: str, *, beside: str = "", aging_s: float = AGING_S, plans: tuple[str, ...] = DEFAULT_PLANS
-) -> Terms:
+) -> SchedulerConfig:
     """What holds for every sidecar's decider. `beside` which worker it stands."""
-    return Terms(
+    return SchedulerConfig(
         decider,
         policy,
         is_view_shared=True,
@@ -53,7 +52,7 @@ Hear = Callable[[Fact, float], bool]
 """`Decider.hear`, and whatever taps it."""
 
 
-class Spread(Protocol):
+class RecordSource(Protocol):
     """What the gossip node knows of others."""
 
     def peers(self) -> tuple[Peer, ...]: ...
@@ -70,8 +69,8 @@ class _Other:
     """
 
     status: Status
-    hearing: Hearing
-    told: Told | None = None
+    hearing: RemoteWorker
+    told: RemoteReport | None = None
     told_at: float = 0.0
     loading_since: Mapping[str, float] = field(default_factory=dict)
     asked: Rates = ()
@@ -89,7 +88,7 @@ class LocalView:
         self,
         hear: Hear,
         entries: Mapping[str, WorkerEntry],
-        spread: Spread,
+        spread: RecordSource,
         counters: Counters,
         *,
         read: ReadRecord,
@@ -119,14 +118,14 @@ class LocalView:
             case MemberChanged(happening, member):
                 other = self._other(member.name, member.status)
                 other.status = member.status
-                other.is_told_anew = other.is_told_anew or happening in (Happening.JOINED, Happening.RESTARTED)
+                other.is_told_anew = other.is_told_anew or happening in (MemberTransition.JOINED, MemberTransition.RESTARTED)
                 self._changed_lives[member.name] = None
             case _:
                 pass
 
     def _other(self, name: str, status: Status) -> _Other:
         if name not in self._others:
-            self._others[name] = _Other(status, Hearing(name, self._read_record))
+            self._others[name] = _Other(status, RemoteWorker(name, self._read_record))
         return self._others[name]
 
     # --- looking ------------------------------------------------------------------------------------
@@ -164,7 +163,7 @@ class LocalView:
             self._read(name, other, now)
         self._tell_asked(name, other, now)
         if other.told is None:
-            self._hear(Judged(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_GRAVITY)), now)
+            self._hear(LivenessJudged(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_GRAVITY)), now)
             return
         self._show(name, other, other.told, now)
 
@@ -173,7 +172,7 @@ class LocalView:
         asked = () if other.told is None or other.status is Status.DEAD else other.told.asked
         if asked != other.asked:
             other.asked = asked
-            self._hear(AskedElsewhere(name, asked), now)
+            self._hear(RemoteDemand(name, asked), now)
 
     def _read(self, name: str, other: _Other, now: float) -> None:
         other.is_told_anew = False
@@ -190,11 +189,11 @@ class LocalView:
             other.loading_since = {name: since[name] if models.get(name) == status else now for name, status in loading.items()}
         other.told, other.is_shown = told, other.is_shown and _has_same_catalogue(other.told, told)
 
-    def _show(self, name: str, other: _Other, told: Told, now: float) -> None:
+    def _show(self, name: str, other: _Other, told: RemoteReport, now: float) -> None:
         """One member's worker as the decider should know it."""
         liveness = max(_LIVENESS[other.status], told.liveness, key=_GRAVITY)
         if liveness is not Liveness.LIVE and name in self._entries:  # a late record brings nobody back
-            self._hear(Judged(name, liveness), now)
+            self._hear(LivenessJudged(name, liveness), now)
             return
         load, age_s = self._spread.load_of(name, now) or (Load(is_draining=True), now - other.told_at)
         written_at = now - age_s
@@ -205,7 +204,7 @@ class LocalView:
             has_catalogue=not (other.is_shown and name in self._entries),
         )
         try:
-            other.is_shown = self._hear(ToldOf(state, liveness, written_at, written_at - ARRIVAL_S), now)
+            other.is_shown = self._hear(Gossiped(state, liveness, written_at, written_at - ARRIVAL_S), now)
         except NoCapacity:
             self._counters.count("view_full")
             other.is_shown = False
@@ -218,7 +217,7 @@ class LocalView:
         return f"<LocalView {len(self._others)} others, {len(self._changed)} changed>"
 
 
-def _has_same_catalogue(before: Told | None, after: Told | None) -> bool:
+def _has_same_catalogue(before: RemoteReport | None, after: RemoteReport | None) -> bool:
     if before is None or after is None:
         return False
     return before.state.epoch == after.state.epoch and before.state.catalogue is after.state.catalogue

@@ -25,9 +25,9 @@ from roost.gossip.core.records import (
     is_worth_telling,
     records_of,
 )
-from roost.gossip.protocol.cold_state import ColdLimit
 from roost.gossip.protocol.counters import Counters
-from roost.placement.demand import Demand
+from roost.gossip.protocol.state.cold_state import ColdLimit
+from roost.placement.cost.demand import Demand
 
 Changes = Mapping[str, bytes | None]
 Said = tuple[WorkerState, Liveness]
@@ -37,7 +37,7 @@ ASKED_EVERY_S = 2.0  # what is in demand shows over half a minute
 LEAST_ASKED_PER_S = 0.01  # what was asked for once, two half minutes ago
 
 
-class Publishing:
+class Publisher:
     """`publish` hands changes to the node; it raises ColdLimit if they are too many. `write` makes a record's bytes."""
 
     def __init__(self, publish: Callable[[Changes], None], counters: Counters, *, write: Callable[[Record], bytes]) -> None:

@@ -17,15 +17,15 @@ from roost.cluster.worker_state import (
     ENOUGH_SAMPLES,
     CacheCounters,
     CatalogueModel,
-    Failing,
     GpuSource,
     Liveness,
+    ModelFailure,
     ModelStatus,
     ModelTiming,
     WorkerState,
 )
-from roost.gossip.protocol.hot_state import Load
-from roost.placement.failures import strikes
+from roost.gossip.protocol.state.hot_state import Load
+from roost.placement.state.failures import strikes
 
 SIDECAR: Final = "s"
 WORKER: Final = "w"
@@ -82,7 +82,7 @@ class CountersRecord:
 
 
 @value
-class AskedRecord:
+class DemandRecord:
     """Requests a second for one model that clients bring to this sidecar. Raises InvalidField."""
 
     rate_per_s: float
@@ -92,7 +92,7 @@ class AskedRecord:
             raise InvalidField("rate_per_s", f"must be 0-{MAX_RATE_PER_S:g} (got {self.rate_per_s})")
 
 
-Record = SidecarRecord | WorkerRecord | CountersRecord | ModelStatus | ModelTiming | CatalogueModel | Failing | AskedRecord
+Record = SidecarRecord | WorkerRecord | CountersRecord | ModelStatus | ModelTiming | CatalogueModel | ModelFailure | DemandRecord
 """Under MODEL, TIMING, CATALOGUE and FAILING stand what the worker itself reports, by the model's name."""
 
 
@@ -139,7 +139,7 @@ def _foremost(state: WorkerState) -> list[ModelStatus]:
     return sorted(state.models.values(), key=lambda status: (not status.is_ready, status.name))[:MAX_TOLD_MODELS]
 
 
-def _failing(state: WorkerState) -> list[tuple[str, Failing]]:
+def _failing(state: WorkerState) -> list[tuple[str, ModelFailure]]:
     """Of what deciders ask elsewhere for, what failed last: at most as many as are told."""
     last = [(name, each) for name, each in state.failing.items() if strikes(each)][-MAX_TOLD_FAILING:]
     return [(name, replace(each, why=each.why[:MAX_TOLD_WHY])) for name, each in last]
@@ -164,9 +164,9 @@ def is_worth_telling(before: Record, after: Record) -> bool:
             or _has_moved(before.prompt_token_s, after.prompt_token_s)
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
         )
-    if isinstance(before, AskedRecord) and isinstance(after, AskedRecord):
+    if isinstance(before, DemandRecord) and isinstance(after, DemandRecord):
         return not before.rate_per_s / ASKED_STEP <= after.rate_per_s <= before.rate_per_s * ASKED_STEP
-    if isinstance(before, Failing) and isinstance(after, Failing):
+    if isinstance(before, ModelFailure) and isinstance(after, ModelFailure):
         return strikes(before) != strikes(after)
     return True
 
@@ -178,4 +178,4 @@ def _has_moved(before: float, after: float) -> bool:
 def asked_records(rates: Mapping[str, float]) -> dict[str, Record]:
     """What a sidecar is asked for, as far as it is told."""
     most = sorted(rates, key=lambda model: (-rates[model], model))[:MAX_TOLD_ASKED]
-    return {ASKED + model: AskedRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}
+    return {ASKED + model: DemandRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}

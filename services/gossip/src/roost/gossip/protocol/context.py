@@ -9,19 +9,19 @@ from roost.gossip.protocol.config import Config
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import Event
 from roost.gossip.protocol.identity import Identity
-from roost.gossip.protocol.membership import Members
+from roost.gossip.protocol.membership.members import Members
 from roost.gossip.protocol.outbox import Outbox
-from roost.gossip.protocol.rng import Rng
+from roost.gossip.protocol.rng import GossipRng
 from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import Timers
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class NodeContext:
     """Passed down by `Node`, which builds everything once."""
 
     config: Config
-    rng: Rng
+    rng: GossipRng
     identity: Identity
     members: Members
     timers: Timers

@@ -23,7 +23,7 @@ class Peer:
     status: Status
 
 
-class Happening(enum.Enum):
+class MemberTransition(enum.Enum):
     """Why a member's row changed."""
 
     JOINED = "joined"
@@ -38,7 +38,7 @@ class Happening(enum.Enum):
 class MemberChanged:
     """Something happened to another member."""
 
-    happening: Happening
+    happening: MemberTransition
     member: Peer
 
 

@@ -6,7 +6,7 @@ Invariants: (epoch, incarnation) never decreases; a node that is leaving does no
 from __future__ import annotations
 
 from roost.gossip.protocol.config import MAX_EPOCH, Address
-from roost.gossip.protocol.membership import owner_id
+from roost.gossip.protocol.membership.members import owner_id
 from roost.gossip.protocol.messages import Alive, Left, MemberEntry, Status
 
 MAX_INCARNATION = 2**32 - 1

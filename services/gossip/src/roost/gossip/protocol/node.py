@@ -10,14 +10,15 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic
 
-from roost.gossip.protocol.anti_entropy import COLLECT, DOUBT, HOT, STATE, AntiEntropy
 from roost.gossip.protocol.config import Address, Config
-from roost.gossip.protocol.context import Context
+from roost.gossip.protocol.context import NodeContext
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import Datagram, EpochRaised, Event, Peer, StreamRequest
-from roost.gossip.protocol.hot_state import Load, restore
 from roost.gossip.protocol.identity import Identity
-from roost.gossip.protocol.membership import Members
+from roost.gossip.protocol.membership.members import Members
+from roost.gossip.protocol.membership.probing import PROBE
+from roost.gossip.protocol.membership.rumours import Rumours
+from roost.gossip.protocol.membership.swim import GOSSIP, LEAVE, PRUNE, RESEED, Swim
 from roost.gossip.protocol.messages import (
     Ack,
     Alive,
@@ -43,13 +44,12 @@ from roost.gossip.protocol.messages import (
     Want,
 )
 from roost.gossip.protocol.outbox import Outbox
-from roost.gossip.protocol.pace import Pace
-from roost.gossip.protocol.probing import PROBE
 from roost.gossip.protocol.push_pull import JOIN, PUSH_PULL, RECONNECT, PushPulls
-from roost.gossip.protocol.rng import Rng
-from roost.gossip.protocol.rumours import Rumours
+from roost.gossip.protocol.rng import GossipRng
+from roost.gossip.protocol.state.anti_entropy import COLLECT, DOUBT, HOT, STATE, AntiEntropy
+from roost.gossip.protocol.state.hot_state import Load, restore
+from roost.gossip.protocol.state.rate_limit import RateLimiter
 from roost.gossip.protocol.streams import Streams
-from roost.gossip.protocol.swim import GOSSIP, LEAVE, PRUNE, RESEED, Swim
 from roost.gossip.protocol.timers import TimerKey, Timers
 from roost.gossip.protocol.wire import Codec, D, Rejected
 
@@ -59,7 +59,7 @@ REBIRTH_SPREAD = 1_000  # epochs are milliseconds at boot: the clock has caught 
 class Node(Generic[D]):
     """A member of the cluster. `D` is what its codec makes of packets: bytes, or the packets themselves."""
 
-    def __init__(self, config: Config, rng: Rng, *, codec: Codec[D], now: float) -> None:
+    def __init__(self, config: Config, rng: GossipRng, *, codec: Codec[D], now: float) -> None:
         self.config = config
         self._rng = rng
         self._codec = codec
@@ -75,8 +75,8 @@ class Node(Generic[D]):
             room=room, capacity=config.bounds.outbox_frames, frame_size=codec.frame_size, rumours=self.rumours, counters=self.counters
         )
         self._streams = Streams(config.bounds.streams, self.timers, self.counters)
-        context = Context(config, rng, self.identity, self.members, self.timers, self.outbox, self._streams, self.counters, self._emit)
-        self.pace = Pace(config.state, now)
+        context = NodeContext(config, rng, self.identity, self.members, self.timers, self.outbox, self._streams, self.counters, self._emit)
+        self.pace = RateLimiter(config.state, now)
         self.state = AntiEntropy(context, self.pace, self._doubt, now)
         self.swim = Swim(context, self.rumours, self.state, self._be_reborn)
         self._push_pulls = PushPulls(context, self.swim, self.state)

@@ -11,8 +11,8 @@ from collections.abc import Callable, Container
 from roost.cluster.values import value
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.counters import Counters
+from roost.gossip.protocol.membership.rumours import Rumours
 from roost.gossip.protocol.messages import Frame
-from roost.gossip.protocol.rumours import Rumours
 
 
 @value

@@ -9,11 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from roost.gossip.protocol.anti_entropy import AntiEntropy
-from roost.gossip.protocol.cold_exchange import deltas_after, lacking, versions_of
 from roost.gossip.protocol.config import Address
-from roost.gossip.protocol.context import Context
+from roost.gossip.protocol.context import NodeContext
 from roost.gossip.protocol.events import ClusterJoined, SeedsSilent
+from roost.gossip.protocol.membership.swim import RESEED, Swim
 from roost.gossip.protocol.messages import (
     Alive,
     ColdPush,
@@ -26,8 +25,9 @@ from roost.gossip.protocol.messages import (
     Suspect,
 )
 from roost.gossip.protocol.rng import jittered, sample
-from roost.gossip.protocol.streams import Asked, Purpose
-from roost.gossip.protocol.swim import RESEED, Swim
+from roost.gossip.protocol.state.anti_entropy import AntiEntropy
+from roost.gossip.protocol.state.cold_exchange import deltas_after, lacking, versions_of
+from roost.gossip.protocol.streams import PendingExchange, Purpose
 from roost.gossip.protocol.timers import TimerKey
 
 JOIN: TimerKey = ("join", 0)
@@ -50,7 +50,7 @@ def interval_scale(members: int, threshold: int) -> int:
 class PushPulls:
     """Asks for and answers exchanges of whole states."""
 
-    def __init__(self, context: Context, swim: Swim, state: AntiEntropy) -> None:
+    def __init__(self, context: NodeContext, swim: Swim, state: AntiEntropy) -> None:
         self._context = context
         self._parameters = context.config.swim
         self._me = context.identity
@@ -126,7 +126,7 @@ class PushPulls:
         streams = self._context.streams
         request = streams.next_request()
         body = PushPull(request, self._rows(), self._state.records(), versions_of(self._state.cold))
-        streams.ask(Asked(request, purpose, address, body, self._parameters.stream_timeout_s), now)
+        streams.ask(PendingExchange(request, purpose, address, body, self._parameters.stream_timeout_s), now)
 
     # --- being asked, being answered ---
 
@@ -145,7 +145,7 @@ class PushPulls:
         rows = (*self._rows(), *self._grave_of(asked.members, sender))
         return PushPullReply(asked.request, rows, self._state.records(), deltas, wanted)
 
-    def receive_reply(self, asked: Asked, reply: PushPullReply, sender: str, now: float) -> None:
+    def receive_reply(self, asked: PendingExchange, reply: PushPullReply, sender: str, now: float) -> None:
         """Take in the answer; push the cold states the other side wants."""
         if sender == self._me.name:
             return  # a namesake: reported already
@@ -159,7 +159,7 @@ class PushPulls:
             streams = self._context.streams
             request = streams.next_request()
             push: StreamBody = ColdPush(request, deltas)
-            streams.ask(Asked(request, Purpose.COLD_PUSH, asked.address, push, self._parameters.stream_timeout_s), now)
+            streams.ask(PendingExchange(request, Purpose.COLD_PUSH, asked.address, push, self._parameters.stream_timeout_s), now)
         if not self._members.reachable_count:
             return  # it is leaving, or knows nobody who lives: others may, or it may itself in its next life
         if asked.purpose is Purpose.JOIN and self._timers.deadline(JOIN) is not None:

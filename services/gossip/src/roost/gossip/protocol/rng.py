@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 T = TypeVar("T")
 
 
-class Rng(Protocol):
+class GossipRng(Protocol):
     """What `random.Random` offers and the protocol needs."""
 
     def random(self) -> float:
@@ -20,14 +20,14 @@ class Rng(Protocol):
         ...
 
 
-def shuffle(items: MutableSequence[T], rng: Rng) -> None:
+def shuffle(items: MutableSequence[T], rng: GossipRng) -> None:
     """Fisher-Yates in place."""
     for i in range(len(items) - 1, 0, -1):
         j = rng.randrange(i + 1)
         items[i], items[j] = items[j], items[i]
 
 
-def sample(items: Sequence[T], count: int, rng: Rng) -> list[T]:
+def sample(items: Sequence[T], count: int, rng: GossipRng) -> list[T]:
     """At most `count` different positions of `items`, in random order."""
     if count >= len(items):
         chosen = list(items)
@@ -40,6 +40,6 @@ def sample(items: Sequence[T], count: int, rng: Rng) -> list[T]:
     return list(picked.values())
 
 
-def jittered(interval_s: float, rng: Rng, share: float = 0.1) -> float:
+def jittered(interval_s: float, rng: GossipRng, share: float = 0.1) -> float:
     """`interval_s` give or take `share` of it, so that nodes started together do not act together."""
     return interval_s * (1.0 - share + 2.0 * share * rng.random())

@@ -27,7 +27,7 @@ class Purpose(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class PendingExchange:
     """One request."""
 
     request: int
@@ -45,15 +45,15 @@ class Streams:
         self._timers = timers
         self._counters = counters
         self._requests = 0
-        self._unsent: list[Asked] = []
-        self._waiting: dict[int, Asked] = {}
+        self._unsent: list[PendingExchange] = []
+        self._waiting: dict[int, PendingExchange] = {}
 
     def next_request(self) -> int:
         """A number for a new request; it wraps at 32 bits."""
         self._requests = self._requests % 0xFFFF_FFFF + 1
         return self._requests
 
-    def ask(self, asked: Asked, now: float) -> None:
+    def ask(self, asked: PendingExchange, now: float) -> None:
         if len(self._waiting) >= self._capacity:
             self._counters.count("streams_full")
             return
@@ -65,11 +65,11 @@ class Streams:
     def has_unsent(self) -> bool:
         return bool(self._unsent)
 
-    def drain(self) -> list[Asked]:
+    def drain(self) -> list[PendingExchange]:
         unsent, self._unsent = self._unsent, []
         return unsent
 
-    def settle(self, request: int) -> Asked | None:
+    def settle(self, request: int) -> PendingExchange | None:
         """The request that was answered or failed, once; None if nobody waits for it."""
         self._timers.cancel(("stream", request))
         return self._waiting.pop(request, None)

@@ -11,16 +11,16 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import WorkerState
-from roost.gossip.operator import Operator
-from roost.gossip.own_worker import OwnWorker
+from roost.gossip.admin import SidecarAdmin
+from roost.gossip.local_worker import LocalWorker
 from roost.gossip.plane import GossipPlane
-from roost.service.incoming import Incoming
-from roost.service.operating.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
-from roost.service.operating.commands import Command
-from roost.service.operating.serving import Upward, first_report, serve_stream
-from roost.service.report_changes import ReportReader
+from roost.service.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
+from roost.service.admin.commands import Command
+from roost.service.admin.worker_session import Upward, first_report, serve_stream
+from roost.service.codec.report_deltas import ReportReader
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.service.scheduler.codec import watch_interval
-from roost.service.streams import StopSignal, Write, open_writer, stream_tasks
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
 PublishContext = aio.ServicerContext[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]
@@ -35,14 +35,16 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
     `command_timeout_s` holds for commands whose sender sets no deadline.
     """
 
-    def __init__(self, plane: GossipPlane, worker: OwnWorker, operator: Operator, *, command_timeout_s: float, stop: StopSignal) -> None:
+    def __init__(
+        self, plane: GossipPlane, worker: LocalWorker, operator: SidecarAdmin, *, command_timeout_s: float, stop: StopSignal
+    ) -> None:
         self._plane = plane
         self._worker = worker
         self._operator = operator
         self._command_timeout_s = command_timeout_s
         self._stop = stop
 
-    async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.streams`
+    async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.rpc.streams`
         self, request_iterator: AsyncIterable[gossip_pb2.PublishRequest], context: PublishContext
     ) -> None:
         messages = Incoming(request_iterator, partial(_upward, ReportReader()))
@@ -84,7 +86,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
     async def GetMembers(self, request: gossip_pb2.GetMembersRequest, context: Context) -> gossip_pb2.GetMembersResponse:
         return self._operator.members(self._plane.shell.now)
 
-    async def WatchMembers(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.streams`
+    async def WatchMembers(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.rpc.streams`
         self, request: gossip_pb2.WatchMembersRequest, context: WatchContext
     ) -> None:
         interval_s = watch_interval(request.interval_s)

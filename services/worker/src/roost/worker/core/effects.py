@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from roost.cluster.errors import RoostError
 from roost.cluster.values import value
+from roost.worker.core.cache.residency import Close, StartLoad
 from roost.worker.core.jobs import Holder, Job, Preload
-from roost.worker.core.residency import Close, StartLoad
 
-__all__ = ["SAY", "SAY_LOAD", "Close", "Effect", "Grant", "Ready", "Refuse", "Say", "StartLoad"]
+__all__ = ["SAY", "SAY_LOAD", "Close", "Effect", "Grant", "Ready", "Reject", "ReportChange", "StartLoad"]
 
 
 @value
@@ -27,7 +27,7 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Refuse:
+class Reject:
     """What was accepted will never get its model; it has left already."""
 
     holder: Holder
@@ -35,12 +35,12 @@ class Refuse:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class ReportChange:
     """Something that a report tells has changed. `is_load_only`: no more than that a request came for a model that was ready."""
 
     is_load_only: bool
 
 
-SAY, SAY_LOAD = Say(is_load_only=False), Say(is_load_only=True)
+SAY, SAY_LOAD = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
 
-Effect = Grant | StartLoad | Close | Ready | Refuse | Say
+Effect = Grant | StartLoad | Close | Ready | Reject | ReportChange

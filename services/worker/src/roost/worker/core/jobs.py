@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from roost.cluster.worker_state import CacheResult
-from roost.placement.queue import Place
-from roost.worker.core.residency import Lease
+from roost.placement.queueing.priority_queue import QueueHandle
+from roost.worker.core.cache.residency import Lease
 
 
 class Arriving(Protocol):
@@ -45,7 +45,7 @@ class Job:
     cache_result: CacheResult
     lease: Lease
     number: int = 0
-    ticket: Place | None = field(default=None, repr=False)
+    ticket: QueueHandle | None = field(default=None, repr=False)
     granted_at: float | None = None
     may_be_handed_on: bool = False
     is_counted: bool = False

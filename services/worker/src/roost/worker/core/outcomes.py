@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
 
 MAX_DECISION_ID = 128  # characters, as a report may carry them
-UNSURE_S = 30.0  # above the 25 s in which a dead connection is noticed (`roost.service.channels`): what was written before may be lost
+UNSURE_S = 30.0  # above the 25 s in which a dead connection is noticed (`roost.service.rpc.channels`): what was written before may be lost
 
 
 class Outcomes:

@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from roost.cluster.worker_state import (
     CacheCounters,
     CacheResult,
-    Changes,
     DecisionOutcome,
-    Failing,
     GpuSource,
+    ModelFailure,
     ModelStatus,
     ModelTiming,
+    ReportDelta,
     WorkerState,
 )
-from roost.worker.core.life import Life
+from roost.worker.core.epoch import Epoch
 from roost.worker.core.worker_core import WorkerCore
 
 MAX_READERS = 64  # whose last reports are remembered; of those that have gone, nobody says so
@@ -25,7 +25,7 @@ _HIT, _COLD_START, _JOIN = CacheResult.HIT, CacheResult.COLD_START, CacheResult.
 _BUSY_SLOTS, _NVML = GpuSource.BUSY_SLOTS, GpuSource.NVML
 
 
-class Reports:
+class ReportBuilder:
     """State: which life this is, the address by which clients reach this worker, the number of the last report, and for each reader's
     last one what was known by then. `http_address` is that of a server beside this worker, `peer_address` that for other workers, empty if
     it is the same.
@@ -40,7 +40,7 @@ class Reports:
         self._http_address = http_address
         self._peer_address = peer_address
         self._core = core
-        self.life = Life(epoch)
+        self.life = Epoch(epoch)
         self._sequence = 0
         self._statuses_told = self._times_told = _NOTHING  # their versions in the last report
         self._others: dict[int, tuple[int, int]] = {}  # the same, by the last report of each other reader
@@ -48,7 +48,7 @@ class Reports:
         self._counts = CacheCounters()
 
     @property
-    def failing(self) -> Mapping[str, Failing]:
+    def failing(self) -> Mapping[str, ModelFailure]:
         """What fails now, as the next report will say; the same value while that does not change."""
         return self._core.failures.told
 
@@ -116,14 +116,14 @@ class Reports:
             self._changes(follows, models, timings),
         )
 
-    def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> Changes | None:
+    def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:
         if not follows or self._statuses_told == _NOTHING:
             return None
         statuses = self._core.statuses
         changed, measured = statuses.log.since(self._statuses_told), self._core.times.log.since(self._times_told)
         if changed is None or measured is None:
             return None
-        return Changes(follows, changed, measured, models, timings, statuses.pinned_bytes)
+        return ReportDelta(follows, changed, measured, models, timings, statuses.pinned_bytes)
 
     def _counters(self) -> CacheCounters:
         core = self._core

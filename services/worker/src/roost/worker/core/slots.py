@@ -7,7 +7,7 @@ State: the waiting jobs (a priority queue that raises each by one priority per `
 from __future__ import annotations
 
 from roost.cluster.errors import NoCapacity
-from roost.placement.queue import PriorityQueue
+from roost.placement.queueing.priority_queue import PriorityQueue
 from roost.worker.core.jobs import Job
 
 SOONEST_RETRY_S = 0.1

@@ -6,8 +6,8 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import replace
 
-from roost.cluster.change_log import ChangeLog
-from roost.cluster.editions import SMALL, edited
+from roost.cluster.tracking.change_log import ChangeLog
+from roost.cluster.tracking.table_versions import SMALL, edited
 from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # what one report carries; the least recently measured ones go first

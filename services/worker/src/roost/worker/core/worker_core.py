@@ -18,18 +18,18 @@ from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import HandedOver, ModelLoadFailed, NoCapacity, RoostError, WorkerDraining
-from roost.cluster.leaving import BY_ITS_OWN_ORDER, Leaving
+from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome
-from roost.worker.core.effects import SAY, SAY_LOAD, Effect, Grant, Ready, Refuse
-from roost.worker.core.eviction import EVICTIONS
+from roost.worker.core.cache.eviction import EVICTIONS
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage
+from roost.worker.core.cache.statuses import Statuses
+from roost.worker.core.effects import SAY, SAY_LOAD, Effect, Grant, Ready, Reject
 from roost.worker.core.expectations import Expectations
-from roost.worker.core.failures import Failures
+from roost.worker.core.failures import ModelFailures
 from roost.worker.core.jobs import Arriving, Holder, Job, Preload
-from roost.worker.core.model_cache import ModelCache
 from roost.worker.core.outcomes import MAX_DECISION_ID, Outcomes
-from roost.worker.core.residency import CacheEffect, Close, Lease, RefuseLeases, Residency, Stage
 from roost.worker.core.slots import Slots
-from roost.worker.core.statuses import Statuses
 from roost.worker.core.timings import LearnedTimes
 
 MAX_PRELOADS = 1_024  # orders that wait at once: more than the distinct models that may wait for memory, several for each
@@ -38,7 +38,7 @@ PRELOADS_RETRY_S = 1.0
 _HIT, _JOIN, _REFUSED = CacheResult.HIT, CacheResult.JOIN, CacheResult.REFUSED
 
 
-class HandOver(enum.Enum):
+class MigrationReason(enum.Enum):
     """Why generations are to go on on other workers."""
 
     DRAIN = "drain"  # this one drains, and their time here is over
@@ -69,7 +69,7 @@ class WorkerCore:
         self.evictions = 0
         self.times = LearnedTimes()
         self.outcomes = Outcomes()
-        self.failures = Failures()
+        self.failures = ModelFailures()
         self.slots = Slots(capacity.slots, queue_capacity=capacity.queue_capacity, aging_s=capacity.aging_s)
         self.expected = Expectations(catalogue, self.times, unmeasured_load_s)
         victims = EVICTIONS[capacity.eviction](self.expected.load_s, capacity.memory_bytes)
@@ -168,8 +168,8 @@ class WorkerCore:
 
     # --- orders -----------------------------------------------------------------------------------
 
-    def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Leaving = BY_ITS_OWN_ORDER) -> Preload:
-        """Has a model loaded with no request for it; `Ready` or `Refuse` follows, unless the order leaves before.
+    def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> Preload:
+        """Has a model loaded with no request for it; `Ready` or `Reject` follows, unless the order leaves before.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge; NoCapacity, also if more would have to leave than `leaving` allows.
         """
@@ -241,11 +241,11 @@ class WorkerCore:
         finally:
             self._handing_over -= Counter((name,))
 
-    def hands_over(self, name: str, now: float) -> HandOver | None:
+    def hands_over(self, name: str, now: float) -> MigrationReason | None:
         """Why a request for that model is to go on on another worker, if it can; None: it may end here."""
         if now >= self._hands_over_at:
-            return HandOver.DRAIN
-        return HandOver.ROOM if self._handing_over and self.catalogue.get(name).name in self._handing_over else None
+            return MigrationReason.DRAIN
+        return MigrationReason.ROOM if self._handing_over and self.catalogue.get(name).name in self._handing_over else None
 
     # --- what became of loads -----------------------------------------------------------------------
 
@@ -334,7 +334,7 @@ class WorkerCore:
 
     def _take(self, effects: tuple[CacheEffect, ...]) -> None:
         for effect in effects:
-            if isinstance(effect, RefuseLeases):
+            if isinstance(effect, RejectLeases):
                 for holder in sorted((self._holders.pop(lease) for lease in effect.leases), key=_number):
                     self._refuse(holder, effect.error)
                 continue
@@ -357,7 +357,7 @@ class WorkerCore:
             self.slots.leave(holder)
         else:
             self._preloads.remove(holder)
-        self._effects.append(Refuse(holder, error))
+        self._effects.append(Reject(holder, error))
 
     def _go_on(self, now: float) -> None:
         """After whatever may have made models ready, or slots free."""

@@ -14,7 +14,7 @@ from typing import Final, Protocol, runtime_checkable
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
-from roost.worker.engines.pieces import Pieces
+from roost.worker.engines.byte_chunks import Pieces
 
 READING_S: Final = 0.5  # how far apart it is told that the prompt is still being read
 NO_CHAT_TEMPLATE: Final = (
@@ -73,7 +73,7 @@ class Sampling:
 
 
 @dataclass(slots=True)
-class LeftState:
+class KvCache:
     """All that an engine knows of a generation, as it leaves it: bytes that only an engine of the same fingerprint can read."""
 
     fingerprint: str
@@ -103,11 +103,11 @@ class Resume:
     text: str = ""
     fingerprint: str = ""
     policy: ResumePolicy = ResumePolicy.FAST
-    state: LeftState | None = None
+    state: KvCache | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class PrefillProgress:
     """So many of so many tokens have been read; told now and then before PromptRead where reading takes long."""
 
     read: int
@@ -125,12 +125,12 @@ class Stalled:
 
 
 @dataclass(frozen=True, slots=True)
-class PromptRead:
+class PrefillDone:
     """The prompt has this many tokens, and it and all that is resumed from has been read.
 
     `approximate_because` says why what follows may differ from what the undisturbed generation would have told; empty: it does not.
     `used_state`: it goes on from `Resume.state`, and next to nothing was read. `leave`, of an engine that can give a state away, has the
-    generation end with `Left` in place of `Finished`, after the tokens that were made already and with a state of at most so many bytes; it
+    generation end with `Exported` in place of `Finished`, after the tokens that were made already and with a state of at most so many bytes; it
     returns at once. `can_continue` is false if another worker could only rerun the request, which may fail.
     """
 
@@ -169,13 +169,13 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class Exported:
     """Last event of a generation that was told to leave. `state` None: it could not be taken out, or would be too large."""
 
-    state: LeftState | None
+    state: KvCache | None
 
 
-GenerationEvent = Reading | Stalled | PromptRead | GeneratedToken | Finished | Left
+GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | Finished | Exported
 
 
 class LoadedModel(Protocol):

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, OPENAI, SIMULATED
 from roost.worker.engines.interface import Engine
-from roost.worker.engines.llama_server import LlamaServerEngine
-from roost.worker.engines.llamacpp import LlamaCppEngine
-from roost.worker.engines.model_process import DEFAULT_PATIENCE_S
-from roost.worker.engines.openai import OpenAIEngine
+from roost.worker.engines.llama_server.engine import LlamaServerEngine
+from roost.worker.engines.llamacpp.engine import LlamaCppEngine
+from roost.worker.engines.openai.engine import OpenAIEngine
+from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S
 from roost.worker.engines.simulated import SimulatedEngine
-from roost.worker.model_store import ModelStore
+from roost.worker.store.model_store import ModelStore
 
 
 def build_engines(

@@ -20,7 +20,7 @@ SAMPLED_TOKENS: Final = 4  # replayed before the rest is foretold: the first one
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class TokenReplay:
     """What is read after the prompt: ids, or else text. One by one if that takes `exactly_within_s` at most.
 
     `approximate_because` is why the continuation is approximate in any case; empty: it is exact if the ids are read one by one.
@@ -32,10 +32,10 @@ class Replay:
     approximate_because: str = ""
 
 
-NOTHING: Final = Replay()
+NOTHING: Final = TokenReplay()
 
 
-def replay_of(resume: Resume | None, fingerprint: str) -> Replay:
+def replay_of(resume: Resume | None, fingerprint: str) -> TokenReplay:
     """How an engine of this fingerprint resumes. Raises InvalidField where what was told cannot be read here."""
     if resume is None or resume.first_index == 0:
         return NOTHING
@@ -43,14 +43,14 @@ def replay_of(resume: Resume | None, fingerprint: str) -> Replay:
     knows_ids = WEIGHTS not in differs
     if not resume.ids or (resume.text and not knows_ids):
         why = _begun_elsewhere(resume, fingerprint, differs) if differs else "what was told is known by its text only"
-        return Replay(text=resume.text, exactly_within_s=0.0, approximate_because=why)
+        return TokenReplay(text=resume.text, exactly_within_s=0.0, approximate_because=why)
     if not knows_ids:
         raise InvalidField("generated.text", "is needed beside generated.ids, which are of other weights than this worker has")
     if differs:
         why = _begun_elsewhere(resume, fingerprint, differs)
-        return Replay(ids=resume.ids, exactly_within_s=0.0, approximate_because=why)
+        return TokenReplay(ids=resume.ids, exactly_within_s=0.0, approximate_because=why)
     within_s = math.inf if resume.policy is ResumePolicy.EXACT else FAST_REPLAY_S
-    return Replay(ids=resume.ids, exactly_within_s=within_s)
+    return TokenReplay(ids=resume.ids, exactly_within_s=within_s)
 
 
 def _begun_elsewhere(resume: Resume, fingerprint: str, differs: Sequence[str]) -> str:
@@ -66,7 +66,7 @@ def too_long(tokens: int, seconds: float) -> str:
     return f"reading {tokens} generated tokens again one by one would take about {seconds:.1f} s; resume_policy EXACT does"
 
 
-class ReadingPlan:
+class PrefillPlan:
     """The pieces in which a prompt and what was generated after it are read.
 
     State: how far it is, and since when it replays. Invariants: no piece is longer than `batch_tokens`; the prompt's pieces are those
@@ -74,7 +74,7 @@ class ReadingPlan:
     read: a state that came along has them, all of the prompt's or none.
     """
 
-    def __init__(self, prompt: Sequence[int], replay: Replay, *, batch_tokens: int, known: int = 0) -> None:
+    def __init__(self, prompt: Sequence[int], replay: TokenReplay, *, batch_tokens: int, known: int = 0) -> None:
         self._prompt = prompt
         self._replay = replay
         self._batch_tokens = batch_tokens

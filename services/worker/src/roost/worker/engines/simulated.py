@@ -11,21 +11,21 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
-from roost.worker.core.published import SimulatedSpeed, estimated_tokens, speed_of
+from roost.worker.core.published_speeds import SimulatedSpeed, estimated_tokens, speed_of
+from roost.worker.engines.cancel_scope import CancelScope, ScopeCancelled
 from roost.worker.engines.interface import (
+    Exported,
     Finished,
     FinishReason,
     GeneratedToken,
     GenerationEvent,
-    Left,
-    LeftState,
-    PromptRead,
+    KvCache,
+    PrefillDone,
     Resume,
     Sampling,
 )
-from roost.worker.engines.lifeline import Lifeline, LifelineCut
-from roost.worker.engines.replay import Replay, replay_of, too_long
-from roost.worker.engines.text import Telling
+from roost.worker.engines.replay import TokenReplay, replay_of, too_long
+from roost.worker.engines.text import TokenEmitter
 
 MARK: Final = "[simulated]"
 MARK_ID: Final = 0
@@ -83,7 +83,7 @@ class _Pace:
     Sleeping each step's length instead would add up how late every sleep ends, some percent of a generation.
     """
 
-    def __init__(self, model: str, lifeline: Lifeline) -> None:
+    def __init__(self, model: str, lifeline: CancelScope) -> None:
         self._model = model
         self._lifeline = lifeline
         self._now = asyncio.get_running_loop().time
@@ -95,7 +95,7 @@ class _Pace:
         rest_s = max(0.0, self._due_at - self._now())
         try:
             await self._lifeline.wait(asyncio.sleep(rest_s), rest_s + _MARGIN_S)
-        except LifelineCut:
+        except ScopeCancelled:
             raise EngineFailed(self._model, "it was unloaded") from None
 
 
@@ -106,7 +106,7 @@ class SimulatedModel:
         self._spec = spec
         self._speed = speed
         self._seed = int(spec.options.get("seed", 0))
-        self._lifeline = Lifeline()
+        self._lifeline = CancelScope()
         self._running = 0
 
     @property
@@ -133,7 +133,7 @@ class SimulatedModel:
         prompt_tokens = self._checked_length(prompt)
         replay = replay_of(resume, self.fingerprint)
         text = SimulatedText(self._spec.name, self._seed, prompt + replay.text, sampling)
-        telling = Telling(sampling.stop)
+        telling = TokenEmitter(sampling.stop)
         if resume is not None:
             _recall(text, replay, telling)
         self._running += 1
@@ -143,11 +143,11 @@ class SimulatedModel:
         leaving: list[int] = []
         try:
             because = await self._read(prompt_tokens, replay, pace, has_state=has_state)
-            yield PromptRead(prompt_tokens, because, has_state, leaving.append)
+            yield PrefillDone(prompt_tokens, because, has_state, leaving.append)
             most = min(sampling.max_tokens, self._spec.context_tokens - prompt_tokens)
             for _ in range(0 if resume is None else resume.first_index, 0 if telling.is_stopped else most):
                 if leaving:
-                    yield Left(LeftState(self.fingerprint, (_STATE,)))
+                    yield Exported(KvCache(self.fingerprint, (_STATE,)))
                     return
                 await pace.spend(self._speed.decode_s(self._running))
                 for token in telling.push(text.next_token()):
@@ -160,7 +160,7 @@ class SimulatedModel:
         finally:
             self._running -= 1
 
-    async def _read(self, prompt_tokens: int, replay: Replay, pace: _Pace, *, has_state: bool) -> str:
+    async def _read(self, prompt_tokens: int, replay: TokenReplay, pace: _Pace, *, has_state: bool) -> str:
         """Takes the time of reading the prompt and what was told, or of copying what another worker knows of them.
 
         Returns why what follows is approximate, empty where it is exact.
@@ -203,7 +203,7 @@ class SimulatedModel:
         return f"<SimulatedModel {self._spec.name}, {self._running}/{self.max_parallel} running{'' if self.is_open else ', closed'}>"
 
 
-def _recall(text: SimulatedText, replay: Replay, telling: Telling) -> None:
+def _recall(text: SimulatedText, replay: TokenReplay, telling: TokenEmitter) -> None:
     """Brings text and stop filter to where they were when the last token was told. Raises InvalidField for an id that is no token's."""
     if replay.text:
         telling.was_told(GeneratedToken(-1, replay.text))

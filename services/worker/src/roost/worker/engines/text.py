@@ -60,7 +60,7 @@ class StopFilter:
         return kept
 
 
-class Telling:
+class TokenEmitter:
     """Tokens on their way out, of a generation that may have been told in part.
 
     State: a StopFilter and how many tokens that were told already may still come out of it, which they must not. What was told before

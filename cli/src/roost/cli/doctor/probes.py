@@ -1,0 +1,170 @@
+"""Asks everybody who can be asked: deciders for their views, workers whether they answer, sidecars for their keys; and reads files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+import grpc
+from cryptography import x509
+
+from roost.cli.connection import Connection
+from roost.cli.doctor.config_files import check_gateways, check_servers
+from roost.cli.doctor.findings import Finding, Weight, of_disagreement, of_engines, of_keys, of_promised_memory, of_state
+from roost.cli.doctor.monitoring import LOGIN, of_grafana, of_prometheus
+from roost.client.results import ClusterState, WorkerSnapshot
+from roost.client.transport.targets import parse_deciders, parse_target
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.worker_state import Liveness
+from roost.service.catalogue_file import read_catalogue
+from roost.service.health_call import check_health
+from roost.service.process.memory_limit import machine_memory_bytes
+from roost.service.process.startup import CannotStart
+from roost.service.rpc.channels import open_channel
+from roost.service.tls import TlsFiles
+from roost.v1 import worker_pb2
+from roost.v1.worker_pb2_grpc import WorkerStub
+
+SOON: Final = timedelta(days=14)  # a certificate that ends within it wants replacing
+AT_ONCE: Final = 32  # workers that are called at the same time
+LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
+
+
+async def examined(
+    connection: Connection, catalogue: Path | None, *, prometheus: str, grafana: str, timeout_s: float, gateways: Sequence[str] = ()
+) -> AsyncGenerator[Finding]:
+    """Every finding, as it is made. `prometheus` and `grafana` are the URLs of those that watch the cluster, empty for none.
+
+    `gateways` are gRPC addresses: the cluster does not know its gateways.
+    """
+    for finding in (*_of_certificates(connection.tls), *_of_catalogue(catalogue)):
+        yield finding
+    views: dict[str, ClusterState] = {}
+    for target in connection.targets:
+        try:
+            async with Connection([target], connection.tls).client(timeout_s=timeout_s) as client:
+                views[target] = await client.state()
+        except InvalidField:  # nobody could be asked by it
+            raise
+        except RoostError as error:
+            yield Finding(Weight.BROKEN, f"{target}: {error}", "see that it runs, and that this address is its gRPC port")
+    for finding in await _of_config_files(connection, views, gateways, timeout_s):
+        yield finding
+    if not views:
+        return
+    fullest = max(views.values(), key=lambda view: view.active_workers)
+    overcommitted = of_promised_memory(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes())
+    for finding in (*of_state(fullest, time.time()), *of_disagreement(views), *overcommitted):
+        yield finding
+    live = sum(worker.liveness is Liveness.LIVE for worker in fullest.workers)
+    called = await of_calls(fullest.workers, connection.tls, timeout_s)
+    scraped = await asyncio.to_thread(of_prometheus, prometheus, live, timeout_s)
+    shown = await asyncio.to_thread(of_grafana, grafana, live, timeout_s, os.environ.get(LOGIN, ""))
+    for finding in chain(called, scraped, shown, of_engines(await fingerprints_of(fullest.workers, connection.tls, timeout_s))):
+        yield finding
+    async for finding in _of_keys(connection, timeout_s):
+        yield finding
+
+
+async def _of_config_files(
+    connection: Connection, views: Mapping[str, ClusterState], gateways: Sequence[str], timeout_s: float
+) -> list[Finding]:
+    """Check the schedulers, even those that rejected our token, their live workers, and the gateways."""
+    schedulers = [str(target) for target in parse_deciders(connection.targets).order()]
+    workers = [worker.state.address for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
+    servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
+    addresses = [str(parse_target(gateway, "gateway")) for gateway in gateways]
+    return [*await check_servers(servers, connection.tls, timeout_s), *await check_gateways(addresses, connection.tls, timeout_s)]
+
+
+async def of_calls(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
+    """Whether each live worker can be called from here, as clients do."""
+    room = asyncio.Semaphore(AT_ONCE)
+
+    async def call(worker: WorkerSnapshot) -> Finding | None:
+        name, address = worker.state.node_id, worker.state.address
+        async with room:
+            health = await asyncio.to_thread(check_health, address, tls=tls, deadline_s=timeout_s)
+        if health.is_serving or (health.status == "NOT_SERVING" and worker.state.is_draining):
+            return None
+        do = "clients call workers themselves: start it with --advertise HOST:PORT as they reach it, or let them call a gateway"
+        return Finding(Weight.BROKEN, f"{name} cannot be called from here at {address}: {health.status}", do)
+
+    live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
+    return [finding for finding in await asyncio.gather(*map(call, live)) if finding is not None]
+
+
+async def fingerprints_of(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> dict[str, Mapping[str, str]]:
+    """Of each live worker that has a model ready which another one has, too, what it says of its models. Nothing of one that is silent."""
+    live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
+    holders = Counter(model for worker in live for model in worker.state.ready_models)
+    room = asyncio.Semaphore(AT_ONCE)
+
+    async def ask(worker: WorkerSnapshot) -> tuple[str, Mapping[str, str]]:
+        told = worker_pb2.GetStateResponse()
+        async with room, open_channel(worker.state.address, tls=tls, has_retries=False) as channel:
+            with suppress(grpc.aio.AioRpcError):
+                told = await WorkerStub(channel).GetState(worker_pb2.GetStateRequest(), timeout=timeout_s)
+        return worker.state.node_id, told.fingerprints
+
+    return dict(await asyncio.gather(*(ask(worker) for worker in live if any(holders[name] > 1 for name in worker.state.ready_models))))
+
+
+async def _of_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[Finding]:
+    """Whether all sidecars seal with one key; nothing where there are none."""
+    in_use: dict[str, str] = {}
+    try:
+        async with connection.sidecars(timeout_s=timeout_s) as client:
+            members = [member for member in (await client.members()).members if member.grpc_address]
+        for member in members:
+            async with Connection([member.grpc_address], connection.tls).sidecars(timeout_s=timeout_s) as client:
+                in_use[member.node_id] = next((key.key_id for key in await client.keys() if key.is_in_use), "none")
+    except RoostError:  # no sidecar, one that has gone, or one that shows keys to operators only
+        return
+    for finding in of_keys(in_use):
+        yield finding
+
+
+def _of_certificates(tls: TlsFiles | None) -> Iterator[Finding]:
+    for path in () if tls is None else (tls.authority, tls.certificate):
+        if path is None:
+            continue
+        try:
+            ends = min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
+        except (OSError, ValueError) as error:
+            yield Finding(Weight.BROKEN, f"{path} cannot be read as a certificate: {error}", "name a PEM file")
+            continue
+        left = ends - datetime.now(UTC)
+        if left < SOON:
+            when = "has ended" if left < timedelta() else f"ends in {left.days} days"
+            weight = Weight.BROKEN if left < timedelta() else Weight.WARNING
+            yield Finding(
+                weight, f"{path} {when} ({ends:%Y-%m-%d})", "`roost certs add` makes a new one; servers take it over without a restart"
+            )
+
+
+def _of_catalogue(path: Path | None) -> Iterator[Finding]:
+    """Whether it can be read, and the files that it names are there."""
+    if path is None:
+        return
+    try:
+        catalogue = read_catalogue(path, "--models")
+    except (CannotStart, RoostError) as error:
+        yield Finding(Weight.BROKEN, f"{path}: {error}", "mend the line that it names")
+        return
+    for spec in catalogue:
+        kind, _, where = spec.source.partition(":")
+        file = Path(where).expanduser()
+        if kind == "path" and file.is_absolute() and not file.exists():
+            yield Finding(
+                Weight.BROKEN, f"{path}: {spec.name} is to be read from {file}, which is not there", "bring the file, or name another"
+            )

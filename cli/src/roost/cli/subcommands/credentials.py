@@ -1,0 +1,97 @@
+"""`roost certs` and `roost token`: who may do what in a cluster that asks."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from roost.cli.certificates import AUTHORITY, SECRET, Holder, make_authority, sign
+from roost.cli.options import OPERATE, examples
+from roost.cli.runner import print_secret, run, say
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_worker_name
+from roost.service.auth.roles import Role
+from roost.service.auth.tokens import line_for, new_token
+from roost.service.files import open_file, write_file
+
+HERE: Final = ("localhost", "127.0.0.1", "::1")
+CALLED: Final = (Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.GATEWAY)
+OPERATOR: Final = "operator"
+TOKENS: Final = "tokens"  # the file of hashes for --tokens
+FIRST: Final = (Holder(Role.OPERATOR, OPERATOR), Holder(Role.CLIENT, "client"))
+LONGEST_DAYS: Final = 825  # what others' TLS libraries take
+
+Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the authority and what it signs are kept.", show_default=False)]
+TrustDomain = Annotated[str, typer.Option("--trust-domain", metavar="NAME", help="As the processes say it.")]
+Hosts = Annotated[
+    list[str] | None,
+    typer.Option("--host", metavar="HOST", help="A name or address by which others call it; repeat it for several.", show_default=False),
+]
+Days = Annotated[int, typer.Option("--days", min=1, max=LONGEST_DAYS, metavar="N", help="How long it is good for.")]
+RoleName = Annotated[Role, typer.Argument(metavar="ROLE", help=f"One of {', '.join(role.value for role in Role)}.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Whose it is; for a worker its --node-id.", show_default=False)]
+
+
+def register(app: typer.Typer) -> None:
+    certs = typer.Typer(no_args_is_help=True, help="Make an authority for a cluster, and certificates that say who their holders are.")
+    certs.command(name="init", epilog=examples("roost certs init certs --host gpu-1"))(init)
+    certs.command(name="add", epilog=examples("roost certs add certs worker worker-1 --host gpu-1"))(add)
+    app.add_typer(certs, name="certs", rich_help_panel=OPERATE)
+    app.command(rich_help_panel=OPERATE, epilog=examples("roost token operator ada --file tokens > ada.token"))(token)
+
+
+def init(folder: Folder, *, trust_domain: TrustDomain = "roost", host: Hosts = None, days: Days = 90) -> None:
+    """Make an authority, certificates for a coordinator, an operator and a client, and a token for the operator's browser."""
+
+    async def main() -> None:
+        coordinator = Holder(Role.COORDINATOR, "coordinator", (*HERE, *(host or ())))
+        make_authority(folder, trust_domain)
+        for holder in (coordinator, *FIRST):
+            sign(folder, trust_domain, holder, days=days)
+        secret = new_token()
+        write_file(folder / TOKENS, f"{line_for(secret, Role.OPERATOR, OPERATOR)}\n", SECRET)
+        write_file(folder / f"{OPERATOR}.token", f"{secret}\n", SECRET)
+        say(f"The console asks for {folder / OPERATOR}.token: start coordinators, sidecars and gateways with --tokens {folder / TOKENS}")
+        say(f"Keep {folder / AUTHORITY}.key: whoever has it can be anybody in {trust_domain}.")
+        say("Each worker needs a certificate of its own: roost certs add --help")
+        print(folder / f"{AUTHORITY}.pem")
+
+    run(main)
+
+
+def add(folder: Folder, role: RoleName, name: Name, *, trust_domain: TrustDomain = "roost", host: Hosts = None, days: Days = 90) -> None:
+    """Sign a certificate, or renew one: processes that use it read the new one without a restart."""
+
+    async def main() -> None:
+        hosts = (*HERE, *(host or ())) if role in CALLED else tuple(host or ())
+        print(sign(folder, trust_domain, Holder(role, name, hosts), days=days))
+
+    run(main)
+
+
+def token(
+    role: RoleName,
+    name: Name,
+    *,
+    file: Annotated[Path, typer.Option("--file", metavar="FILE", help="The servers' --tokens, which gets its hash.", show_default=False)],
+    tenant: Annotated[str, typer.Option("--tenant", metavar="TENANT", help="Whose requests it makes; see --tenants.")] = "",
+) -> None:
+    """Print a new token, once; the file of the servers gets a hash by which they know it, within a second."""
+
+    async def main() -> None:
+        if not name.isprintable() or len(name.split()) != 1 or "#" in name:
+            raise InvalidField("name", f"must be one word without # (got {name[:80]!r})")
+        if tenant:
+            check_worker_name(tenant, "tenant")
+        secret = new_token()
+        try:
+            with os.fdopen(open_file(file, os.O_WRONLY | os.O_APPEND, SECRET), "a", encoding="utf-8") as known:
+                known.write(f"{line_for(secret, role, name, tenant)}\n")
+        except OSError as error:
+            raise InvalidField("file", f"{file} cannot be written: {error.strerror}") from error
+        print_secret(secret)
+
+    run(main)

@@ -1,0 +1,82 @@
+"""`roost doctor`: what is wrong, and what to do about it."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.text import Text
+
+from roost.cli.connection import Connection, calls_cluster
+from roost.cli.doctor.config_files import check_local_files
+from roost.cli.doctor.findings import Weight
+from roost.cli.doctor.probes import examined
+from roost.cli.exits import ExitCode
+from roost.cli.options import OPERATE, AsJson, Timeout, examples
+from roost.cli.output.tables import console_for_stdout
+from roost.cli.runner import print_json, run
+
+_STYLE = {Weight.BROKEN: "red", Weight.WARNING: "yellow"}
+
+
+def register(app: typer.Typer) -> None:
+    app.command(
+        rich_help_panel=OPERATE,
+        epilog=examples(
+            "roost doctor",
+            "roost doctor --models models.toml",
+            "roost doctor --prometheus http://127.0.0.1:9090 --grafana http://127.0.0.1:3000",
+            "roost doctor -c 10.0.0.5:9000 -c 10.0.0.6:7846 --json",
+        ),
+    )(doctor)
+
+
+@calls_cluster
+def doctor(
+    *,
+    connection: Connection,
+    models: Annotated[
+        Path | None, typer.Option("--models", metavar="FILE", help="A catalogue to look at as well.", show_default=False)
+    ] = None,
+    tokens: Annotated[Path | None, typer.Option("--tokens", metavar="FILE", help="A tokens file to check.", show_default=False)] = None,
+    tenants: Annotated[Path | None, typer.Option("--tenants", metavar="FILE", help="A tenants file to check.", show_default=False)] = None,
+    gateway: Annotated[
+        list[str] | None,
+        typer.Option("--gateway", metavar="HOST:PORT", help="gRPC address of a gateway to check; repeatable.", show_default=False),
+    ] = None,
+    prometheus: Annotated[
+        str, typer.Option("--prometheus", metavar="URL", help="A Prometheus that should know this cluster.", show_default=False)
+    ] = "",
+    grafana: Annotated[
+        str, typer.Option("--grafana", metavar="URL", help="A Grafana whose boards should show this cluster.", show_default=False)
+    ] = "",
+    timeout: Timeout = 3.0,
+    as_json: AsJson = False,
+) -> None:
+    """Look for what is wrong with a cluster, from where you are, and say what to do about it. Ends with 1 if something is broken.
+
+    Asks every decider that is named, calls every worker as clients do, and looks at clocks, addresses, memory, models, certificates, keys.
+    Reports servers whose tokens or tenants file is broken.
+    A Prometheus tells whether it hears of all workers, whether versions differ, and what fires; a Grafana, whether its boards do.
+    One that wants a login is shown the service account's token in GRAFANA_SERVICE_ACCOUNT_TOKEN.
+    """
+
+    async def main() -> ExitCode:
+        findings = list(check_local_files(tokens=tokens, tenants=tenants))
+        checks = examined(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout, gateways=gateway or ())
+        async with aclosing(checks) as found:
+            findings += [finding async for finding in found]
+        findings.sort(key=lambda finding: finding.weight is not Weight.BROKEN)
+        if as_json:
+            print_json({"findings": [{"weight": each.weight.value, "what": each.what, "do": each.do} for each in findings]})
+        else:
+            console = console_for_stdout()
+            for weight, what, do in findings:
+                console.print(Text.assemble((weight.value, _STYLE[weight]), ": ", what, ("\n  → ", "dim"), do), soft_wrap=True)
+            if not findings:
+                console.print("nothing is wrong that can be seen from here")
+        return ExitCode.FAILED if any(each.weight is Weight.BROKEN for each in findings) else ExitCode.OK
+
+    run(main, as_json=as_json)

@@ -1,0 +1,93 @@
+"""`roost restart`: workers start anew, one after the other, and nobody's request ends by it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Annotated
+
+import typer
+
+from roost.cli import completion
+from roost.cli.connection import Connection, calls_cluster
+from roost.cli.exits import ExitCode
+from roost.cli.options import OPERATE, AsJson, examples, not_negative, positive
+from roost.cli.runner import print_json, run, say
+from roost.client.client import RoostClient
+from roost.client.errors import CallTimedOut, ClusterUnreachable
+from roost.client.results import ClusterState, WorkerSnapshot
+from roost.cluster.errors import UnknownWorker
+from roost.cluster.worker_state import Liveness
+
+POLL_S = 0.2
+
+
+def register(app: typer.Typer) -> None:
+    app.command(rich_help_panel=OPERATE, epilog=examples("roost restart --rolling", "roost restart worker-2 --grace 5"))(restart)
+
+
+@calls_cluster
+def restart(
+    workers: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[WORKER...]", help="Names of workers (see `roost state`).", show_default=False, autocompletion=completion.workers
+        ),
+    ] = None,
+    *,
+    connection: Connection,
+    rolling: Annotated[bool, typer.Option("--rolling", metavar="", help="All workers.")] = False,
+    grace: Annotated[
+        float,
+        typer.Option(
+            "--grace",
+            metavar="S",
+            callback=not_negative,
+            help="Seconds for what runs on one; then other workers go on with it from its last token.",
+        ),
+    ] = 30.0,
+    timeout: Annotated[
+        float,
+        typer.Option("--timeout", metavar="S", callback=positive, help="Seconds until each must be back; the rest is left alone then."),
+    ] = 120.0,
+    as_json: AsJson = False,
+) -> None:
+    """Let workers end what they have, or hand it over, and start anew: one after the other, each when the last one is back."""
+    if bool(workers) == rolling:
+        raise typer.BadParameter("name the workers, or say --rolling for all")
+
+    async def main() -> ExitCode:
+        async with connection.client() as client:
+            state = await client.state()
+            names = workers or [worker.state.node_id for worker in state.workers if worker.liveness is Liveness.LIVE]
+            took = {}
+            for name in names:
+                took[name] = await restart_one(client, name, grace_s=grace, timeout_s=timeout)
+                (say if as_json else print)(f"{name} is back after {took[name]:.1f} s")
+        if as_json:
+            print_json({"restarted": [{"worker_id": name, "elapsed_s": seconds} for name, seconds in took.items()]})
+        return ExitCode.OK
+
+    run(main, as_json=as_json)
+
+
+async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float) -> float:
+    """The seconds until it took requests again. Raises UnknownWorker, WorkerUnreachable, CallTimedOut."""
+    started = time.monotonic()
+    before = _worker(await client.state(), name)
+    if before is None:
+        raise UnknownWorker(name)
+    await client.drain_worker(name, grace_s=grace_s, restart=True)
+    while time.monotonic() - started < timeout_s:
+        await asyncio.sleep(POLL_S)
+        try:
+            now = _worker(await client.state(), name)
+        except ClusterUnreachable:  # whoever decides may be restarted, too
+            continue
+        if now is not None and now.liveness is Liveness.LIVE and now.state.epoch != before.state.epoch:
+            return time.monotonic() - started
+    raise CallTimedOut(f"the restart of {name}", timeout_s)
+
+
+def _worker(cluster: ClusterState, name: str) -> WorkerSnapshot | None:
+    return next((worker for worker in cluster.workers if worker.state.node_id == name), None)

@@ -1,0 +1,42 @@
+"""All who wait in this decider and could use a worker's slots: they are set back by whatever leaves these idle.
+
+State: the lines as they were `as_of` then, and their sum for each group of workers that was asked about since.
+"""
+
+from __future__ import annotations
+
+import math
+
+from roost.placement.cost.demand import Demand
+from roost.placement.state.candidate import Candidate, Group
+
+COUNTED_FOR_S = 0.05  # as often as a worker reports; to count with each price would take as long as there are lines
+
+
+class Backlog:
+    """Mutable, one owner. Time is the caller's, in seconds."""
+
+    def __init__(self, demand: Demand) -> None:
+        self._demand = demand
+        self._as_of = -math.inf
+        self._lines: dict[str, int] = {}
+        self._sums: dict[Group, int] = {}
+
+    def beside(self, model: str, there: Candidate, now: float) -> int:
+        """Requests for other models that the worker can load, and has not failed with."""
+        if not 0 <= now - self._as_of <= COUNTED_FOR_S:
+            self._as_of, self._lines, self._sums = now, dict(self._demand.lines), {}
+        group = there.group
+        waiting = self._sums.get(group)
+        if waiting is None:
+            waiting = self._sums[group] = sum([self._waiting(name, group) for name in self._lines])
+        for name in there.state.failing:
+            if name != model:
+                waiting -= self._waiting(name, group)
+        return waiting - self._waiting(model, group)
+
+    def _waiting(self, model: str, group: Group) -> int:
+        return self._lines.get(model, 0) if group.is_open or model in group.loadable else 0
+
+    def __repr__(self) -> str:
+        return f"<Backlog of {len(self._lines)} lines at {self._as_of:.3f} s>"

@@ -1,0 +1,64 @@
+"""Memory that is to spare: free, or held by copies that nobody would miss, and not wanted by models without a home.
+
+State: the bytes of it, counted again after COUNTED_FOR_S, and when some was taken.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import accumulate
+
+from roost.placement.cost.demand import WINDOW_S
+from roost.placement.cost.eviction import EvictionCosts
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+
+COUNTED_FOR_S = 0.25
+WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked for once a while ago may do with memory that is in use
+
+
+class SpareMemory:
+    """In a decider's first seconds, before the demand is known, any model of the catalogue may be asked for next."""
+
+    def __init__(self, fleet: Fleet, rooms: EvictionCosts) -> None:
+        self._fleet, self._rooms = fleet, rooms
+        self._as_of = -math.inf
+        self._bytes = 0.0
+        self._scarce_bytes = 0.0  # the size of the largest without a home, where no more of that size fit than are without one
+
+    def allows(self, there: Candidate, size_bytes: int, now: float) -> bool:
+        """Whether so much is to spare, and may be taken there without breaking up room that a larger model will need."""
+        if not 0 <= now - self._as_of <= COUNTED_FOR_S:
+            self._count(now)
+        if size_bytes > self._bytes:
+            return False
+        return size_bytes >= self._scarce_bytes or size_bytes <= self._rooms.unmissed_bytes(there) % self._scarce_bytes
+
+    def _count(self, now: float) -> None:
+        free, wanted = list(map(self._rooms.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
+        self._as_of, self._bytes = now, sum(free) - sum(wanted)
+        largest = max(wanted, default=0.0)
+        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in free) <= len(wanted)
+        self._scarce_bytes = largest if is_scarce else 0.0
+
+    def is_ample(self, there: Candidate) -> bool:
+        """Whether the worker has room for all that it can load at once: then no copy there is in any model's way."""
+        sizes = accumulate(self._rooms.estimates.size_bytes(there, name) for name in there.group.loadable)
+        return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
+
+    def taken(self) -> None:
+        """A worker is told to load something. It may have had one of the last rooms in which a larger model fits."""
+        self._as_of = -math.inf
+
+    def _wanted_bytes(self, now: float) -> Iterator[float]:
+        fleet, rooms = self._fleet, self._rooms
+        is_known = rooms.demand.is_known(now)
+        for name, somewhere in {name: group.members[0] for group in fleet.groups() for name in group.loadable}.items():
+            if fleet.has_ready(name) or fleet.loading_on(name):
+                continue
+            if not is_known or rooms.demand.rate(name, now) * WINDOW_S > WANTED_REQUESTS:
+                yield rooms.estimates.size_bytes(somewhere, name)
+
+    def __repr__(self) -> str:
+        return f"<Spare {self._bytes / 1e9:.1f} GB at {self._as_of:.3f} s>"

@@ -1,0 +1,211 @@
+"""What a decider expects of each model: learned by looking at its fleet now and then, not with each request.
+
+State: when each model was last in use and whether it was there, the gaps between its uses, the most of its requests at once, and what
+became of loads that came before any request. Invariants: looks are at least LOOK_EVERY_S apart; at most MAX_KNOWN models are known, and
+who has been away for longest is forgotten first. It decides nothing about requests, so recordings leave it out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from roost.placement.cost.costs import CostModel
+from roost.placement.cost.peaks import SlidingPeak
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MAX_KNOWN, IdleGaps
+from roost.placement.state.fleet import Fleet
+
+LOOK_EVERY_S: Final = 0.5
+
+
+class Forecast(NamedTuple):
+    """Of one model. `rate` in requests a second; `copies_held` are ready or being loaded.
+
+    `idle_s`: nobody has used it for so long. `held_for_s`: its last copy pays for so long from now on, infinite while it is in use.
+    `loads_in_s`: a load ahead of its next request pays then; infinite where none does.
+    `min_copies` and `max_copies` are what the catalogue says (0: nothing); `copies_wanted` lies between them.
+    `prewarmed_used` and `prewarmed_wasted`: loads that came before any request, and were asked for before the copy went, or were not.
+    """
+
+    model: str
+    rate: float
+    copies_wanted: int
+    copies_held: int
+    idle_s: float
+    held_for_s: float
+    loads_in_s: float
+    prewarmed_used: int
+    prewarmed_wasted: int
+    min_copies: int = 0
+    max_copies: int = 0
+
+
+@dataclass(slots=True)
+class _Known:
+    """A model that was in use, last at `used_at`. Worked out once since then: `held_until` when its last copy pays, and when a load ahead
+    does, `loads_from` and `loads_until`.
+    """
+
+    used_at: float
+    peak: SlidingPeak = field(default_factory=SlidingPeak)
+    held_until: float = math.inf
+    loads_from: float = math.nan
+    loads_until: float = math.nan
+    prewarmed_used: int = 0
+    prewarmed_wasted: int = 0
+
+
+class Forecaster:
+    """Mutable, one owner (the placer). Times are the caller's seconds."""
+
+    def __init__(self) -> None:
+        self.prewarmed: Counter[str] = Counter()  # by what became of them: "used", "wasted"
+        self._gaps = IdleGaps()
+        self._known: dict[str, _Known] = {}  # the one that was used last is last
+        self._looked_at = -math.inf
+        self._told_rates: Mapping[str, float] = {}
+        self._there: frozenset[str] = frozenset()
+        self._unasked: set[str] = set()  # of these, those that were loaded and not asked for since
+
+    def look(self, fleet: Fleet, costs: CostModel, now: float, waited_for: Callable[[], Iterable[str]] = tuple) -> None:
+        """Learn from what is there, and what was asked for since the last look. `waited_for`: by requests that wait in the decider."""
+        if now < self._looked_at + LOOK_EVERY_S:
+            return
+        running, before = _running(fleet), self._looked_at
+        self._looked_at = now
+        for model in (*running, *waited_for(), *self._asked(costs, before)):
+            known = self._known.pop(model, None)
+            if known is None:
+                if len(self._known) >= MAX_KNOWN:
+                    del self._known[next(iter(self._known))]
+                known = _Known(now)
+            elif known.used_at < before:
+                self._gaps.ended(model, now - known.used_at)
+            self._known[model] = known
+            known.used_at, known.loads_from = now, math.nan
+        for model, known in self._known.items():
+            if known.peak.most or model in running:
+                known.peak.count(running.get(model, 0), now, for_s=self.cold_start_s(fleet, costs, model))
+        self._follow_loads(frozenset(fleet.ready_models()), before)
+
+    def _asked(self, costs: CostModel, since: float) -> set[str]:
+        """Models that somebody asked this decider for since then, or others more often than they did."""
+        told, before = costs.demand.told_rates(), self._told_rates
+        self._told_rates = told
+        return {*costs.demand.asked_since(since), *(model for model, rate in told.items() if rate > before.get(model, 0.0))}
+
+    def _follow_loads(self, there: frozenset[str], before: float) -> None:
+        """A model that is ready now, was not before, and that nobody has asked for, was loaded ahead."""
+        if before > -math.inf:
+            self._unasked |= {model for model in there - self._there if not self._is_used_since(model, before)}
+        self._there = there
+        for model in sorted(self._unasked):
+            if self._is_used_since(model, before):
+                self._unasked.discard(model)
+                self.prewarmed["used"] += 1
+                self._known[model].prewarmed_used += 1
+            elif model not in there:
+                self._unasked.discard(model)
+                self.prewarmed["wasted"] += 1
+                if model in self._known:
+                    self._known[model].prewarmed_wasted += 1
+
+    def _is_used_since(self, model: str, since: float) -> bool:
+        known = self._known.get(model)
+        return known is not None and known.used_at > since
+
+    def cold_start_s(self, fleet: Fleet, costs: CostModel, model: str) -> float:
+        """Seconds of holding an idle copy that a cold start is worth: by who knows better, or else so many loads."""
+        if worth_s := fleet.cold_start_worth_s(model):
+            return worth_s
+        for group in fleet.groups_for(model):
+            return COLD_START_LOADS * costs.estimates.whole_load_s(group.members[0], model)
+        return 0.0
+
+    def awaited(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
+        """Models that nobody has, and that are expected back so soon that a load pays now; and until when it does."""
+        for model, known in self._known.items():
+            if known.used_at < now and not fleet.has_ready(model) and not fleet.loading_on(model):
+                self._expect(model, known, self.cold_start_s(fleet, costs, model))
+                if known.loads_from <= now < known.loads_until:
+                    yield model, known.loads_until
+
+    def _expect(self, model: str, known: _Known, cold_start_s: float) -> None:
+        if math.isnan(known.loads_from):
+            first, *later = self._gaps.windows(model, cold_start_s)
+            known.held_until = known.used_at + first.until_s
+            known.loads_from = known.used_at + later[0].from_s if later else math.inf
+            known.loads_until = known.used_at + later[0].until_s if later else math.inf
+
+    def not_worth_holding(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
+        """Models that nobody uses and whose last copy no longer pays, by how they were asked for; and for how long they were idle."""
+        for model, known in self._known.items():
+            if known.used_at >= self._looked_at or not fleet.has_ready(model):
+                continue
+            cold_start_s = self.cold_start_s(fleet, costs, model)
+            self._expect(model, known, cold_start_s)
+            is_awaited = known.loads_from - cold_start_s <= now < known.loads_until
+            if now >= known.held_until and not is_awaited:
+                yield model, now - known.used_at
+
+    def chance(self, model: str, now: float, until: float) -> float:
+        """That somebody asks for a model by then that nobody uses; 1.0 of one that nobody has used yet."""
+        known = self._known.get(model)
+        return 1.0 if known is None else self._gaps.chance(model, now - known.used_at, until - now)
+
+    def forecasts(self, fleet: Fleet, costs: CostModel, now: float) -> list[Forecast]:
+        """Of every model that was in use, or of which there should be so many copies; most asked for first."""
+        bounds = {model.name: (model.min_copies, model.max_copies) for model in fleet.bounded()}
+        found = [self._forecast(model, known, fleet, costs, now) for model, known in self._known.items()]
+        found += [Forecast(model, 0.0, 0, fleet.copies(model), 0.0, 0.0, math.inf, 0, 0) for model in bounds.keys() - self._known.keys()]
+        found = [_within(each, *bounds[each.model]) if each.model in bounds else each for each in found]
+        return sorted(found, key=lambda each: (-each.rate, each.model))
+
+    def _forecast(self, model: str, known: _Known, fleet: Fleet, costs: CostModel, now: float) -> Forecast:
+        ready, loading = fleet.ready_on(model), fleet.loading_on(model)
+        cold_start_s, idle_s = self.cold_start_s(fleet, costs, model), max(0.0, now - known.used_at)
+        is_in_use = known.used_at >= self._looked_at
+        held_for_s = math.inf if is_in_use else self._gaps.holding(model, idle_s, cold_start_s).for_s
+        self._expect(model, known, cold_start_s)
+        slots = min((each.state.slots for each in (*ready.values(), *loading.values())), default=1)
+        return Forecast(
+            model,
+            costs.demand.rate(model, now),
+            max(math.ceil(known.peak.most / slots), int(held_for_s > 0)),
+            len(ready) + len(loading),
+            0.0 if is_in_use else idle_s,
+            held_for_s,
+            max(0.0, known.loads_from - now) if now < known.loads_until else math.inf,
+            known.prewarmed_used,
+            known.prewarmed_wasted,
+        )
+
+    def __repr__(self) -> str:
+        return f"<Foresight of {len(self._known)} models, {self._gaps!r}>"
+
+
+def _within(forecast: Forecast, least: int, most: int) -> Forecast:
+    """As the catalogue says, whatever the demand."""
+    wanted = max(forecast.copies_wanted, least)
+    is_kept = 0 < forecast.copies_held <= least
+    return forecast._replace(
+        copies_wanted=min(wanted, most) if most else wanted,
+        held_for_s=math.inf if is_kept else forecast.held_for_s,
+        min_copies=least,
+        max_copies=most,
+    )
+
+
+def _running(fleet: Fleet) -> dict[str, int]:
+    """Requests that run or wait on workers, by model."""
+    running: dict[str, int] = {}
+    for candidate in fleet.candidates():
+        state = candidate.state
+        if state.busy_slots or state.queue_depth:
+            for name, status in state.models.items():
+                if status.in_flight or status.queued:
+                    running[name] = running.get(name, 0) + status.in_flight + status.queued
+    return running

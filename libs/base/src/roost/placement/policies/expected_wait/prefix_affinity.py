@@ -1,0 +1,50 @@
+"""Those that have read how a prompt begins before, and what that is worth: a conversation goes on where it was, unless that costs more."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from roost.cluster.prefix import BLOCK_TOKENS
+from roost.placement.cost.costs import CostModel, Priced
+from roost.placement.decision import Cost
+from roost.placement.request import PlacementRequest
+from roost.placement.state.candidate import Candidate
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.prefixes import PrefixIndex
+
+
+class PrefixAffinity:
+    """State: what was sent where, of models whose engines keep what they have read."""
+
+    def __init__(self, fleet: Fleet, costs: CostModel) -> None:
+        self._fleet = fleet
+        self._costs = costs
+        self._prefixes = PrefixIndex()
+
+    def sending(self, candidate: Candidate, request: PlacementRequest) -> None:
+        """The request goes there."""
+        if self._costs.prompt_token_s(candidate, request.model):
+            self._prefixes.sent(request.model, request.prefix, candidate.node_id, self._costs.now)
+
+    def best(self, request: PlacementRequest, considered: dict[Candidate, Priced], other: Cost) -> tuple[Candidate, Cost] | None:
+        """The one that tells its first token soonest, if that is before the `other`; None if none does. It waits there no longer than it
+        saves, so that no queue grows by more than that.
+        """
+        model, least_s, found = request.model, other.own_s, None
+        holders = self._fleet.ready_on(model)
+        for node_id, known in self._prefixes.known(model, request.prefix).items():
+            candidate = holders.get(node_id)
+            if candidate is None or node_id in request.excluded or candidate.ready_since.get(model, -math.inf) > known.sent_at:
+                continue  # it has read nothing since it was loaded
+            saved_s = known.blocks * BLOCK_TOKENS * self._costs.prompt_token_s(candidate, model)
+            cost, estimate = considered.get(candidate) or self._costs.of(candidate, request)
+            if cost.queue_s <= saved_s and cost.own_s - saved_s < least_s:
+                least_s = cost.own_s - saved_s
+                cost = replace(cost, first_token_s=max(0.0, cost.first_token_s - saved_s))
+                considered[candidate] = cost, estimate
+                found = (candidate, cost)
+        return found
+
+    def __repr__(self) -> str:
+        return f"<Readers {self._prefixes!r}>"

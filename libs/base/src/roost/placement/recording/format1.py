@@ -1,0 +1,323 @@
+"""Recordings of format 1: what was done to a decider's parts, one by one. They are read and replayed, and written no more.
+
+The parts are told as they were; for a comparison, what happened is told as it would be written today (`as_today`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from roost.cluster.errors import NoWorkers, RoostError
+from roost.cluster.worker_state import DecisionOutcome, Liveness, WorkerState
+from roost.placement import inputs
+from roost.placement.decider import Decider
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.recording import events
+from roost.placement.recording.events import Answer, RecordedRejection
+from roost.placement.recording.player import ReplayedAnswer
+from roost.placement.request import PlacementRequest
+
+FORMAT: Final = 1
+
+# --- the view is told ----------------------------------------------------------------------------------
+
+
+class V1Report(NamedTuple):
+    """`ClusterView.apply`."""
+
+    state: WorkerState
+    now: float
+    is_streamed: bool
+    stream: int
+
+
+class V1StreamLost(NamedTuple):
+    """`ClusterView.stream_lost`."""
+
+    node_id: str
+    epoch: int
+    now: float
+    stream: int
+
+
+class V1Liveness(NamedTuple):
+    """`ClusterView.judge`."""
+
+    node_id: str
+    liveness: Liveness
+    now: float
+
+
+class V1Forgotten(NamedTuple):
+    """`ClusterView.forget`."""
+
+    node_id: str
+
+
+class V1Left(NamedTuple):
+    """`ClusterView.leave`."""
+
+    node_id: str
+    epoch: int
+    stream: int
+
+
+class V1SilenceCheck(NamedTuple):
+    """`ClusterView.advance`."""
+
+    now: float
+    expected_interval_s: float | None
+
+
+# --- the placer is told --------------------------------------------------------------------------------
+
+
+class V1Settled(NamedTuple):
+    """`Placer.settle`."""
+
+    node_id: str
+    outcomes: tuple[DecisionOutcome, ...]
+    now: float
+
+
+class V1Seen(NamedTuple):
+    """`Placer.seen`."""
+
+    node_id: str
+    made_before: float
+
+
+class V1TimePassed(NamedTuple):
+    """`Placer.advance`."""
+
+    now: float
+
+
+# --- the dispatcher is asked ---------------------------------------------------------------------------
+
+
+class V1Placed(NamedTuple):
+    """`Dispatcher.place`; None: the request had better wait."""
+
+    request: PlacementRequest
+    now: float
+    answer: Answer | None
+
+
+class V1Queued(NamedTuple):
+    """`Dispatcher.wait`. The waiter's number names it from now on; 0 where there was no room, and `refusal` says so."""
+
+    request: PlacementRequest
+    now: float
+    number: int
+    refusal: RecordedRejection | None
+
+
+class V1GaveUp(NamedTuple):
+    """`Dispatcher.take_out` of one that still waited."""
+
+    number: int
+
+
+class V1Bound(NamedTuple):
+    """`Dispatcher.bind`, with each waiter that was answered, by its number."""
+
+    now: float
+    changed: str
+    has_opened: bool
+    answers: tuple[tuple[int, Answer], ...]
+
+
+Event = (
+    V1Report
+    | V1StreamLost
+    | V1Liveness
+    | V1Forgotten
+    | V1Left
+    | V1SilenceCheck
+    | V1Settled
+    | V1Seen
+    | V1TimePassed
+    | V1Placed
+    | V1Queued
+    | V1GaveUp
+    | V1Bound
+)
+
+
+KINDS: Final = (
+    V1Report, V1StreamLost, V1Liveness, V1Forgotten, V1Left, V1SilenceCheck, V1Settled, V1Seen, V1TimePassed, V1Placed, V1Queued, V1GaveUp, V1Bound,
+)  # fmt: skip
+
+
+class V1Player:
+    """Tells a decider's parts what they were told. State: the tickets of those who wait, by their numbers."""
+
+    def __init__(self, decider: Decider, beginning: events.RecordingHeader) -> None:
+        self._decider = decider
+        self._numbers = {ticket: ticket.number for line in beginning.state.lines for ticket in line.tickets}
+        self._now = beginning.state.placer.now
+
+    def tell(self, event: Event) -> list[ReplayedAnswer]:
+        """The next one: what both answered, in order."""
+        self._now = getattr(event, "now", self._now)
+        match event:
+            case V1Placed(request, now, answer):
+                return [ReplayedAnswer(request.request_id, answer, self._place(request, now))]
+            case V1Queued(request, now, number, refusal):
+                return [ReplayedAnswer(request.request_id, refusal, self._wait(request, now, number))]
+            case V1GaveUp(number):
+                self._give_up(number)
+                return []
+            case V1Bound():
+                return self._bind(event)
+            case _:
+                self._hear(event)
+                return []
+
+    def _hear(self, event: Event) -> None:
+        view, placer = self._decider.view, self._decider.placer
+        match event:
+            case V1Report(state, now, is_streamed, stream):
+                with suppress(RoostError):
+                    view.apply(state, now, is_streamed=is_streamed, stream=stream)
+            case V1StreamLost(node_id, epoch, now, stream):
+                view.stream_lost(node_id, epoch, now, stream=stream)
+            case V1Liveness(node_id, liveness, now):
+                view.judge(node_id, liveness, now)
+            case V1Forgotten(node_id):
+                view.forget(node_id)
+            case V1Left(node_id, epoch, stream):
+                view.leave(node_id, epoch, stream)
+            case V1SilenceCheck(now, expected_interval_s):
+                view.advance(now, expected_interval_s=expected_interval_s)
+            case V1Settled(node_id, outcomes, now):
+                placer.settle(node_id, outcomes, now)
+            case V1Seen(node_id, made_before):
+                placer.seen(node_id, made_before)
+            case V1TimePassed(now):
+                placer.advance(now)
+            case _:
+                pass
+
+    def _place(self, request: PlacementRequest, now: float) -> Answer | None:
+        try:
+            return self._decider.waiting.place(request, now)
+        except RoostError as error:
+            return self._refused(request, error)
+
+    def _wait(self, request: PlacementRequest, now: float, number: int) -> RecordedRejection | None:
+        try:
+            self._numbers[self._decider.waiting.wait(request, now)] = number
+        except RoostError as error:
+            return self._refused(request, error)
+        return None
+
+    def _give_up(self, number: int) -> None:
+        ticket = next((each for each, its in self._numbers.items() if its == number), None)
+        if ticket is None:
+            return
+        del self._numbers[ticket]
+        if self._decider.waiting.take_out(ticket):
+            waited_s = self._now - ticket.since
+            self._refused(ticket.request, NoWorkers(f"it gave up after about {waited_s:.1f} s of waiting for a worker"))
+
+    def _bind(self, event: V1Bound) -> list[ReplayedAnswer]:
+        bound = self._decider.waiting.bind(event.now, event.changed, has_opened=event.has_opened)
+        again = [(ticket, self._refused(ticket.request, each) if isinstance(each, RoostError) else each) for ticket, each in bound]
+        told: list[ReplayedAnswer] = []
+        for position in range(max(len(event.answers), len(again))):
+            number, answer = event.answers[position] if position < len(event.answers) else (0, None)
+            ticket, other = again[position] if position < len(again) else (None, None)
+            its = 0 if ticket is None else self._numbers.pop(ticket)
+            told.append(ReplayedAnswer(_request_id(ticket, answer), answer, other if number in {0, its} else None))
+        return told
+
+    def _refused(self, request: PlacementRequest, error: RoostError) -> RecordedRejection:
+        if self._decider.records is not None:
+            self._decider.records.refused(request, error, self._now)
+        return RecordedRejection.of(error)
+
+
+def _request_id(ticket: Ticket | None, answer: Answer | None) -> str:
+    if ticket is not None:
+        return ticket.request.request_id
+    return "" if answer is None or isinstance(answer, RecordedRejection) else answer.request_id
+
+
+def as_today(happened: Iterable[events.RecordingHeader | events.Event | Event]) -> Iterator[events.RecordingHeader | events.Event]:
+    """What happened as it would be written today; what is written today already passes."""
+    translation = _Translation()
+    for each in happened:
+        if isinstance(each, KINDS):
+            yield from translation.of(each)
+        else:
+            yield each
+    yield from translation.rest()
+
+
+class _Translation:
+    """State: the last report, if what follows it may be of it; the last request that was to wait; and the time."""
+
+    def __init__(self) -> None:
+        self._report: V1Report | None = None
+        self._unplaced: PlacementRequest | None = None
+        self._now = 0.0
+
+    def of(self, event: Event) -> Iterator[events.Event]:
+        report, self._report = self._report, None
+        if report is not None:
+            is_told = isinstance(event, V1Seen) and event.node_id == report.state.node_id
+            yield _told(report, event) if is_told and isinstance(event, V1Seen) else _reported(report)
+        self._now = getattr(event, "now", self._now)
+        if isinstance(event, V1Report):
+            self._report = event
+            return
+        today = self._of_asking(event)
+        fact_of = _FACTS.get(type(event))
+        if today is not None:
+            yield today
+        elif fact_of is not None:
+            yield events.RecordedEvent(fact_of(event), self._now)
+
+    def rest(self) -> Iterator[events.Event]:
+        if self._report is not None:
+            yield _reported(self._report)
+
+    def _of_asking(self, event: Event) -> events.Event | None:
+        match event:
+            case V1Placed(request, now, answer):
+                self._unplaced = request if answer is None else None
+                return None if answer is None else events.RecordedRequest(request, now, answer)
+            case V1Queued(request, now, number, refusal):
+                return events.RecordedRequest(request, now, number if refusal is None else refusal) if request == self._unplaced else None
+            case V1GaveUp(number):
+                return events.RecordedCancel(number, self._now)
+            case V1Bound(now, _, _, answers):
+                return events.RecordedTimer(now, answers)
+            case _:
+                return None
+
+
+_FACTS: Final[Mapping[type, Callable[..., inputs.Fact]]] = MappingProxyType(
+    {
+        V1StreamLost: lambda it: inputs.StreamLost(it.node_id, it.epoch, it.stream),
+        V1Left: lambda it: inputs.StreamEnded(it.node_id, it.epoch, it.stream),
+        V1Liveness: lambda it: inputs.LivenessJudged(it.node_id, it.liveness),
+        V1Forgotten: lambda it: inputs.Forgotten(it.node_id),
+        V1SilenceCheck: lambda it: inputs.SilenceJudged(it.expected_interval_s),
+        V1TimePassed: lambda _: inputs.TimePassed(),
+    }
+)
+"""Those that no other event tells, too: outcomes are in the report before them."""
+
+
+def _reported(report: V1Report) -> events.RecordedEvent:
+    return events.RecordedEvent(inputs.Reported(report.state, report.is_streamed, report.stream), report.now)
+
+
+def _told(report: V1Report, seen: V1Seen) -> events.RecordedEvent:
+    return events.RecordedEvent(inputs.Gossiped(report.state, Liveness.LIVE, report.now, seen.made_before), report.now)

@@ -1,0 +1,188 @@
+"""What the lines of a recording tell, in each format that is read.
+
+State: what the lines so far have told, as `Writer` has it: each worker's last report, the catalogues, and who waits under which number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, cast
+
+from roost.cluster.tracking.worker_entry import WorkerEntry
+from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, WorkerState
+from roost.placement import inputs
+from roost.placement.cost.demand import Rates
+from roost.placement.decision import Decision, Move
+from roost.placement.queueing.model_queue import ModelQueueSnapshot
+from roost.placement.recording import events, format1
+from roost.placement.recording.enums import ACTION, LIVENESS
+from roost.placement.recording.state_json import Fields, catalogue_from_json, outcomes_from_json, request_from_json, state_from_json
+
+Kinds = Mapping[str, Callable[[dict[str, Any]], events.Event | format1.Event]]
+
+
+class LineParser:
+    """`kinds` understands one line of the format, by its "op". What cannot be understood raises what Python raises, or InvalidField."""
+
+    def __init__(self, policy: str, file_format: int) -> None:
+        self._policy = policy
+        self._ids: dict[int, str] = {}  # the request_id of each ticket, which answers do not repeat
+        self._reports: dict[str, WorkerState] = {}
+        self._outcomes: dict[str, tuple[DecisionOutcome, ...]] = {}
+        self._catalogues: list[tuple[CatalogueModel, ...]] = []
+        self.kinds: Kinds = self._earlier_kinds() if file_format == format1.FORMAT else self._kinds()
+
+    def begin(
+        self, entries: Iterable[WorkerEntry], catalogues: Iterable[tuple[CatalogueModel, ...]], lines: Iterable[ModelQueueSnapshot]
+    ) -> None:
+        """What the beginning of the file has told."""
+        self._catalogues = list(catalogues)
+        self._reports = {entry.node_id: entry.state for entry in entries}
+        self._ids = {ticket.number: ticket.request.request_id for line in lines for ticket in line.tickets}
+
+    # --- as it is written ---------------------------------------------------------------------------
+
+    def _kinds(self) -> Kinds:
+        return MappingProxyType(
+            {
+                "report": self._heard(
+                    lambda fields: inputs.Reported(self._state(fields), "stream" in fields, cast("int", fields.get("stream", 0)))
+                ),
+                "told": self._heard(self._told),
+                "stream_lost": self._heard(lambda fields: inputs.StreamLost(fields["node_id"], fields["epoch"], fields.get("stream", 0))),
+                "stream_ended": self._heard(lambda fields: inputs.StreamEnded(fields["node_id"], fields["epoch"], fields["stream"])),
+                "judge": self._heard(lambda fields: inputs.LivenessJudged(str(fields["node_id"]), LIVENESS.read(fields["liveness"]))),
+                "forget": self._heard(lambda fields: inputs.Forgotten(fields["node_id"])),
+                "asked_elsewhere": self._heard(
+                    lambda fields: inputs.RemoteDemand(str(fields["node_id"]), rates_from_json(fields["rates"]))
+                ),
+                "time": self._heard(lambda _fields: inputs.TimePassed()),
+                "silence": self._heard(lambda fields: inputs.SilenceJudged(fields.get("expected_interval_s"))),
+                "catalogue": self._heard(lambda fields: inputs.CatalogueChanged(catalogue_from_json(fields["catalogue"]))),
+                "stop": self._heard(lambda fields: inputs.Stopping(fields["name"])),
+                "ask": self._asked,
+                "preview": self._previewed,
+                "give_up": lambda fields: events.RecordedCancel(cast("int", fields["ticket"]), number(fields["now"])),
+                "timer": lambda fields: events.RecordedTimer(number(fields["now"]), self._answers(fields)),
+            }
+        )
+
+    def _heard(self, fact_of: Callable[[dict[str, Any]], inputs.Fact]) -> Callable[[Fields], events.RecordedEvent]:
+        def heard(fields: Fields) -> events.RecordedEvent:
+            now, answers = number(fields.pop("now")), self._answers(fields)
+            fields.pop("answers", None)
+            return events.RecordedEvent(fact_of(fields), now, answers)
+
+        return heard
+
+    def _told(self, fields: Fields) -> inputs.Gossiped:
+        liveness = LIVENESS.read(fields["liveness"])
+        return inputs.Gossiped(self._state(fields), liveness, number(fields["written_at"]), number(fields["arrived_before"]))
+
+    def _asked(self, fields: Fields) -> events.RecordedRequest:
+        request = request_from_json(fields["request"])
+        if "ticket" in fields:
+            ticket = cast("int", fields["ticket"])
+            self._ids[ticket] = request.request_id
+            return events.RecordedRequest(request, number(fields["now"]), ticket)
+        return events.RecordedRequest(request, number(fields["now"]), self._answer(fields["answer"], request.request_id))
+
+    def _previewed(self, fields: Fields) -> events.RecordedDryRun:
+        request = request_from_json(fields["request"])
+        return events.RecordedDryRun(request, number(fields["now"]), self._answer(fields["answer"], request.request_id))
+
+    def _answers(self, fields: Fields) -> events.Answers:
+        told = cast("Sequence[tuple[int, Fields]]", fields.get("answers", ()))
+        return tuple((ticket, self._answer(answer, self._ids.pop(ticket, ""))) for ticket, answer in told)
+
+    # --- as it was written in format 1 --------------------------------------------------------------
+
+    def _earlier_kinds(self) -> Kinds:
+        return MappingProxyType(
+            {
+                "report": self._reported,
+                "stream_lost": lambda fields: format1.V1StreamLost(fields["node_id"], fields["epoch"], fields["now"], fields["stream"]),
+                "judge": lambda fields: format1.V1Liveness(
+                    str(fields["node_id"]), LIVENESS.read(fields["liveness"]), number(fields["now"])
+                ),
+                "forget": lambda fields: format1.V1Forgotten(fields["node_id"]),
+                "leave": lambda fields: format1.V1Left(fields["node_id"], fields["epoch"], fields["stream"]),
+                "silence": lambda fields: format1.V1SilenceCheck(fields["now"], fields["expected_interval_s"]),
+                "settle": self._settled,
+                "seen": lambda fields: format1.V1Seen(fields["node_id"], fields["made_before"]),
+                "time": lambda fields: format1.V1TimePassed(fields["now"]),
+                "place": self._placed,
+                "wait": self._began_to_wait,
+                "give_up": lambda fields: format1.V1GaveUp(cast("int", fields["waiter"])),
+                "bind": self._was_bound,
+            }
+        )
+
+    def _reported(self, fields: Fields) -> format1.V1Report:
+        now, is_streamed, stream = number(fields["now"]), "stream" in fields, cast("int", fields.get("stream", 0))
+        state = self._state(fields)
+        self._outcomes[state.node_id] = state.outcomes
+        return format1.V1Report(state, now, is_streamed, stream)
+
+    def _settled(self, fields: Fields) -> format1.V1Settled:
+        node_id = str(fields["node_id"])
+        outcomes = outcomes_from_json(fields["outcomes"]) if "outcomes" in fields else self._outcomes.get(node_id, ())
+        return format1.V1Settled(node_id, outcomes, number(fields["now"]))
+
+    def _placed(self, fields: Fields) -> format1.V1Placed:
+        request, told = request_from_json(fields["request"]), fields["answer"]
+        return format1.V1Placed(request, number(fields["now"]), None if told is None else self._answer(told, request.request_id))
+
+    def _began_to_wait(self, fields: Fields) -> format1.V1Queued:
+        request, ticket, told = request_from_json(fields["request"]), cast("int", fields["waiter"]), fields.get("answer")
+        self._ids[ticket] = request.request_id
+        refusal = None if told is None else self._answer(told, request.request_id)
+        return format1.V1Queued(request, number(fields["now"]), ticket, refusal if isinstance(refusal, events.RecordedRejection) else None)
+
+    def _was_bound(self, fields: Fields) -> format1.V1Bound:
+        changed, has_opened = str(fields.get("node_id", "")), bool(fields.get("has_opened"))
+        return format1.V1Bound(number(fields["now"]), changed, has_opened, self._answers(fields))
+
+    # --- in both ------------------------------------------------------------------------------------
+
+    def _state(self, fields: Fields) -> WorkerState:
+        node_id, catalogue = str(fields["node_id"]), None
+        if "catalogue" in fields:
+            told = fields["catalogue"]
+            if not isinstance(told, int):
+                self._catalogues.append(catalogue_from_json(told))
+            catalogue = self._catalogues[told if isinstance(told, int) else -1]
+        state = self._reports[node_id] = state_from_json(fields, self._reports.get(node_id), catalogue)
+        return state
+
+    def _answer(self, told: object, request_id: str) -> events.Answer:
+        fields = cast("Mapping[str, str]", told)
+        if "refused" in fields:
+            return events.RecordedRejection(fields["refused"], fields["message"])
+        moves = cast("Iterable[tuple[str, int, str]]", fields.get("moves", ()))
+        return Decision(
+            fields["id"],
+            request_id,
+            fields["worker"],
+            fields["address"],
+            ACTION.read(fields["action"]),
+            number(fields["wait_s"]),
+            fields["reason"],
+            number(fields["age_s"]),
+            self._policy,
+            bool(fields.get("waited_for_load")),
+            tuple(Move(model=model, requests=requests, to=to) for model, requests, to in moves),
+            tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
+        )
+
+
+def rates_from_json(rows: object) -> Rates:
+    return tuple((model, rate) for model, rate in cast("Sequence[tuple[str, float]]", rows))
+
+
+def number(value: object) -> float:
+    """Raises TypeError if it is none."""
+    if not isinstance(value, int | float):
+        raise TypeError(f"{value!r} is no number")
+    return value

@@ -1,0 +1,260 @@
+"""Workers' reports, catalogues and requests as JSON values, and back. What is at its default, or as it was, is left out.
+
+Frequent records are stored as rows. Every key and column is spelled out here, so renaming or reordering fields cannot change the format.
+New columns go at the end of a row, with a default for older files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeVar, cast
+
+from roost.cluster.worker_state import (
+    NOTHING_FAILS,
+    CacheCounters,
+    CatalogueModel,
+    DecisionOutcome,
+    ModelFailure,
+    ModelStatus,
+    ModelTiming,
+    WorkerState,
+)
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.recording.enums import CACHE_RESULT, GPU_SOURCE, PHASE
+from roost.placement.request import PlacementRequest
+
+Json = None | bool | int | float | str | Sequence["Json"] | Mapping[str, "Json"]
+Fields = dict[str, Json]
+Rows = Sequence[Sequence[Any]]
+
+# What a missing key means in a worker's first report.
+_BLANK: Final = WorkerState("blank", slots=1)
+V = TypeVar("V")
+
+
+def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
+    """All but the catalogue. `before` is the worker's report that the reader has read last, None if it has read none."""
+    known = before or _BLANK
+    fields: Fields = {"node_id": state.node_id}
+    previous = _scalars(known)
+    fields.update({key: value for key, value in _scalars(state).items() if value != previous[key]})
+    if not _is_same(state.models, known.models):
+        fields["models"] = [
+            (
+                name,
+                PHASE.write(each.phase),
+                each.size_bytes,
+                each.in_flight,
+                each.queued,
+                each.ready_in_s,
+                each.is_pinned,
+                each.max_parallel,
+            )
+            for name, each in state.models.items()
+        ]
+    if not _is_same(state.timings, known.timings):
+        fields["timings"] = [(name, *_measured(each)) for name, each in state.timings.items()]
+    if state.gpu_source is not known.gpu_source:
+        fields["gpu_source"] = GPU_SOURCE.write(state.gpu_source)
+    if state.cache != known.cache:
+        fields["cache"] = None if state.cache is None else counters_to_json(state.cache)
+    if state.failing != known.failing:
+        fields["failing"] = [(name, *failing_to_json(each)) for name, each in state.failing.items()]
+    if state.outcomes:
+        fields["outcomes"] = outcomes_to_json(state.outcomes)
+    return fields
+
+
+def _scalars(state: WorkerState) -> Fields:
+    return {
+        "queue_depth": state.queue_depth,
+        "gpu_utilization": state.gpu_utilization,
+        "timestamp": state.timestamp,
+        "epoch": state.epoch,
+        "sequence": state.sequence,
+        "address": state.address,
+        "http_address": state.http_address,
+        "peer_address": state.peer_address,
+        "memory_capacity_bytes": state.memory_capacity_bytes,
+        "memory_used_bytes": state.memory_used_bytes,
+        "slots": state.slots,
+        "busy_slots": state.busy_slots,
+        "queue_by_priority": state.queue_by_priority,
+        "is_draining": state.is_draining,
+    }
+
+
+def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple[CatalogueModel, ...] | None) -> WorkerState:
+    known = before or _BLANK
+    given: dict[str, Any] = _scalars(known) | fields
+    cache = fields.get("cache")
+    return WorkerState(
+        node_id=given["node_id"],
+        queue_depth=given["queue_depth"],
+        gpu_utilization=given["gpu_utilization"],
+        timestamp=given["timestamp"],
+        epoch=given["epoch"],
+        sequence=given["sequence"],
+        address=given["address"],
+        http_address=given["http_address"],
+        peer_address=given["peer_address"],
+        memory_capacity_bytes=given["memory_capacity_bytes"],
+        memory_used_bytes=given["memory_used_bytes"],
+        slots=given["slots"],
+        busy_slots=given["busy_slots"],
+        queue_by_priority=tuple(given["queue_by_priority"]),
+        is_draining=given["is_draining"],
+        models=_models(fields["models"]) if "models" in fields else known.models,
+        timings=_timings(fields["timings"]) if "timings" in fields else known.timings,
+        gpu_source=GPU_SOURCE.read(fields["gpu_source"]) if "gpu_source" in fields else known.gpu_source,
+        catalogue=catalogue,
+        outcomes=outcomes_from_json(fields.get("outcomes", ())),
+        failing=_failing(fields["failing"]) if "failing" in fields else known.failing,
+        cache=known.cache if "cache" not in fields else None if cache is None else counters_from_json(cache),
+    )
+
+
+def columns(row: object, *defaults: object) -> Sequence[Any]:
+    """Return the row, with the defaults for trailing columns that an older file lacks."""
+    if not isinstance(row, list | tuple):
+        raise TypeError(f"{row!r:.80} is not a list")
+    return (*row, *defaults[len(row) :])
+
+
+def _models(rows: Json) -> Mapping[str, ModelStatus]:
+    models = {}
+    for row in cast("Rows", rows):
+        name, phase, size_bytes, in_flight, queued, ready_in_s, is_pinned, max_parallel = columns(row, "", "", 0, 0, 0, 0.0, False, 0)
+        models[name] = ModelStatus(
+            name=name,
+            phase=PHASE.read(phase),
+            size_bytes=size_bytes,
+            in_flight=in_flight,
+            queued=queued,
+            ready_in_s=ready_in_s,
+            is_pinned=is_pinned,
+            max_parallel=max_parallel,
+        )
+    return models
+
+
+def _failing(rows: Json) -> Mapping[str, ModelFailure]:
+    return {name: failing_from_json(row) for name, *row in cast("Rows", rows)} or NOTHING_FAILS
+
+
+def failing_to_json(failing: ModelFailure) -> Sequence[Json]:
+    return (failing.failed_loads, failing.lost_calls, failing.why, failing.may_be_well)
+
+
+def failing_from_json(row: object) -> ModelFailure:
+    failed_loads, lost_calls, why, may_be_well = columns(row, 0, 0, "", False)
+    return ModelFailure(failed_loads=failed_loads, lost_calls=lost_calls, why=why, may_be_well=may_be_well)
+
+
+def _timings(rows: Json) -> Mapping[str, ModelTiming]:
+    timings = {}
+    for row in cast("Rows", rows):
+        name, service_s, load_s, prompt_token_s, samples = columns(row, "", 0.0, 0.0, 0.0, 0)
+        timings[name] = ModelTiming(service_time_s=service_s, load_time_s=load_s, prompt_token_s=prompt_token_s, service_samples=samples)
+    return timings
+
+
+def _measured(timing: ModelTiming) -> tuple[float, ...]:
+    """Without the zeros at the end: earlier files end after two, or three."""
+    measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
+    return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]
+
+
+def _is_same(one: Mapping[str, V], other: Mapping[str, V]) -> bool:
+    """Their order counts, because sums are added up in it."""
+    return one is other or (one == other and list(one) == list(other))
+
+
+def outcomes_to_json(outcomes: Sequence[DecisionOutcome]) -> Json:
+    return [(each.decision_id, CACHE_RESULT.write(each.cache_result)) for each in outcomes]
+
+
+def outcomes_from_json(rows: Json) -> tuple[DecisionOutcome, ...]:
+    return tuple(DecisionOutcome(decision_id=name, cache_result=CACHE_RESULT.read(result)) for name, result in cast("Rows", rows))
+
+
+def counters_to_json(counters: CacheCounters) -> Json:
+    return (counters.hits, counters.cold_starts, counters.joins, counters.loads, counters.evictions)
+
+
+def counters_from_json(row: Json) -> CacheCounters:
+    hits, cold_starts, joins, loads, evictions = columns(row, 0, 0, 0, 0, 0)
+    return CacheCounters(hits=hits, cold_starts=cold_starts, joins=joins, loads=loads, evictions=evictions)
+
+
+def catalogue_to_json(catalogue: Sequence[CatalogueModel]) -> Json:
+    return [
+        (each.name, each.engine, each.size_bytes, each.is_simulated, each.context_tokens, each.load_time_s, *each.aliases, *_copies(each))
+        for each in catalogue
+    ]
+
+
+def _copies(model: CatalogueModel) -> Sequence[tuple[float, ...]]:
+    """At least, at most, and what a cold start is worth, at the end of the row where any is said; earlier files end after two."""
+    said = (model.min_copies, model.max_copies, model.cold_start_worth_s)
+    return [said if said[2] else said[:2]] if any(said) else []
+
+
+def catalogue_from_json(rows: Json) -> tuple[CatalogueModel, ...]:
+    return tuple(map(_model_from_json, cast("Rows", rows)))
+
+
+def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
+    name, engine, size_bytes, is_simulated, context_tokens, load_time_s, *aliases = columns(row, "", "", 0, False, 0, 0.0)
+    bounds = aliases.pop() if aliases and not isinstance(aliases[-1], str) else ()
+    min_copies, max_copies, cold_start_worth_s = columns(bounds, 0, 0, 0.0)
+    return CatalogueModel(
+        name=name,
+        engine=engine,
+        size_bytes=size_bytes,
+        is_simulated=is_simulated,
+        context_tokens=context_tokens,
+        load_time_s=load_time_s,
+        aliases=tuple(aliases),
+        min_copies=min_copies,
+        max_copies=max_copies,
+        cold_start_worth_s=cold_start_worth_s,
+    )
+
+
+def request_to_json(request: PlacementRequest) -> Fields:
+    tenant = request.tenant
+    optional: Fields = {
+        "priority": request.priority,
+        "prompt_tokens": request.prompt_tokens,
+        "max_tokens": request.max_tokens,
+        "deadline_s": request.deadline_s,
+        "may_queue": request.may_queue,
+        "asked_priority": request.asked_priority,
+        "excluded": sorted(request.excluded),
+        "prefix": request.prefix,
+        "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.most_waiting),
+    }
+    return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
+
+
+def request_from_json(value: Json) -> PlacementRequest:
+    fields = dict(cast("Mapping[str, Any]", value))
+    return PlacementRequest(
+        request_id=fields["id"],
+        model=fields["model"],
+        priority=fields.get("priority", 0),
+        prompt_tokens=fields.get("prompt_tokens", 0),
+        max_tokens=fields.get("max_tokens", 0),
+        deadline_s=fields.get("deadline_s", 0.0),
+        may_queue=fields.get("may_queue", False),
+        asked_priority=fields.get("asked_priority", 0),
+        excluded=frozenset(fields.get("excluded", ())),
+        prefix=tuple(fields.get("prefix", ())),
+        tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
+    )
+
+
+def _tenant(row: object) -> Tenant:
+    name, weight, most_waiting = columns(row, "", 1.0, 0)
+    return Tenant(name=name, weight=weight, most_waiting=most_waiting)

@@ -1,0 +1,98 @@
+"""What a placer decides from, kept up to date: the workers, what they have measured, what is on its way to them, and what fails there.
+
+State: these four, which others read. Invariants: each change of the view is in all of them before anybody decides; where reservations are
+dropped, the worker's load is counted anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from roost.cluster.view import ClusterView, WorkerEntry
+from roost.cluster.worker_state import NOTHING_FAILS, DecisionOutcome, ReportDelta
+from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
+from roost.placement.rng import Rng
+from roost.placement.state.failures import Bars, FailureTracker
+from roost.placement.state.fleet import Fleet
+from roost.placement.state.reservations import Reservation, Reservations
+
+ReadySince = tuple[tuple[str, tuple[tuple[str, float], ...]], ...]
+"""When models were seen to become ready, by worker."""
+
+
+class StateTracker:
+    """Mutable, one owner (the placer), which passes the view's changes in. `bound_s`: how long a reservation lasts at most."""
+
+    def __init__(self, view: ClusterView, rng: Rng, *, bound_s: float) -> None:
+        self._view = view
+        self._rng = rng
+        self._bound_s = bound_s
+        self.reservations = Reservations(bound_s=bound_s)
+        self.estimates = WaitEstimator(view)
+        self.fleet = Fleet(view, self.reservations)
+        self.failures = FailureTracker()
+
+    def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None) -> None:
+        """The view's entry of one worker changed (`ViewListener`)."""
+        if after is None:
+            if before is not None:
+                self.estimates.learn(before, None)
+                self.fleet.entry_changed(before, None, None)
+                self.reservations.forget(before.node_id)
+                self.failures.forget(before.node_id)
+            return
+        if before is None or before.state is not after.state:
+            self.reservations.reported(before, after, is_whole=said is None)
+            self.estimates.learn(before, after, said)
+            if after.state.failing is not (NOTHING_FAILS if before is None else before.state.failing):
+                self.failures.heard(after.state, after.received_at, self._rng)
+        self.fleet.entry_changed(before, after, said)
+
+    def settle(self, node_id: str, outcomes: Iterable[DecisionOutcome]) -> None:
+        """The worker reported which decisions have reached it: they are in its report now."""
+        is_lighter = False
+        for outcome in outcomes:
+            chosen = self.reservations.drop(outcome.decision_id)
+            if chosen is not None and chosen != node_id:
+                self.fleet.recount(chosen)
+            is_lighter = is_lighter or chosen == node_id
+        if is_lighter:
+            self.fleet.recount(node_id)
+
+    def seen(self, node_id: str, made_before: float) -> None:
+        """A report that names no arrivals arrived, written late enough to count what was decided before then."""
+        if self.reservations.drop_made_before(node_id, made_before):
+            self.fleet.recount(node_id)
+
+    def expire(self, now: float) -> None:
+        """Drop the reservations that have reached the bound."""
+        for node_id in self.reservations.expire(now):
+            self.fleet.recount(node_id)
+
+    def ready_since(self) -> ReadySince:
+        """As it is written down."""
+        return tuple((name, tuple(since.items())) for name, since in self.fleet.ready_since())
+
+    def go_on(
+        self, rng: Rng, reservations: Iterable[tuple[str, Reservation]], learned: LearnedSnapshot, ready_since: ReadySince, bars: Bars
+    ) -> None:
+        """From what was written down and the view as it is. All but the failures are others from then on."""
+        self._rng = rng
+        entries: Mapping[str, WorkerEntry] = self._view.entries
+        self.reservations = Reservations(bound_s=self._bound_s)
+        self.reservations.go_on(reservations)
+        self.estimates = WaitEstimator(self._view)
+        for entry in entries.values():
+            self.estimates.learn(None, entry)
+        self.estimates.restore(learned)
+        self.failures.go_on(bars)
+        self.fleet = Fleet(self._view, self.reservations)
+        for entry in entries.values():
+            self.fleet.entry_changed(None, entry, None)
+        for node_id, since in ready_since:
+            candidate = self.fleet.get(node_id)
+            if candidate is not None:
+                candidate.go_on(dict(since))
+
+    def __repr__(self) -> str:
+        return f"<Bookkeeping {self.fleet!r}, {self.reservations!r}, {self.failures!r}>"

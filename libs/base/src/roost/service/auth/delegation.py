@@ -1,0 +1,39 @@
+"""Let a gateway load, unload and explain on behalf of an operator that it has authenticated.
+
+The gateway calls the cluster with its own identity and names the operator in a header. The cluster honours the header only from the
+role `gateway`, and only for DELEGABLE_METHODS.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import quote, unquote
+
+from roost.service.auth.callers import caller
+from roost.service.auth.roles import Role
+
+OPERATOR_HEADER: Final = "roost-operator"
+DELEGABLE_METHODS: Final = frozenset(
+    {"/roost.v1.Coordinator/LoadModel", "/roost.v1.Coordinator/UnloadModel", "/roost.v1.Scheduler/ExplainDecision"}
+)
+MAX_NAME_LENGTH: Final = 200
+
+
+def authenticated_operator() -> str:
+    """Return the current caller's name if a token or certificate proves that it is an operator, else an empty string.
+
+    A caller that is an operator only by its address, or by --insecure, has no name. A gateway does not vouch for it.
+    """
+    current = caller.get()
+    return current.name if current is not None and current.role is Role.OPERATOR else ""
+
+
+def delegation_metadata(operator: str) -> tuple[tuple[str, str], ...]:
+    """Return the gRPC metadata of a call on behalf of `operator`; none for an empty name."""
+    return ((OPERATOR_HEADER, quote(operator[:MAX_NAME_LENGTH])),) if operator else ()
+
+
+def delegating_operator(metadata: Iterable[tuple[str, str | bytes]]) -> str:
+    """Return the operator that a call's metadata names, or an empty string."""
+    return next((unquote(value)[:MAX_NAME_LENGTH] for key, value in metadata if key == OPERATOR_HEADER), "")

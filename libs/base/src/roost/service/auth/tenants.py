@@ -1,0 +1,195 @@
+"""What each tenant may have: a file that is read again when it changes, and who has how much of it now.
+
+The file is TOML, a table for each tenant; `[others]` is for those without one, and for callers that have no tenant:
+
+    [research]
+    weight = 3              # of what there is to share, compared with the others'; 1 where it is not said
+    priority = 5            # the highest priority that counts against other tenants; default 0
+    requests_per_s = 20     # where it calls; 0, or not said: no bound, here and below
+    at_once = 64            # requests that a gateway serves for it
+    waiting = 200           # requests that wait for a worker
+"""
+
+from __future__ import annotations
+
+import re
+import time
+import tomllib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from roost.cluster.encodings import WINDOWS_FALLBACK, decoded
+from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
+from roost.cluster.models.toml_hints import hint
+from roost.cluster.models.toml_lines import TomlLines
+from roost.cluster.names import PRIORITIES
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.request import PlacementRequest
+from roost.service.auth.callers import caller
+from roost.service.auth.roles import Role
+from roost.service.config_reload import ReloadedFile
+from roost.service.process.startup import CannotStart
+
+OTHERS: Final = "others"
+MAX_TENANTS: Final = 10_000
+BURST_S: Final = 1.0  # who asked for nothing in the last second may ask for all of the next one's at once
+RETRY_S: Final = 1.0  # room for one more comes when any of its requests ends
+SPEAKING: Final = frozenset({Role.GATEWAY, Role.OPERATOR})  # may say for whom they call
+
+
+class TenantLimits(NamedTuple):
+    """One table of the file. 0 is no bound, but of `priority`."""
+
+    weight: float = 1.0
+    priority: int = 0  # anything higher lets the tenant exceed its share, so the operator must grant it
+    requests_per_s: float = 0.0
+    at_once: int = 0
+    waiting: int = 0
+
+
+_BOUNDS: Final[Mapping[str, tuple[float, float]]] = {
+    "weight": (0.001, 1_000.0),
+    "priority": (0, PRIORITIES - 1),
+    "requests_per_s": (0.0, 1e6),
+    "at_once": (0, 1_000_000),
+    "waiting": (0, 1_000_000),
+}
+_NO_TERMS: Final = TenantLimits()
+
+
+class Tenants:
+    """State: the file, when each tenant has used up what it asked for, and how many requests of each are served."""
+
+    def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
+        """Raises CannotStart."""
+        self._has_tables = False
+        self._file = ReloadedFile(path, "tenants", self._read, clock)
+        self._clock = clock
+        self._paid_until: dict[str, float] = {}
+        self._running: Counter[str] = Counter()
+
+    def _read(self, path: Path) -> Mapping[str, TenantLimits]:
+        """Reject a file that has become empty: an interrupted write must not lift every limit."""
+        tenants = read_tenants(path)
+        if self._has_tables and not tenants:
+            raise CannotStart(f"tenants file {path} is empty, so the previous limits stay; to lift all limits, write just [{OTHERS}]")
+        self._has_tables = bool(tenants)
+        return tenants
+
+    def terms(self, name: str) -> TenantLimits:
+        """Of now."""
+        known = self._file.now()
+        return known.get(name) or known.get(OTHERS, _NO_TERMS)
+
+    def admitted(self, request: PlacementRequest) -> PlacementRequest:
+        """The request as its tenant may have it. Raises NotAllowed if its caller names another's tenant, and TenantLimit."""
+        claimed = "" if request.tenant is None else request.tenant.name
+        name = tenant_of_caller(claimed)
+        if not claimed:  # else whoever speaks for the tenant has counted it
+            self.take(name)
+        terms, priority = self.terms(name), request.priority
+        tenant = Tenant(name, terms.weight, terms.waiting)
+        if priority <= terms.priority:
+            return replace(request, tenant=tenant)
+        return replace(request, tenant=tenant, priority=terms.priority, asked_priority=request.asked_priority or priority)
+
+    def take(self, name: str) -> None:
+        """One more request now. Raises TenantLimit if its tenant asks too often."""
+        rate = self.terms(name).requests_per_s
+        if not rate:
+            return
+        now = self._clock()
+        paid_until = max(now, self._paid_until.get(name, now))
+        early_s = paid_until - now - max(0.0, BURST_S - 1.0 / rate)
+        if early_s > 1e-9:
+            raise TenantLimit(name, f"{rate:g} requests a second", "requests_per_s", early_s)
+        if len(self._paid_until) >= MAX_TENANTS:
+            self._paid_until = {each: until for each, until in self._paid_until.items() if until > now}
+        self._paid_until[name] = paid_until + 1.0 / rate
+
+    @contextmanager
+    def serving(self, name: str) -> Iterator[None]:
+        """While one of its requests is served. Raises TenantLimit if as many are as may, or it asks too often."""
+        most = self.terms(name).at_once
+        if 0 < most <= self._running[name]:
+            raise TenantLimit(name, f"{most} requests at once", "at_once", RETRY_S)
+        self.take(name)
+        self._running[name] += 1
+        try:
+            yield
+        finally:
+            self._running[name] -= 1
+            if not self._running[name]:
+                del self._running[name]
+
+    def __repr__(self) -> str:
+        return f"<Tenants of {self._file.path}, {dict(self._running)} served>"
+
+
+def tenant_of_caller(claimed: str = "") -> str:
+    """Whom the call that is being answered is for; empty for nobody in particular. Raises NotAllowed if that is not its caller's to say."""
+    who = caller.get()
+    own = "" if who is None else who.tenant
+    if not claimed or claimed == own:
+        return own
+    if who is None or who.role not in SPEAKING:
+        raise NotAllowed("a caller without a name" if who is None else str(who), f"speak for tenant {claimed}")
+    return claimed
+
+
+def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
+    """Parse a tenants file. Raises CannotStart, which names the line and the key."""
+    try:
+        text = decoded(path.read_bytes(), WINDOWS_FALLBACK)
+    except (OSError, UnicodeDecodeError) as error:
+        raise CannotStart(f"tenants file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    try:
+        tables = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise CannotStart(f"tenants file {path} is not valid TOML: {error}{_syntax_hint(text, error)}") from error
+    if len(tables) > MAX_TENANTS:
+        raise CannotStart(f"tenants file {path} has {len(tables)} tenants; the limit is {MAX_TENANTS}")
+    tenants: dict[str, TenantLimits] = {}
+    for name, table in tables.items():
+        try:
+            tenants[name] = _terms(name, table)
+        except InvalidField as error:
+            raise CannotStart(f"{path} line {TomlLines(text).line_of((name, error.field))}: [{name}]: {error}") from error
+    return tenants
+
+
+def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
+    found = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(found[1]) - 1] if found else ""
+    name = re.match(r"""\s*\[([^"'\]]*[^\w"'\]-][^"'\]]*)\]""", line, re.ASCII)
+    advice = f'such a name needs quotes: ["{name[1]}"]' if name else hint(line)
+    return f"; {advice}" if advice else ""
+
+
+def _terms(tenant: str, table: object) -> TenantLimits:
+    """Raises InvalidField. Keys may be in any case, with hyphens; numbers may be quoted."""
+    if not isinstance(table, dict):
+        raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")
+    values: dict[str, Any] = {}
+    for key, value in table.items():
+        name = key.lower().replace("-", "_")
+        if isinstance(value, dict):
+            raise InvalidField(key, f'is a nested table; a name with dots needs quotes: ["{_dotted_name(tenant, table)}"]')
+        if name not in _BOUNDS or name in values:
+            raise InvalidField(key, "is given twice" if name in values else f"is none of {', '.join(_BOUNDS)}")
+        least, most = _BOUNDS[name]
+        kind = type(TenantLimits._field_defaults[name])
+        number = float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value
+        if isinstance(number, bool) or not isinstance(number, int | float) or not least <= number <= most or kind(number) != number:
+            raise InvalidField(key, f"must be a {'whole ' if kind is int else ''}number from {least:g} to {most:g} (got {value!r})")
+        values[name] = kind(number)
+    return TenantLimits(**values)
+
+
+def _dotted_name(prefix: str, table: Mapping[str, object]) -> str:
+    """Rebuild a header such as [mail.acme.com] from the nested tables that it parses to."""
+    return next((_dotted_name(f"{prefix}.{key}", value) for key, value in table.items() if isinstance(value, dict)), prefix)

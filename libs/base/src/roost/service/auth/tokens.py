@@ -1,0 +1,134 @@
+"""KnownTokens of people and gateways: what they hold is a secret, what a server keeps is its hash, with a role and a name.
+
+In memory it also remembers which of them were shown since it read the file, so that each is hashed once and not in every call.
+A line of the file is `ROLE NAME SHA256`, and may end with a tenant; `#` begins a comment. A token has 256 random bits, so one round of a
+fast hash guards it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import stat
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from roost.cluster.encodings import decoded
+from roost.service.auth.callers import Caller, token_in
+from roost.service.auth.roles import Role
+from roost.service.config_reload import ReloadedFile
+from roost.service.process.startup import CannotStart
+
+PREFIX: Final = "roost-"  # by which scanners for leaked secrets know one
+MAX_TOKENS: Final = 100_000
+_FIELDS: Final = (3, 4)
+
+
+def new_token() -> str:
+    """A secret that nobody can guess."""
+    return PREFIX + secrets.token_urlsafe(32)
+
+
+def line_for(token: str, role: Role, name: str, tenant: str = "") -> str:
+    """What a server's file says of the token."""
+    return f"{role.value} {name} {_hash(token)} {tenant}".rstrip()
+
+
+class _File(NamedTuple):
+    """As it was read. `shown`: the headers with tokens that are in it, as text and as bytes: it never has more than two for each."""
+
+    by_hash: Mapping[str, Caller]
+    shown: dict[str | bytes, Caller]
+
+
+class KnownTokens:
+    """The tokens that the file lists now. A file that breaks after startup keeps only its valid lines; a deleted one has no tokens."""
+
+    def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
+        """Raises CannotStart."""
+        self._file = ReloadedFile(path, "tokens", _read, clock, recover=_recover)
+
+    def caller(self, authorization: str | bytes) -> Caller | None:
+        """Whose token such a header shows, None if nobody's. A server that has it as bytes need not read it in each call."""
+        by_hash, shown = self._file.now()
+        who = shown.get(authorization)
+        if who is None and authorization and (who := by_hash.get(_hash(token := token_in(authorization)))) is not None:
+            usual = f"Bearer {token}"  # as nearly everybody writes it; each other way would be one more
+            shown[usual if isinstance(authorization, str) else usual.encode()] = who
+        return who
+
+    def __repr__(self) -> str:
+        return f"<KnownTokens of {self._file.path}>"
+
+
+def _hash(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+def check_tokens_file(path: Path) -> None:
+    """Raise CannotStart, naming the cause, if a server would not start with this file."""
+    _read(path)
+
+
+def _read(path: Path) -> _File:
+    try:
+        if _is_writable_by_others(path):
+            raise CannotStart(f"tokens file {path} may be written by others, who could make themselves operators: chmod 600 {path}")
+        text = decoded(path.read_bytes())
+    except (OSError, UnicodeDecodeError) as error:
+        raise CannotStart(f"tokens file {path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    callers, errors = _parse(text, path)
+    if errors:
+        raise errors[0]
+    if len(callers) > MAX_TOKENS:
+        raise CannotStart(f"tokens file {path} has {len(callers)} tokens; {MAX_TOKENS} are read")
+    return _File(callers, {})
+
+
+def _recover(path: Path, previous: _File) -> _File:
+    """Return the tokens of a broken file. A token is never valid unless the file lists it now.
+
+    Bad lines are skipped. An unreadable file has no tokens. A file that others can write, or an oversized one, can only remove tokens.
+    """
+    try:
+        is_untrusted, content = _is_writable_by_others(path), path.read_bytes()
+    except OSError:
+        return _File({}, {})
+    try:
+        text = decoded(content)
+    except UnicodeDecodeError as error:
+        text = content.decode("utf-16" if error.encoding.startswith("utf-16") else "utf-8-sig", "replace")
+    callers, _ = _parse(text, path)
+    if is_untrusted or len(callers) > MAX_TOKENS:
+        callers = {digest: caller for digest, caller in callers.items() if previous.by_hash.get(digest) == caller}
+    return _File(callers, {})
+
+
+def _is_writable_by_others(path: Path) -> bool:
+    return bool(path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+def _parse(text: str, path: Path) -> tuple[dict[str, Caller], list[CannotStart]]:
+    """Return the callers of the valid lines by token hash, and an error for each bad line."""
+    callers: dict[str, Caller] = {}
+    errors: list[CannotStart] = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if fields := line.partition("#")[0].split():
+            try:
+                caller = _caller(fields, f"{path}:{number}")
+            except CannotStart as error:
+                errors.append(error)
+            else:
+                callers[fields[2].lower()] = caller
+    return callers, errors
+
+
+def _caller(fields: list[str], where: str) -> Caller:
+    if len(fields) not in _FIELDS or len(fields[2]) != hashlib.sha256().digest_size * 2:
+        raise CannotStart(f"{where}: must be ROLE NAME SHA256, and TENANT where it has one, as `roost token` prints it")
+    try:
+        return Caller(Role(fields[0]), fields[1], tenant="".join(fields[3:]))
+    except ValueError as error:
+        raise CannotStart(f"{where}: {fields[0]!r} is not one of {', '.join(role.value for role in Role)}") from error

@@ -1,0 +1,117 @@
+"""What a scheduler is asked and what it decides, to wire messages and back. Workers and models are in `roost.service.codec.workers`.
+
+`*_from_wire` raises InvalidField, named as on the wire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_priority, check_worker_name
+from roost.placement.decision import Action, Decision, Move
+from roost.placement.queueing.fairness import Tenant
+from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, PlacementRequest
+from roost.service.codec.workers import check_length
+from roost.v1 import scheduler_pb2
+
+ACTIONS: Final[Mapping[Action, scheduler_pb2.Action.ValueType]] = {
+    Action.SERVE: scheduler_pb2.ACTION_SERVE,
+    Action.COLD_START: scheduler_pb2.ACTION_COLD_START,
+    Action.MIGRATE: scheduler_pb2.ACTION_MIGRATE,
+}
+_ACTION_OF: Final = {number: action for action, number in ACTIONS.items()}
+
+
+def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = "") -> PlacementRequest:
+    """`fallback_id` names a request whose caller gave no request_id. Raises InvalidField."""
+    excluded = wire.excluded_workers
+    if excluded:
+        check_length("excluded_workers", len(excluded), MAX_EXCLUDED)
+        for name in excluded:
+            check_worker_name(name, "excluded_workers")
+    request = PlacementRequest(  # the hot path: the fields are in their order because naming them costs half as much again
+        wire.request_id or fallback_id,
+        wire.model_required,
+        wire.priority,
+        wire.prompt_tokens,
+        wire.max_tokens,
+        wire.deadline_s,
+        frozenset(excluded) if excluded else NO_WORKERS,
+        wire.allow_queueing,
+        tuple(wire.prefix_blocks[:]),  # see `codec.listed`
+    )
+    if not wire.tenant:
+        return request
+    tenant = Tenant(check_worker_name(wire.tenant, "tenant"))
+    return replace(request, tenant=tenant, asked_priority=check_priority(wire.asked_priority, "asked_priority"))
+
+
+def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
+    return scheduler_pb2.ScheduleRequest(
+        request_id=request.request_id,
+        model_required=request.model,
+        priority=request.priority,
+        prompt_tokens=request.prompt_tokens,
+        max_tokens=request.max_tokens,
+        deadline_s=request.deadline_s,
+        excluded_workers=sorted(request.excluded),
+        allow_queueing=request.may_queue,
+        prefix_blocks=request.prefix,
+        tenant="" if request.tenant is None else request.tenant.name,
+        asked_priority=request.asked_priority,
+    )
+
+
+def decision_to_wire(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> scheduler_pb2.ScheduleResponse:
+    wire = scheduler_pb2.ScheduleResponse()
+    write_decision(wire, decision, plane)
+    return wire
+
+
+def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> bool:
+    """Fills an empty response, one field after the other: quicker than by keywords, and a response inside a message is not copied.
+
+    True if it has only what every decision has: then the response is as good as an empty one for the next.
+    """
+    wire.worker_id = decision.worker_id
+    wire.action = ACTIONS[decision.action]
+    wire.estimated_wait_time = decision.estimated_wait_s
+    wire.reason = decision.reason
+    wire.worker_address = decision.worker_address
+    wire.view_age_s = decision.view_age_s
+    wire.decision_id = decision.decision_id
+    wire.plane = plane
+    wire.request_id = decision.request_id
+    wire.policy = decision.policy
+    if decision.decision_id and not (decision.waited_for_load or decision.spare_copies or decision.moves):
+        return True
+    wire.waited_for_load = decision.waited_for_load
+    wire.dry_run = not decision.decision_id
+    wire.spare_copies.extend(decision.spare_copies)
+    for move in decision.moves:
+        wire.moves.add(model=move.model, requests=move.requests, to_worker_id=move.to)
+    return False
+
+
+def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
+    """Raises InvalidField if the action is none that this version knows."""
+    action = _ACTION_OF.get(wire.action)
+    if action is None:
+        raise InvalidField("action", f"{wire.action} is not one of SERVE, COLD_START, MIGRATE")
+    return Decision(
+        decision_id=wire.decision_id,
+        request_id=wire.request_id,
+        worker_id=wire.worker_id,
+        worker_address=wire.worker_address,
+        action=action,
+        estimated_wait_s=wire.estimated_wait_time,
+        reason=wire.reason,
+        view_age_s=wire.view_age_s,
+        policy=wire.policy,
+        waited_for_load=wire.waited_for_load,
+        moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
+        spare_copies=tuple(wire.spare_copies),
+    )

@@ -1,0 +1,337 @@
+"""Workers and models to wire messages and back. Here and in `decision_codec` alone stands in code what a wire field means.
+
+`*_from_wire` raises InvalidField, named as on the wire, and bounds every list before it looks at it. `*_to_wire` is deterministic.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from types import MappingProxyType
+from typing import Final, TypeVar
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import MAX_REQUEST_ID, MAX_SEEN, PRIORITIES, check_model_name
+from roost.cluster.worker_state import (
+    MAX_FAILING,
+    MAX_OUTCOMES,
+    MAX_RESIDENT_MODELS,
+    NOTHING_FAILS,
+    CacheCounters,
+    CacheResult,
+    CatalogueModel,
+    DecisionOutcome,
+    GpuSource,
+    Liveness,
+    ModelFailure,
+    ModelPhase,
+    ModelStatus,
+    ModelTiming,
+    ReportDelta,
+    WorkerState,
+)
+from roost.service.process.addresses import is_every_address
+from roost.v1 import scheduler_pb2, state_pb2
+
+MAX_CATALOGUE: Final = 10_000  # as many as may be resident
+MAX_TIMINGS: Final = 256
+MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
+MAX_ENGINE_NAME: Final = 64
+_HOST: Final = re.compile(r"[A-Za-z0-9._-]+|\[(?=[^\]]*:[^\]]*:)[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?\]")  # two colons make an IPv6 address
+
+PHASES: Final[Mapping[ModelPhase, state_pb2.ModelPhase.ValueType]] = {
+    ModelPhase.LOADING: state_pb2.MODEL_PHASE_LOADING,
+    ModelPhase.READY: state_pb2.MODEL_PHASE_READY,
+}
+GPU_SOURCES: Final[Mapping[GpuSource, state_pb2.GpuSource.ValueType]] = {
+    GpuSource.UNKNOWN: state_pb2.GPU_SOURCE_UNSPECIFIED,
+    GpuSource.NVML: state_pb2.GPU_SOURCE_NVML,
+    GpuSource.BUSY_SLOTS: state_pb2.GPU_SOURCE_BUSY_SLOTS,
+}
+CACHE_RESULTS: Final[Mapping[CacheResult, state_pb2.CacheResult.ValueType]] = {
+    CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
+    CacheResult.COLD_START: state_pb2.CACHE_RESULT_COLD_START,
+    CacheResult.JOIN: state_pb2.CACHE_RESULT_JOIN,
+    CacheResult.REFUSED: state_pb2.CACHE_RESULT_REFUSED,
+}
+LIVENESSES: Final[Mapping[Liveness, scheduler_pb2.Liveness.ValueType]] = {
+    Liveness.LIVE: scheduler_pb2.LIVENESS_LIVE,
+    Liveness.SUSPECT: scheduler_pb2.LIVENESS_SUSPECT,
+    Liveness.DEAD: scheduler_pb2.LIVENESS_DEAD,
+}
+_PHASE_OF: Final = {number: phase for phase, number in PHASES.items()}
+_GPU_SOURCE_OF: Final = {number: source for source, number in GPU_SOURCES.items()}
+_CACHE_RESULT_OF: Final = {number: result for result, number in CACHE_RESULTS.items()}
+
+T = TypeVar("T")
+
+
+def check_length(field: str, length: int, at_most: int) -> None:
+    if length > at_most:
+        raise InvalidField(field, f"has {length} entries; at most {at_most} are allowed")
+
+
+def listed(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
+    """A repeated field as a list: a loop over the field itself ends with an exception, and takes twice as long. Raises InvalidField."""
+    length = len(entries)
+    if length > at_most:
+        check_length(field, length, at_most)
+    return entries[:] if length else ()
+
+
+# --- models ---------------------------------------------------------------------------------------
+
+
+def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
+    return state_pb2.ModelStatus(
+        name=status.name,
+        phase=PHASES[status.phase],
+        size_bytes=status.size_bytes,
+        in_flight=status.in_flight,
+        queued=status.queued,
+        ready_in_s=status.ready_in_s,
+        pinned=status.is_pinned,
+        max_parallel=status.max_parallel,
+    )
+
+
+def model_from_wire(wire: state_pb2.ModelStatus) -> ModelStatus:
+    """Raises InvalidField."""
+    phase = _PHASE_OF.get(wire.phase)
+    if phase is None:
+        raise InvalidField("models.phase", f"must be MODEL_PHASE_LOADING or MODEL_PHASE_READY (got {wire.phase} for {wire.name[:80]!r})")
+    return ModelStatus(wire.name, phase, wire.size_bytes, wire.in_flight, wire.queued, wire.ready_in_s, wire.pinned, wire.max_parallel)
+
+
+def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
+    return state_pb2.CatalogueModel(
+        name=model.name,
+        engine=model.engine,
+        size_bytes=model.size_bytes,
+        simulated=model.is_simulated,
+        context_tokens=model.context_tokens,
+        load_time_s=model.load_time_s,
+        aliases=model.aliases,
+    )
+
+
+def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
+    """Raises InvalidField."""
+    if len(wire.engine) > MAX_ENGINE_NAME:
+        raise InvalidField("catalogue.engine", f"has {len(wire.engine)} characters; at most {MAX_ENGINE_NAME} are allowed")
+    return CatalogueModel(
+        wire.name, wire.engine, wire.size_bytes, wire.simulated, wire.context_tokens, wire.load_time_s, tuple(wire.aliases)
+    )
+
+
+def catalogue_to_wire(models: Iterable[CatalogueModel]) -> state_pb2.Catalogue:
+    """Ordered by name."""
+    return state_pb2.Catalogue(models=map(catalogue_model_to_wire, sorted(models, key=lambda model: model.name)))
+
+
+def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]:
+    """Ordered by name. Raises InvalidField if a name comes twice."""
+    check_length("catalogue.models", len(wire.models), MAX_CATALOGUE)
+    models = {model.name: model for model in map(catalogue_model_from_wire, wire.models)}
+    if len(models) != len(wire.models):
+        raise InvalidField("catalogue.models", "names a model twice")
+    return tuple(models[name] for name in sorted(models))
+
+
+# --- a worker's report ----------------------------------------------------------------------------
+
+
+def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
+    """A full report. Models and timings ordered by name."""
+    wire = rest_to_wire(state)
+    wire.loaded_models.extend(state.ready_models)
+    wire.models.extend([model_to_wire(state.models[name]) for name in sorted(state.models)])
+    wire.timings.extend([timing_to_wire(name, state.timings[name]) for name in sorted(state.timings)])
+    return wire
+
+
+def rest_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
+    """Everything but models and timings."""
+    wire = state_pb2.WorkerLoadReport(
+        node_id=state.node_id,
+        queue_depth=state.queue_depth,
+        gpu_utilization=state.gpu_utilization,
+        timestamp=state.timestamp,
+        epoch=state.epoch,
+        sequence=state.sequence,
+        address=state.address,
+        memory_capacity_bytes=state.memory_capacity_bytes,
+        memory_used_bytes=state.memory_used_bytes,
+        slots=state.slots,
+        busy_slots=state.busy_slots,
+        queue_by_priority=state.queue_by_priority,
+        draining=state.is_draining,
+        gpu_source=GPU_SOURCES[state.gpu_source],
+        outcomes=map(_outcome_to_wire, state.outcomes),
+        http_address=state.http_address,
+        peer_address=state.peer_address,
+    )
+    if state.failing:
+        wire.failing.extend([_failing_to_wire(name, state.failing[name]) for name in sorted(state.failing)])
+    if state.catalogue is not None:
+        wire.catalogue.CopyFrom(catalogue_to_wire(state.catalogue))
+    if state.cache is not None:
+        wire.cache.CopyFrom(counters_to_wire(state.cache))
+    return wire
+
+
+def state_from_wire(wire: state_pb2.WorkerLoadReport) -> WorkerState:
+    """A full report. A simple reporter's `loaded_models` become ready models of unknown size. Raises InvalidField."""
+    if wire.base_sequence:
+        raise InvalidField("base_sequence", "must be 0 here: a report of changes follows a full one on the same stream")
+    if wire.removed_models or wire.removed_timings:
+        raise InvalidField("removed_models" if wire.removed_models else "removed_timings", "must be empty in a full report")
+    check_addresses(wire)
+    return state_of(wire, _resident_from_wire(wire), timings_from_wire(wire), None)
+
+
+def state_of(
+    wire: state_pb2.WorkerLoadReport, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming], changes: ReportDelta | None
+) -> WorkerState:
+    """These models and times, and everything else as the report says it."""
+    return WorkerState(  # by position: by name it takes twice as long
+        wire.node_id,
+        models,
+        wire.queue_depth,
+        wire.gpu_utilization,
+        wire.timestamp,
+        wire.epoch,
+        wire.sequence,
+        wire.address,
+        wire.memory_capacity_bytes,
+        wire.memory_used_bytes,
+        wire.slots or 1,
+        wire.busy_slots,
+        _depths_from_wire(wire),
+        timings,
+        wire.draining,
+        _GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
+        catalogue_from_wire(wire.catalogue) if wire.HasField("catalogue") else None,
+        tuple([_outcome_from_wire(each) for each in listed("outcomes", wire.outcomes, MAX_OUTCOMES)]),
+        counters_from_wire(wire.cache) if wire.HasField("cache") else None,
+        _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
+        wire.http_address,
+        wire.peer_address,
+        changes,
+    )
+
+
+@lru_cache(MAX_SEEN)
+def check_address(address: str, field: str = "address") -> None:
+    """Clients dial it, so it must not be anything that gRPC reads as more than a host and a port. Raises InvalidField."""
+    if not address:
+        return
+    host, _, port = address.rpartition(":")
+    if len(address) > MAX_ADDRESS or not _HOST.fullmatch(host) or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 65536:
+        raise InvalidField(field, f"must be host:port as clients reach it, or empty (got {address[:80]!r})")
+    if is_every_address(host):
+        raise InvalidField(field, f"is what is listened on, which nobody can dial; give one by which clients reach it (got {address!r})")
+
+
+def check_addresses(wire: state_pb2.WorkerLoadReport) -> None:
+    """That they can be dialled. Raises InvalidField."""
+    check_address(wire.address)
+    check_address(wire.http_address, "http_address")
+    check_address(wire.peer_address, "peer_address")
+
+
+def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
+    depths = tuple(listed("queue_by_priority", wire.queue_by_priority, PRIORITIES))
+    if depths and sum(depths) != wire.queue_depth:
+        raise InvalidField("queue_by_priority", f"sums to {sum(depths)}, but queue_depth is {wire.queue_depth}")
+    return depths
+
+
+def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelStatus]:
+    """Those of a full report, by either of its lists."""
+    names, models = listed("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire)
+    loaded = set(names)
+    if len(loaded) != len(names):
+        raise InvalidField("loaded_models", "names a model twice")
+    if not models:
+        return {check_model_name(name, "loaded_models"): ModelStatus(name, ModelPhase.READY) for name in names}
+    if loaded and loaded != {name for name, status in models.items() if status.is_ready}:
+        raise InvalidField("loaded_models", "must name the models that `models` lists as ready, or be empty")
+    return models
+
+
+def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]:
+    """Those that the report lists under `models`. Raises InvalidField."""
+    models: dict[str, ModelStatus] = {}
+    for each in listed("models", wire.models, MAX_RESIDENT_MODELS):
+        status = model_from_wire(each)
+        if status.name in models:
+            raise InvalidField("models", "names a model twice")
+        models[status.name] = status
+    return models
+
+
+def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
+    """Those that the report lists. Raises InvalidField."""
+    timings: dict[str, ModelTiming] = {}
+    for each in listed("timings", wire.timings, MAX_TIMINGS):
+        name = check_model_name(each.name, "timings.name")
+        if name in timings:
+            raise InvalidField("timings", "names a model twice")
+        timings[name] = _timing_from_wire(each)
+    return timings
+
+
+def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
+    return ModelTiming(wire.service_time_s, wire.load_time_s, wire.prompt_token_s, wire.service_samples)
+
+
+def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
+    return state_pb2.ModelTiming(
+        name=name,
+        service_time_s=timing.service_time_s,
+        load_time_s=timing.load_time_s,
+        prompt_token_s=timing.prompt_token_s,
+        service_samples=timing.service_samples,
+    )
+
+
+def _failing_to_wire(name: str, failing: ModelFailure) -> state_pb2.FailingModel:
+    return state_pb2.FailingModel(
+        name=name, failed_loads=failing.failed_loads, lost_calls=failing.lost_calls, why=failing.why, silent=failing.may_be_well
+    )
+
+
+def _failing_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelFailure]:
+    check_length("failing", len(wire.failing), MAX_FAILING)
+    failing = {
+        check_model_name(each.name, "failing.name"): ModelFailure(each.failed_loads, each.lost_calls, each.why, each.silent)
+        for each in wire.failing
+    }
+    if len(failing) != len(wire.failing):
+        raise InvalidField("failing", "names a model twice")
+    return MappingProxyType(failing)
+
+
+def _outcome_to_wire(outcome: DecisionOutcome) -> state_pb2.DecisionOutcome:
+    return state_pb2.DecisionOutcome(decision_id=outcome.decision_id, cache_result=CACHE_RESULTS[outcome.cache_result])
+
+
+def _outcome_from_wire(wire: state_pb2.DecisionOutcome) -> DecisionOutcome:
+    if not 0 < len(wire.decision_id) <= MAX_REQUEST_ID:
+        raise InvalidField("outcomes.decision_id", f"must have 1-{MAX_REQUEST_ID} characters (got {len(wire.decision_id)})")
+    result = _CACHE_RESULT_OF.get(wire.cache_result)
+    if result is None:
+        raise InvalidField("outcomes.cache_result", f"must be HIT, COLD_START or JOIN (got {wire.cache_result})")
+    return DecisionOutcome(wire.decision_id, result)
+
+
+def counters_to_wire(cache: CacheCounters) -> state_pb2.CacheCounters:
+    return state_pb2.CacheCounters(
+        hits=cache.hits, cold_starts=cache.cold_starts, joins=cache.joins, loads=cache.loads, evictions=cache.evictions
+    )
+
+
+def counters_from_wire(wire: state_pb2.CacheCounters) -> CacheCounters:
+    return CacheCounters(wire.hits, wire.cold_starts, wire.joins, wire.loads, wire.evictions)

@@ -1,0 +1,96 @@
+"""Reload a small config file (tokens, tenant limits) within 1 s of a change, and track which files are broken."""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+
+from roost.service.files import Version, version_of
+from roost.service.process.startup import CannotStart
+from roost.service.telemetry.logs import get_logger
+
+LOOK_AGAIN_S: Final = 1.0
+SETTLE_S: Final = 0.05  # until the next check after a change: the file may have been read half written
+
+T = TypeVar("T")
+
+_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live Reread
+
+
+class ReloadedFile(Generic[T]):
+    """The parsed content of a file, at most LOOK_AGAIN_S old. Thread-safe."""
+
+    def __init__(
+        self,
+        path: Path,
+        what: str,
+        read: Callable[[Path], T],
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        recover: Callable[[Path, T], T] = lambda _, previous: previous,
+    ) -> None:
+        """Read the file, or raise the CannotStart that `read` raises. `what` names the file in logs and metrics.
+
+        When a reload fails, `recover(path, previous content)` gives the content to use. The default keeps the previous content.
+        """
+        self.path = path
+        self._what = what
+        self._read = read
+        self._recover = recover
+        self._version = _fingerprint(path)
+        self._content = read(path)
+        self._error = ""
+        self._clock = clock
+        self._check_at = clock() + LOOK_AGAIN_S
+        self._lock = threading.Lock()
+        _readers[:] = [*(status for status in _readers if status() is not None), weakref.WeakMethod(self.status)]
+
+    def now(self) -> T:
+        """Return the current content."""
+        if (now := self._clock()) >= self._check_at:
+            with self._lock:
+                self._check_at = now + (SETTLE_S if self._reload() else LOOK_AGAIN_S)
+        return self._content
+
+    def status(self) -> tuple[str, bool]:
+        """Reload the file if that is due. Return its name in logs and metrics, and whether it is broken."""
+        self.now()
+        return self._what, bool(self._error)
+
+    def _reload(self) -> bool:
+        """Return whether the file has changed. A broken file is retried even if it has not: a read error may be transient."""
+        version = _fingerprint(self.path)
+        has_changed = version != self._version
+        if not (has_changed or self._error):
+            return False
+        self._version = version
+        try:
+            self._content = self._read(self.path)
+        except CannotStart as error:
+            self._content = self._recover(self.path, self._content)
+            if str(error) != self._error:
+                get_logger().error(f"{self._what}_not_reloaded", why=str(error))
+            self._error = str(error)
+        else:
+            self._error = ""
+            get_logger().info(f"{self._what}_reloaded", file=str(self.path))
+        return has_changed
+
+
+def broken_files() -> dict[str, bool]:
+    """Return whether each file that this process reloads ("tokens", "tenants") is broken. One file may have several readers."""
+    statuses = [status() for reference in _readers.copy() if (status := reference()) is not None]
+    return {what: (what, True) in statuses for what, _ in statuses}
+
+
+def _fingerprint(path: Path) -> tuple[Version, int] | None:
+    """Include the inode's change time, which also reveals a chmod and a copy that preserves the modification time."""
+    version = version_of(path)
+    try:
+        return None if version is None else (version, path.stat().st_ctime_ns)
+    except OSError:
+        return None

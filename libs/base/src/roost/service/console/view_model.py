@@ -1,0 +1,156 @@
+"""A look as the page draws it: rows of workers, columns of models. Pure.
+
+Where there are more than MOST_ROWS workers, a row is a group of neighbours, and whoever opens it sees its part alone, drawn by the same
+rule: so a picture is as large for a large cluster as for a small one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from roost.cluster.worker_state import Liveness
+from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
+
+MOST_ROWS: Final = 40  # what fits a large screen
+MOST_MODELS: Final = 24  # the others are counted
+REST_EVERY: Final = 50  # workers
+
+Json = dict[str, "Json"] | Sequence["Json"] | str | int | float
+_NUMBERS: Final = re.compile(r"(\d+)")
+
+
+class Scope(NamedTuple):
+    """The workers from `first` to `last`, in the order of people, both included; empty: all."""
+
+    first: str = ""
+    last: str = ""
+
+    def holds(self, name: str) -> bool:
+        return (not self.first or in_order(self.first) <= in_order(name)) and (not self.last or in_order(name) <= in_order(self.last))
+
+
+EVERYTHING: Final = Scope()
+
+
+@lru_cache(maxsize=20_000)  # as many as a view holds; they are the same every second
+def in_order(name: str) -> tuple[tuple[int, str], ...]:
+    """worker-9 before worker-10."""
+    return tuple((int(part[:18]), part) if part.isdecimal() else (-1, part) for part in _NUMBERS.split(name))
+
+
+class _Cell:
+    """One model on the workers of one row. State: counted worker by worker; the last four are of requests, workers and workers."""
+
+    __slots__ = ("going", "loading", "pinned", "queued", "ready", "running")
+
+    def __init__(self) -> None:
+        self.ready = self.loading = self.running = self.queued = self.pinned = self.going = 0
+
+    def json(self) -> Json:
+        return (self.ready, self.loading, self.running, self.queued, self.pinned, self.going)
+
+
+def picture(look: ConsoleSnapshot, scope: Scope = EVERYTHING, rest: Callable[[], None] = lambda: None) -> dict[str, Json]:
+    """What the page is sent. `rest` is called now and then, for whoever else needs the interpreter."""
+    workers = sorted((seen for seen in look.workers if scope.holds(seen.state.node_id)), key=lambda seen: in_order(seen.state.node_id))
+    size = _group_size(len(workers))
+    rows: list[tuple[Sequence[ConsoleWorker], dict[str, _Cell]]] = []
+    looked_at = 0
+    for start in range(0, len(workers), size):
+        row = workers[start : start + size]
+        rows.append((row, _cells(row)))
+        looked_at += len(row)
+        if looked_at >= REST_EVERY:
+            looked_at = 0
+            rest()
+    models = _columns(cells for _, cells in rows)
+    shown = sorted(models[:MOST_MODELS], key=in_order)
+    return {
+        "who": look.who,
+        "plane": look.plane,
+        "policy": look.policy,
+        "at": look.at,
+        "totals": _totals(look),
+        "models": shown,
+        "more_models": max(0, len(models) - MOST_MODELS),
+        "rows": [_row(row, [cells.get(model) for model in shown]) for row, cells in rows],
+    }
+
+
+def _group_size(count: int) -> int:
+    """1, or as few whole powers of a screen as leave no more than a screen of rows."""
+    size = 1
+    while count > MOST_ROWS * size:
+        size *= MOST_ROWS
+    return size
+
+
+def _cells(workers: Iterable[ConsoleWorker]) -> dict[str, _Cell]:
+    cells: dict[str, _Cell] = {}
+    for state, liveness, _ in workers:
+        if liveness is Liveness.DEAD:
+            continue
+        for name, status in state.models.items():
+            cell = cells.get(name)
+            if cell is None:
+                cell = cells[name] = _Cell()
+            if status.is_ready:
+                cell.ready += 1
+            else:
+                cell.loading += 1
+            cell.running += status.in_flight
+            cell.queued += status.queued
+            cell.pinned += status.is_pinned
+            cell.going += state.is_draining
+    return cells
+
+
+def _columns(rows: Iterable[dict[str, _Cell]]) -> list[str]:
+    """Every resident model, those that most is asked of first."""
+    weights: Counter[str] = Counter()
+    for cells in rows:
+        for name, cell in cells.items():
+            weights[name] += cell.ready + cell.loading + cell.running + cell.queued
+    return sorted(weights, key=lambda name: (-weights[name], name))
+
+
+def _row(workers: Sequence[ConsoleWorker], cells: Iterable[_Cell | None]) -> Json:
+    """`used` is the fullest memory of them, `age_s` the oldest news of one that is not dead."""
+    return {
+        "first": workers[0].state.node_id,
+        "last": workers[-1].state.node_id,
+        "workers": len(workers),
+        "lives": dict(Counter(map(_life, workers))),
+        "age_s": round(max((seen.age_s for seen in workers if seen.liveness is not Liveness.DEAD), default=workers[0].age_s), 1),
+        "busy": sum(seen.state.busy_slots for seen in workers),
+        "slots": sum(seen.state.slots for seen in workers),
+        "queued": sum(seen.state.queue_depth for seen in workers),
+        "used": round(max(_used(seen) for seen in workers), 3),
+        "cells": [0 if cell is None else cell.json() for cell in cells],
+    }
+
+
+def _life(seen: ConsoleWorker) -> str:
+    return "draining" if seen.state.is_draining and seen.liveness is Liveness.LIVE else seen.liveness.value
+
+
+def _used(seen: ConsoleWorker) -> float:
+    return seen.state.memory_used_bytes / seen.state.memory_capacity_bytes if seen.state.memory_capacity_bytes else 0.0
+
+
+def _totals(look: ConsoleSnapshot) -> Json:
+    live = [seen.state for seen in look.workers if seen.liveness is Liveness.LIVE]
+    return {
+        "lives": dict(Counter(map(_life, look.workers))),
+        "busy": sum(state.busy_slots for state in live),
+        "slots": sum(state.slots for state in live),
+        "queued": sum(state.queue_depth for state in live),
+        "waiting": look.waiting,
+        "hits": look.counts.hits,
+        "cold_starts": look.counts.cold_starts,
+        "joins": look.counts.joins,
+    }

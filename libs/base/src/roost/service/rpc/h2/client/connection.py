@@ -1,0 +1,228 @@
+"""One HTTP/2 connection to a server: libnghttp2 knows the protocol, this carries bytes and events.
+
+State: the calls in progress by stream. Invariants: what is to be sent leaves once a turn of the event loop; a server may send of a call
+only what its reader has room for, and a slow reader holds up nobody else; one that says nothing, and does not answer a ping, is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, TypeVar, cast
+
+import grpc
+import ngh2
+
+from roost.service.rpc.channels import MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
+from roost.service.rpc.h2.client.call import NativeResponseStream
+from roost.service.rpc.h2.headers import Header
+from roost.service.rpc.h2.keepalive import Keepalive
+from roost.service.rpc.h2.messages import ACCEPTED, framed
+from roost.service.rpc.h2.server.call import UNSENT_BYTES
+from roost.service.rpc.h2.server.connection import CONNECTION_WINDOW_BYTES, SENT_AT_ONCE_BYTES, STREAM_WINDOW_BYTES
+from roost.service.rpc.receive_limit import ReceiveLimiter
+
+if TYPE_CHECKING:
+    from roost.service.rpc.h2.client.channel import NativeChannel
+
+Response = TypeVar("Response")
+# A busy server answers once a turn of its event loop, all that was asked meanwhile. Conversations are few, one for each decider.
+CONVERSATION_WINDOW_BYTES: Final = 1024 * 1024
+_SETTINGS: Final = {
+    ngh2.Setting.ENABLE_PUSH: 0,
+    ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+    ngh2.Setting.MAX_HEADER_LIST_SIZE: MAX_HEADERS_BYTES,
+}
+_CONFIGURATION: Final = ngh2.Configuration(auto_window_update=False, max_inbound_header_list_size=MAX_HEADERS_BYTES)
+_ALWAYS: Final = ((b"te", b"trailers"), (b"content-type", b"application/grpc"), (b"grpc-accept-encoding", ACCEPTED.encode()))
+_MOST_MS: Final = 10**8  # the protocol's own bound: eight digits
+_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # a stream or the connection may be, without our having heard of it yet
+
+
+class ClientConnection(asyncio.Protocol):
+    """Made by a channel. `greeted` is done when the server has spoken HTTP/2; it fails with an OSError if it never does."""
+
+    def __init__(self, channel: NativeChannel, authority: str, scheme: str) -> None:
+        self.longest = MAX_MESSAGE_BYTES
+        self.gate = ReceiveLimiter()
+        self._channel = channel
+        self._always = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
+        self._h2 = ngh2.Connection(ngh2.Role.CLIENT, _CONFIGURATION)
+        self._calls: dict[int, NativeResponseStream[object]] = {}
+        self._is_flush_due = self._is_paused = self._is_lost = False
+        self._loop = asyncio.get_running_loop()
+        self._flushed = asyncio.Event()
+        self.greeted: asyncio.Future[None] = self._loop.create_future()
+        self._hears = cast(
+            "Mapping[type[ngh2.Event], Callable[[ngh2.Event], None]]",
+            {
+                ngh2.DataReceived: self._data,
+                ngh2.ResponseReceived: self._response,
+                ngh2.TrailersReceived: self._trailers,
+                ngh2.StreamClosed: self._closed,
+                ngh2.StreamReset: self._closed,
+                ngh2.SettingsReceived: self._greeted,
+                ngh2.GoAwayReceived: self._farewell,
+            },
+        )
+
+    # --- what the event loop tells it -------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._h2.initiate_connection(_SETTINGS)
+        self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
+        self._watch = Keepalive(self._ping, self._transport.abort)
+        self._flush()
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_lost:
+            return
+        self._watch.has_heard = True
+        try:
+            self._h2.receive_data(data)
+        except ngh2.NGH2Error:
+            self._is_lost = True
+            self._transport.abort()
+            return
+        self._is_flush_due = True  # once, after all that comes of this
+        for event in self._h2.events():
+            if (hear := self._hears.get(type(event))) is not None:
+                hear(event)
+        self._flush()
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_lost = True
+        self._watch.stop()
+        self._flushed.set()
+        if not self.greeted.done():
+            self.greeted.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("it closed the connection at once"))
+        self._channel.lost(self)
+        calls, self._calls = self._calls, {}
+        for call in calls.values():
+            call.lose(f"Socket closed{f': {exc}' if exc else ''}")
+
+    def _data(self, event: ngh2.DataReceived) -> None:
+        call = self._calls.get(event.stream_id)
+        if call is None:  # it was cancelled meanwhile
+            self.give_room(event.stream_id, len(event.data))
+        else:
+            call.hear(event.data)
+
+    def _response(self, event: ngh2.ResponseReceived) -> None:
+        if (call := self._calls.get(event.stream_id)) is not None:
+            if call.is_conversation:  # the library knows a stream only once it has begun
+                with _unless_over:
+                    self._h2.set_local_window_size(CONVERSATION_WINDOW_BYTES, stream_id=event.stream_id)
+            call.answered(event.headers, is_last=event.end_stream)
+
+    def _trailers(self, event: ngh2.TrailersReceived) -> None:
+        if (call := self._calls.get(event.stream_id)) is not None:
+            call.over(event.headers)
+
+    def _closed(self, event: ngh2.StreamClosed | ngh2.StreamReset) -> None:
+        if (call := self._calls.pop(event.stream_id, None)) is not None:
+            call.lose("the server has reset the call")
+
+    def _greeted(self, event: ngh2.SettingsReceived) -> None:
+        del event  # the library holds itself to them
+        if not self.greeted.done():
+            self.greeted.set_result(None)
+
+    def _farewell(self, event: ngh2.GoAwayReceived) -> None:
+        del event  # calls that it will not answer are reset
+        self._channel.left(self)
+
+    # --- what its channel and its calls do --------------------------------------------------------
+
+    def begin(
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, shown: Sequence[Header]
+    ) -> NativeResponseStream[Response]:
+        """A call of that method, which has `timeout_s`; `shown` goes with it."""
+        headers = [*self._always, (b":path", method.encode()), *_ALWAYS, *shown]
+        if timeout_s is not None:
+            headers.append((b"grpc-timeout", _timeout(timeout_s)))
+        stream_id = self._h2.send_request(headers)
+        call = NativeResponseStream(self, stream_id, read)
+        self._calls[stream_id] = cast("NativeResponseStream[object]", call)
+        if timeout_s is not None:
+            call.timer = self._loop.call_later(timeout_s, call.fail, grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        self._flush_soon()
+        return call
+
+    def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
+        """One of a call's requests."""
+        with _unless_over:
+            self._h2.send_data(stream_id, framed(request), end_stream=is_last)
+        self._flush_soon()
+
+    def has_room(self, stream_id: int) -> bool:
+        """Whether few of a call's requests wait for the server or the socket."""
+        with _unless_over:
+            return not self._is_lost and self._h2.queued_body_size(stream_id) <= UNSENT_BYTES
+        return True
+
+    async def next_flush(self) -> None:
+        """Returns when more may have left, or a call may have ended."""
+        self._flushed.clear()
+        await self._flushed.wait()
+
+    def give_room(self, stream_id: int, size: int) -> None:
+        """The server may send that many bytes more."""
+        if self._is_lost:
+            return
+        try:
+            self._h2.acknowledge_received_data(size, stream_id)
+        except ngh2.NGH2Error:  # the stream is closed: nobody would send them
+            return
+        self._flush_soon()
+
+    def reset(self, stream_id: int) -> None:
+        """Nobody wants the call's answers any more."""
+        if self._calls.pop(stream_id, None) is not None and not self._is_lost:
+            with _unless_over:
+                self._h2.reset_stream(stream_id, ngh2.ErrorCode.CANCEL)
+            self._flush_soon()
+
+    def close(self) -> None:
+        """Ends the calls that are left."""
+        if not self._is_lost:
+            for call in list(self._calls.values()):
+                call.cancel()
+            with _unless_over:
+                self._h2.terminate_connection()
+            self._flush()
+            self._transport.close()
+
+    # --- what goes --------------------------------------------------------------------------------
+
+    def _flush_soon(self) -> None:
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        self._flushed.set()
+        while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(SENT_AT_ONCE_BYTES)):
+            self._transport.write(data)
+        if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # its last call after a farewell has ended
+            self._transport.close()
+
+    def _ping(self) -> None:
+        with _unless_over:
+            self._h2.ping()
+        self._flush()
+
+
+def _timeout(seconds: float) -> bytes:
+    milliseconds = max(1, round(seconds * 1000))
+    return b"%dm" % milliseconds if milliseconds < _MOST_MS else b"%dS" % min(milliseconds // 1000, _MOST_MS - 1)

@@ -1,0 +1,114 @@
+"""Listens, and makes a `NativeConnection` of whoever comes. This module and its neighbours need `ngh2`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import socket
+from collections.abc import Sequence
+from typing import Final, cast
+
+import grpc
+
+from roost.service.process.addresses import join
+from roost.service.process.listening import stop_listening
+from roost.service.process.startup import PortTaken
+from roost.service.rpc.h2.server.connection import STOPPING, NativeConnection
+from roost.service.rpc.h2.server.methods import Methods
+from roost.service.rpc.interceptors import WrappingInterceptor
+from roost.service.rpc.receive_limit import ReceiveLimiter
+from roost.service.rpc.server_tls import server_context
+from roost.service.tls import TlsFiles
+
+BACKLOG: Final = 1024
+CONNECTION_LIVES_S: Final = 600.0  # then its calls go to a new one, so that load balancers and new servers get their share
+_SPREAD: Final = 0.1  # of that time: connections that came together do not leave together
+LAST_WORDS_S: Final = 1.0  # for what ended calls are told to reach peers that read
+LAST_S: Final = 5.0  # for handlers that were cancelled
+
+
+class NativeListener:
+    """State: the connections, and the handlers of lost calls that have not ended yet. `methods` is what can be called."""
+
+    def __init__(self, around: Sequence[WrappingInterceptor], *, longest: int, shares_port: bool) -> None:
+        """`around`: what happens around every call, the outermost first. A message has at most `longest` bytes."""
+        self.methods = Methods(around)
+        self.longest = longest
+        self.gate = ReceiveLimiter()
+        self.connections: set[NativeConnection] = set()
+        self.is_stopping = False
+        self._shares_port = shares_port
+        self._leaving: set[asyncio.Task[None]] = set()
+        self._servers: list[asyncio.Server] = []
+        self._is_empty = asyncio.Event()
+
+    @property
+    def registry(self) -> grpc.aio.Server:
+        """What generated code adds services to; of gRPC's own server `methods` has what that needs."""
+        return cast("grpc.aio.Server", self.methods)
+
+    async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
+        """The port, a free one for 0. Raises PortTaken, CannotStart."""
+        context = None if tls is None else server_context(tls)
+        loop = asyncio.get_running_loop()
+        for family, address in _addresses(host, port):
+            try:
+                listening = self._socket(family, address, port)
+            except OSError as error:  # taken since it was checked
+                await self.stop(0)
+                raise PortTaken(join(host, port), "another process listens there; stop it, or choose another port with --port") from error
+            port = listening.getsockname()[1]  # one for all addresses
+            self._servers.append(await loop.create_server(self._connection, sock=listening, ssl=context, backlog=BACKLOG))
+        return port
+
+    def _socket(self, family: socket.AddressFamily, address: str, port: int) -> socket.socket:
+        is_both = address == "::" and socket.has_dualstack_ipv6()  # as gRPC's own server listens there
+        found = socket.create_server((address, port), family=family, backlog=BACKLOG, reuse_port=self._shares_port, dualstack_ipv6=is_both)
+        # Connections have it from here. asyncio sets it only where a socket names its protocol: answers would wait up to 40 ms.
+        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return found
+
+    async def stop(self, grace_s: float) -> None:
+        """Takes no new calls, gives running ones `grace_s`, then ends them. Idempotent."""
+        self.is_stopping = True
+        await stop_listening(self._servers)
+        for connection in list(self.connections):
+            connection.leave()
+        await self._left_by_all(grace_s)
+        for connection in list(self.connections):
+            connection.end(STOPPING)
+        await self._left_by_all(LAST_WORDS_S)
+        for connection in list(self.connections):
+            connection.drop()
+        if self._leaving:
+            await asyncio.wait(self._leaving, timeout=LAST_S)
+
+    async def _left_by_all(self, within_s: float) -> None:
+        if self.connections:
+            self._is_empty.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(within_s):
+                    await self._is_empty.wait()
+
+    def left(self, connection: NativeConnection) -> None:
+        """A connection is gone."""
+        self.connections.discard(connection)
+        if not self.connections:
+            self._is_empty.set()
+
+    def remember(self, task: asyncio.Task[None]) -> None:
+        """A cancelled handler that still cleans up."""
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+
+    def _connection(self) -> NativeConnection:
+        return NativeConnection(self, lives_s=CONNECTION_LIVES_S * random.uniform(1 - _SPREAD, 1 + _SPREAD))  # noqa: S311 - guards nothing
+
+    def __repr__(self) -> str:
+        return f"<NativeDoor, {len(self.connections)} connections>"
+
+
+def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    return list(dict.fromkeys((family, str(address[0])) for family, _, _, _, address in found))

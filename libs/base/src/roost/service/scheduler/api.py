@@ -1,0 +1,116 @@
+"""What whoever asks a decider can ask, whatever door they come by: handlers translate, call this, and do nothing else. No wire types."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from roost.cluster.errors import InvalidField
+from roost.placement.decision import Decision
+from roost.placement.explain.records import DecisionRecord
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.request import PlacementRequest
+from roost.service.rpc.streams import Rest, StopSignal, Write, stream_tasks
+from roost.service.scheduler.explain_codec import remembered
+from roost.service.scheduler.knowledge import SchedulerState
+from roost.service.scheduler.shell import DeciderShell
+from roost.service.scheduler.sidecars import Sidecars
+from roost.service.scheduler.stream import ScheduleSession, StreamedRequest, StreamedResponse
+
+Check = Callable[[], object]
+"""Raises if another process is the leader."""
+Admit = Callable[[PlacementRequest], PlacementRequest]
+"""Applies the caller's tenant limits to a request, or raises."""
+Each = Callable[[Callable[[StreamedRequest], Rest | None]], Awaitable[None]]
+"""Gives all questions of a stream to its argument, as `Incoming.each` does."""
+
+
+class SchedulerApi:
+    """Serves any number of callers at once. Without `check` this process always leads; without `admit` tenants are ignored."""
+
+    def __init__(
+        self,
+        shell: DeciderShell,
+        *,
+        stop: StopSignal,
+        sidecars: Sidecars | None = None,
+        check: Check | None = None,
+        admit: Admit | None = None,
+    ) -> None:
+        self._shell = shell
+        self._check = check
+        self._admit = admit
+        self._stop = stop
+        self._sidecars = sidecars or Sidecars()
+
+    async def ask(self, request: PlacementRequest) -> Decision:
+        """Where the request should run, at once or when there is room.
+
+        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (none now, or none in time), NoCapacity, ServerStopping, and what
+        `check` and `admit` raise.
+        """
+        answer = self._shell.ask(self._admitted(request))
+        return await self._shell.answer(answer) if isinstance(answer, Ticket) else answer
+
+    def preview(self, request: PlacementRequest) -> Decision:
+        """Return where the request would run now, without reserving or counting it. Raises like `ask`, and InvalidField if it may queue."""
+        if request.may_queue:
+            raise InvalidField("allow_queueing", "has no meaning with dry_run, which is answered at once; leave one of them out")
+        return self._shell.preview(self._admitted(request))
+
+    def _decide(self, question: StreamedRequest, request: PlacementRequest) -> Decision | Ticket:
+        return self.preview(request) if question.is_dry_run else self._shell.ask(self._admitted(request))
+
+    def _admitted(self, request: PlacementRequest) -> PlacementRequest:
+        if self._check is not None:
+            self._check()
+        if self._admit is not None:
+            return self._admit(request)
+        return request if request.tenant is None else replace(request, tenant=None, asked_priority=0)
+
+    async def stream(self, each: Each, post: Callable[[StreamedResponse], Rest | None]) -> None:
+        """Returns when every question is answered and no more come. Raises ServerStopping."""
+        async with stream_tasks() as tasks:
+            watch = tasks.create_task(self._stop.refuse_when_set())
+            async with asyncio.TaskGroup() as waiting:  # left when all that wait are answered
+                await each(ScheduleSession(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
+            watch.cancel()
+
+    def state(self) -> SchedulerState:
+        """All that is known."""
+        shell = self._shell
+        is_alone = not (shell.placer.is_view_shared or self._sidecars.version)
+        return SchedulerState(shell.view, shell.placer, shell.now, is_alone)
+
+    async def watch(self, interval_s: float, write: Write[SchedulerState]) -> None:
+        """All that is known, now and after each change, but not more often than that. Raises NoCapacity, ServerStopping."""
+        changes = self._shell.changes
+        async with stream_tasks() as tasks:
+            with changes.watching():
+                tasks.create_task(self._stop.refuse_when_set())
+                while True:
+                    known = self.state()
+                    mark = _mark_of(known)
+                    await write(known)
+                    await asyncio.sleep(interval_s)
+                    await changes.until(lambda mark=mark: _mark_of(self.state()) != mark)  # type: ignore[misc]
+
+    def explain(self, request_id: str) -> tuple[DecisionRecord, ...]:
+        """Every decision on that request that is remembered, or without a name the last ones, in order. Raises UnknownRequest."""
+        return remembered(self._shell.decider, request_id)
+
+    @property
+    def now(self) -> float:
+        """The decider's time."""
+        return self._shell.now
+
+
+Mark = tuple[int, int, int, int, int, int]
+
+
+def _mark_of(known: SchedulerState) -> Mark:
+    """Differs from an earlier one if and only if something that a watcher sees has changed."""
+    view, placer, *_ = known
+    counts = placer.statistics
+    return (view.version, placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

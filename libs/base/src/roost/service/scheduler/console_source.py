@@ -1,0 +1,81 @@
+"""What a decider knows, for the console: references are taken in the event loop, and read where that holds up nobody."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from roost.cluster.errors import RoostError
+from roost.cluster.tracking.worker_entry import WorkerEntry, sum_of
+from roost.cluster.worker_state import CacheCounters
+from roost.placement.explain.records import RawRecord, told
+from roost.service.console.snapshots import LAST_DECISIONS, ConsoleSnapshot, ConsoleWorker, LatestRequest
+from roost.service.scheduler.explain_codec import record_to_wire, remembered
+from roost.service.scheduler.shell import DeciderShell
+from roost.v1 import scheduler_pb2
+
+_PLANES = {scheduler_pb2.PLANE_CENTRAL: "central", scheduler_pb2.PLANE_GOSSIP: "gossip"}
+
+
+class SchedulerConsoleSource:
+    """`who` it is, in words."""
+
+    def __init__(self, shell: DeciderShell, who: str, plane: scheduler_pb2.Plane.ValueType) -> None:
+        self._shell = shell
+        self._who = who
+        self._plane = plane
+
+    async def look(self) -> Callable[[], ConsoleSnapshot]:
+        """All that is known now."""
+        shell = self._shell
+        placer, records, counts = shell.placer, shell.decider.records, shell.placer.statistics
+        return partial(
+            self._read,
+            tuple(shell.view.entries.values()),
+            # Where others decide, too, the workers have counted for all.
+            None if placer.is_view_shared else CacheCounters(counts.hits, counts.cold_starts, counts.joins),
+            () if records is None else records.latest(LAST_DECISIONS),
+            now=shell.now,
+            policy=placer.policy,
+            waiting=shell.decider.waiting.count,
+        )
+
+    def _read(
+        self,
+        entries: Sequence[WorkerEntry],
+        counts: CacheCounters | None,
+        kept: Sequence[RawRecord],
+        *,
+        now: float,
+        policy: str,
+        waiting: int,
+    ) -> ConsoleSnapshot:
+        wall_offset_s = time.time() - now
+        return ConsoleSnapshot(
+            who=self._who,
+            plane=_PLANES[self._plane],
+            policy=policy,
+            at=now + wall_offset_s,
+            workers=[ConsoleWorker(entry.state, entry.liveness, entry.age_s(now)) for entry in entries],
+            counts=sum_of(entry.counters for entry in entries) if counts is None else counts,
+            waiting=waiting,
+            told=[_told(each, wall_offset_s) for each in kept],
+        )
+
+    async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
+        """Every decision on that request that is remembered, in order. Raises UnknownRequest."""
+        records, wall_offset_s = remembered(self._shell.decider, request_id), time.time() - self._shell.now
+        return lambda: [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
+
+
+def _told(kept: RawRecord, wall_offset_s: float) -> LatestRequest:
+    record = told(kept)
+    request, result = record.request, record.result
+    at = record.decided_at + wall_offset_s
+    if isinstance(result, RoostError):
+        return LatestRequest(at, request.request_id, request.model, "", "refused", 0.0, str(result))
+    prices = tuple((each.entry.node_id, round(each.cost.total_s, 4)) for each in record.considered if each.cost is not None)
+    return LatestRequest(
+        at, request.request_id, request.model, result.worker_id, result.action.value, result.estimated_wait_s, result.reason, prices
+    )

@@ -1,0 +1,137 @@
+"""What every service measures of itself."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+from collections.abc import Iterable, Mapping
+from importlib.metadata import PackageNotFoundError, version
+from typing import Final, NoReturn
+
+from prometheus_client import CollectorRegistry, Gauge, Histogram, disable_created_metrics
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.gc_collector import GCCollector
+from prometheus_client.platform_collector import PlatformCollector
+from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import Collector
+
+from roost.service.config_reload import broken_files
+from roost.service.telemetry import logs
+from roost.service.telemetry.collectors import FastCounter, FastHistogram
+from roost.service.telemetry.series import CounterSeries, HistogramSeries
+
+GAUGES_EVERY_S: Final = 1.0  # one pass over all workers or members; scrapes come every few seconds
+LAG_INTERVAL_S: Final = 0.25
+_LAG_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+_RPC_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+
+
+class GrpcMetrics:
+    """Calls handled by a gRPC server, by service, method and code. Methods are those registered, so the labels are bounded."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._handled = FastCounter("roost_grpc_handled", "Calls that ended, by code.", ["service", "method", "code"], registry)
+        self._handling = FastHistogram(
+            "roost_grpc_handling_seconds",
+            "Time from the handler's start to its end; of a stream, its whole life.",
+            registry,
+            bounds=_RPC_BUCKETS,
+            labels=["service", "method"],
+        )
+
+    def method(self, service: str, method: str) -> MethodMetrics:
+        """What counts one method's calls."""
+        return MethodMetrics(self._handled, self._handling.series(service, method), service, method)
+
+
+class MethodMetrics:
+    """One method's counts. State: its series by code."""
+
+    __slots__ = ("_by_code", "_handled", "_handling", "_method", "_service")
+
+    def __init__(self, handled: FastCounter, handling: HistogramSeries, service: str, method: str) -> None:
+        self._handled = handled
+        self._handling = handling
+        self._service = service
+        self._method = method
+        self._by_code: dict[str, CounterSeries] = {}
+
+    def ended(self, code: str, seconds: float) -> None:
+        """One call ended with the status of that name."""
+        series = self._by_code.get(code)
+        if series is None:
+            series = self._by_code[code] = self._handled.series(self._service, self._method, code)
+        series.count()
+        self._handling.observe(seconds)
+
+
+class ServiceMetrics:
+    """The metrics that all services share; `service` is "coordinator" or "worker". One registry, made by the caller, for each process."""
+
+    def __init__(self, service: str, registry: CollectorRegistry) -> None:
+        # A `_created` series beside each counter doubles what is scraped and tells nobody anything. (Published without types.)
+        disable_created_metrics()  # type: ignore[no-untyped-call]
+        self.registry = registry
+        self.grpc = GrpcMetrics(registry)
+        Gauge("roost_build_info", "Always 1; the labels say what runs.", ["service", "version"], registry=registry).labels(
+            service, _version()
+        ).set(1)
+        self._lag = Histogram(
+            "roost_event_loop_lag_seconds", "How late the event loop woke up a timer.", registry=registry, buckets=_LAG_BUCKETS
+        )
+        self._pauses = _CollectorPauses(registry)
+        registry.register(_LogErrors())
+        registry.register(_ConfigFiles())
+        ProcessCollector(registry=registry)
+        PlatformCollector(registry=registry)
+        GCCollector(registry=registry)
+
+    async def measure_event_loop_lag(self, interval_s: float = LAG_INTERVAL_S) -> NoReturn:
+        """Samples the lag, and times the garbage collector, until it is cancelled. Start it in the service's TaskGroup."""
+        loop = asyncio.get_running_loop()
+        gc.callbacks.append(self._pauses)
+        try:
+            while True:
+                due = loop.time() + interval_s
+                await asyncio.sleep(interval_s)
+                self._lag.observe(max(0.0, loop.time() - due))
+        finally:
+            gc.callbacks.remove(self._pauses)
+
+
+class _CollectorPauses:
+    """Called before and after each collection. That may be while this very thread holds a metric's lock, so it counts without one."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        about = "How long the garbage collector stopped the process."
+        self._pauses = FastHistogram("roost_gc_pause_seconds", about, registry, bounds=_LAG_BUCKETS).series()
+        self._began_at = time.perf_counter()
+
+    def __call__(self, phase: str, _: Mapping[str, int]) -> None:
+        if phase == "start":
+            self._began_at = time.perf_counter()
+        else:
+            self._pauses.observe(time.perf_counter() - self._began_at)
+
+
+class _LogErrors(Collector):
+    def collect(self) -> Iterable[Metric]:
+        yield CounterMetricFamily("roost_log_write_errors", "Log lines that their file or pipe did not take.", value=logs.write_errors())
+
+
+class _ConfigFiles(Collector):
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(
+            "roost_config_file_broken", "1 while the tokens or tenants file is missing or has an error, else 0.", labels=["file"]
+        )
+        for kind, is_broken in sorted(broken_files().items()):
+            family.add_metric([kind], int(is_broken))
+        yield family
+
+
+def _version() -> str:
+    try:
+        return version("roost-serving")
+    except PackageNotFoundError:  # run from a source tree that was not installed
+        return "unknown"

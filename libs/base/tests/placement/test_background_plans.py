@@ -1,0 +1,124 @@
+"""What plans begin without a request that causes it: emptying a worker that drains, freeing one for a model that fits nowhere."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from placement_cases import GB, Case
+
+from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.placement.plans.background import LOOK_EVERY_S, MOST_A_MINUTE, RESTS_S, BackgroundPlanner
+from roost.placement.plans.defragment import Defragment
+from roost.placement.plans.drain import DrainMigration
+from roost.placement.plans.plan import Plan, PlannedLoad, PlannedMigration, Step
+
+ANSWER_S, LOAD_S, NOW = 30.0, 1.0, 10.0
+SIZES = {"a": 5 * GB, "b": 5 * GB, "big": 10 * GB}
+MODELS = tuple(CatalogueModel(name, "simulated", size) for name, size in SIZES.items())
+
+
+def holder(node_id: str, *, slots: int = 4, answer_s: float = ANSWER_S, is_draining: bool = False, **running: int) -> WorkerState:
+    """A worker with memory for two small models or one big one, and those that are named with so many requests running."""
+    return WorkerState(
+        node_id,
+        epoch=1,
+        sequence=1,
+        slots=slots,
+        busy_slots=sum(running.values()),
+        models={name: ModelStatus(name, ModelPhase.READY, SIZES[name], in_flight=count) for name, count in running.items()},
+        timings={name: ModelTiming(answer_s, LOAD_S) for name in SIZES},
+        memory_capacity_bytes=10 * GB,
+        memory_used_bytes=sum(SIZES[name] for name in running),
+        catalogue=MODELS,
+        is_draining=is_draining,
+    )
+
+
+def drained(*others: WorkerState, **running: int) -> list[Step]:
+    return looked(DrainMigration, holder("w0", is_draining=True, **running), *others)
+
+
+def looked(make: type[DrainMigration | Defragment], *states: WorkerState, waited_for: tuple[str, ...] = ()) -> list[Step]:
+    placer = Case("expected-wait", states).placer
+    placer.advance(NOW)
+    return [step._replace(why="") for step in make(placer.ground).look(waited_for, NOW)]
+
+
+def test_what_runs_on_a_draining_worker_is_handed_over_where_others_have_slots_for_all_of_it() -> None:
+    assert drained(holder("w1", a=2), holder("w2", a=3), a=3) == [PlannedMigration("w0", "a")]
+
+
+def test_where_they_have_too_few_it_is_loaded_on_one_more_worker_first() -> None:
+    assert drained(holder("w1", a=2), holder("w2"), a=3) == [PlannedLoad("w2", "a")]
+    assert drained(holder("w1", b=1), a=1) == [PlannedLoad("w1", "a")]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [holder("w1", a=4), holder("w1", big=1), replace(holder("w1"), is_draining=True)],
+    ids=["no slots", "no memory", "all drain"],
+)
+def test_what_has_nowhere_to_go_stays(other: WorkerState) -> None:
+    assert drained(other, a=1) == []
+
+
+def test_two_models_do_not_get_the_same_slots() -> None:
+    assert len(drained(holder("w1", slots=3, a=0, b=0), a=2, b=2)) == 1
+
+
+def test_a_model_that_nobody_uses_is_left_where_it_is() -> None:
+    assert drained(holder("w1", a=0), a=0) == []
+
+
+def test_a_straggler_gets_a_copy_elsewhere_and_is_then_handed_over() -> None:
+    first, second = holder("w1", a=1), holder("w2", b=2)
+    assert looked(Defragment, first, second, waited_for=("big",)) == [PlannedLoad("w2", "a")]
+    assert looked(Defragment, first, holder("w2", a=0, b=2), waited_for=("big",)) == [PlannedMigration("w1", "a")]
+
+
+@pytest.mark.parametrize(
+    ("states", "waited_for"),
+    [
+        ((holder("w1", a=1), holder("w2", b=2)), ()),
+        ((holder("w1", a=1), holder("w2", b=2), holder("w3")), ("big",)),
+        ((holder("w1", a=1), holder("w2", b=2), holder("w3", a=0)), ("big",)),
+        ((holder("w1", a=1), holder("w2", a=1, b=1)), ("a",)),
+        ((holder("w1", a=1, b=1), holder("w2", big=1)), ("big",)),
+        ((holder("w1", answer_s=1.0, a=1), holder("w2", answer_s=1.0, b=2)), ("big",)),
+    ],
+    ids=["nobody waits", "there is room", "idle models leave by themselves", "it is ready", "no room elsewhere", "answers end sooner"],
+)
+def test_nothing_moves_where_that_helps_nobody(states: tuple[WorkerState, ...], waited_for: tuple[str, ...]) -> None:
+    assert looked(Defragment, *states, waited_for=waited_for) == []
+
+
+class Always(Plan):
+    """Wants the same all the time."""
+
+    def __init__(self, *steps: Step) -> None:
+        self.steps = steps
+
+    def look(self, waited_for: object, now: float) -> tuple[Step, ...]:
+        del waited_for, now
+        return self.steps
+
+
+def test_a_plan_that_is_not_on_proposes_and_begins_nothing() -> None:
+    step = PlannedMigration("w", "a", "why")
+    initiative = BackgroundPlanner({"on": Always(step), "off": Always(PlannedLoad("w", "b"))}, on=("on",))
+    assert initiative.look(tuple, 0.0) == (step,)
+    assert [(each.plan, each.is_on) for each in initiative.proposals] == [("on", True), ("off", False)]
+
+
+def test_a_step_is_begun_once_until_reports_can_tell_and_looks_are_rare() -> None:
+    initiative = BackgroundPlanner({"on": Always(PlannedMigration("w", "a"))}, on=("on",))
+    times = [number * LOOK_EVERY_S / 4 for number in range(int(4 * 2 * RESTS_S / LOOK_EVERY_S))]
+    assert [now for now in times if initiative.look(tuple, now)] == [0.0, RESTS_S]
+
+
+def test_steps_are_bounded_by_the_minute() -> None:
+    initiative = BackgroundPlanner({"on": Always(*(PlannedLoad(f"w{number}", "a") for number in range(2 * MOST_A_MINUTE)))}, on=("on",))
+    assert len(initiative.look(tuple, 0.0)) == MOST_A_MINUTE
+    assert not initiative.look(tuple, 59.0)
+    assert len(initiative.look(tuple, 60.0)) == MOST_A_MINUTE

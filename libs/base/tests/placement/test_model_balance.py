@@ -1,0 +1,87 @@
+"""Who lives with whom in memory that is full: two workers with one slot and room for two models, answers of 0.1 s, loads of 1 s."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pytest
+from placement_cases import GB, Case, worker
+
+from roost.cluster.worker_state import CatalogueModel, ModelTiming, WorkerState
+from roost.placement.decision import Cost
+from roost.placement.plans.model_balance import ModelBalance
+from roost.placement.policies.policy import Deferral
+from roost.placement.request import PlacementRequest
+
+CATALOGUE = tuple(CatalogueModel(name, "simulated", 5 * GB) for name in "abcd")
+UNEVEN = {"a": 7, "b": 5, "c": 2, "d": 3}  # requests a second
+
+
+def holding(node_id: str, models: str, **fields: object) -> WorkerState:
+    full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": dict.fromkeys("abcd", ModelTiming(0.1, 1.0))}
+    return worker(node_id, *models, **full | {"catalogue": CATALOGUE} | fields)
+
+
+def begun(rates: Mapping[str, float], other: WorkerState, waited_s: float = 100.0, line_for: str = "b") -> list[str]:
+    placer = Case("expected-wait", [holding("busy", "ab"), other]).placer
+    placer.demand.told("whoever asks", tuple(rates.items()))
+    placer.advance(1.0)
+    placer.demand.waits(line_for)
+    wishes = ModelBalance(placer.ground).asked(PlacementRequest("r", "a"), Deferral(0.1, Cost(waited_s)), 0, 1.0)
+    return [f"{wish.node_id}: {wish.model} for {' '.join(wish.in_place_of)}" for wish in wishes]
+
+
+@pytest.mark.parametrize(
+    ("rates", "changes"),
+    [
+        pytest.param(UNEVEN, ["quiet: b for c", "busy: c for b"], id="the two change places whose absence costs least"),
+        pytest.param(UNEVEN | {"c": 0}, ["quiet: a for c"], id="a copy takes the place of what nobody asks for"),
+        pytest.param({"a": 7, "b": 3, "c": 5, "d": 4}, [], id="both are as busy"),
+        pytest.param({"a": 12, "b": 2, "c": 2, "d": 2}, [], id="an exchange would only move the crowd"),
+        pytest.param({"a": 3, "b": 2}, ["quiet: a for c"], id="at one slot that is half busy, half of the requests wait"),
+        pytest.param({"a": 1, "b": 1}, [], id="nobody is crowded"),
+    ],
+)
+def test_a_model_changes_its_home_where_that_makes_workers_more_alike(rates: Mapping[str, int], changes: list[str]) -> None:
+    assert begun(rates, holding("quiet", "cd")) == changes
+
+
+@pytest.mark.parametrize(
+    ("a", "changes"), [(7, 2), (4.5, 0)], ids=["its line grows without end", "their loads will change who lives there"]
+)
+def test_while_models_wait_for_memory_only_a_worker_that_cannot_keep_up_is_relieved(a: float, changes: int) -> None:
+    rates = {"a": a, "b": 5, "c": 2, "d": 3}
+    assert begun(rates, holding("quiet", "cd"), waited_s=1000.0) != []
+    assert len(begun(rates, holding("quiet", "cd"), waited_s=1000.0, line_for="homeless")) == changes
+
+
+@pytest.mark.parametrize(
+    ("rates", "changes"),
+    [
+        pytest.param({"a": 15, "c": 3}, ["quiet: a for c"], id="the other's line grows without end"),
+        pytest.param({"a": 9, "c": 3}, [], id="the other's worker keeps up"),
+        pytest.param({"a": 15, "c": 7}, [], id="it is too busy to take turns"),
+    ],
+)
+def test_a_model_gives_up_a_worker_of_its_own_only_to_one_that_has_too_few(rates: Mapping[str, int], changes: list[str]) -> None:
+    lone = holding("quiet", "c", memory_capacity_bytes=5 * GB, memory_used_bytes=5 * GB)
+    assert begun(rates, lone, waited_s=1000.0, line_for="a") == changes
+
+
+def test_nothing_moves_before_the_waits_have_paid_for_it() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd"), waited_s=10.0) == []
+
+
+def test_what_is_pinned_stays() -> None:
+    state = holding("quiet", "cd")
+    pinned = replace(state, models={**state.models, "c": replace(state.models["c"], is_pinned=True)})
+    assert begun(UNEVEN, pinned) == ["quiet: a for d", "busy: d for a"]
+
+
+def test_nothing_goes_to_a_worker_that_cannot_load_it() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd", catalogue=CATALOGUE[2:])) == []
+
+
+def test_a_worker_with_a_queue_is_not_taken_for_a_quiet_one() -> None:
+    assert begun(UNEVEN, holding("quiet", "cd", busy_slots=1, queue_depth=2)) == []

@@ -1,0 +1,64 @@
+"""Asks deciders that have fallen whether they live, for as long as any has: who answers steadily is used again."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import grpc
+
+from roost.client.transport.channels import CannotConnect, ChannelCache, connect
+from roost.client.transport.targets import Target
+from roost.flow.config import PATIENCE_S
+from roost.flow.schedulers import SchedulerPool
+
+CHECK: Final = "/grpc.health.v1.Health/Check"
+_SERVICE: Final = b"roost.v1.Scheduler"
+SCHEDULER: Final = bytes((0x0A, len(_SERVICE))) + _SERVICE  # HealthCheckRequest: its package is no part of a bare client
+SERVING: Final = b"\x08\x01"  # HealthCheckResponse
+
+
+class SchedulerProber:
+    """State: the task that probes, while there is somebody to be probed."""
+
+    def __init__(self, deciders: SchedulerPool[Target], channels: ChannelCache) -> None:
+        self._deciders = deciders
+        self._channels = channels
+        self._probing: asyncio.Task[None] | None = None
+
+    def look(self) -> None:
+        """Somebody may have fallen."""
+        if self._deciders.next_probe() is not None and (self._probing is None or self._probing.done()):
+            self._probing = asyncio.create_task(self._probe(), name="probes of fallen deciders")
+
+    async def close(self) -> None:
+        if self._probing is not None:
+            self._probing.cancel()
+            await asyncio.wait({self._probing})
+
+    async def _probe(self) -> None:
+        clock = asyncio.get_running_loop().time
+        while (at := self._deciders.next_probe()) is not None:
+            await asyncio.sleep(max(0.0, at - clock()))
+            await asyncio.gather(*map(self._ask, self._deciders.to_probe(clock())))
+
+    async def _ask(self, target: Target) -> None:
+        clock = asyncio.get_running_loop().time
+        if await self._is_serving(target):
+            self._deciders.answered(target, clock())
+        else:
+            self._deciders.failed(target, clock())
+
+    async def _is_serving(self, target: Target) -> bool:
+        """False also while it warms up or stops."""
+        address = str(target)
+        async with self._channels.lease(address) as channel:
+            check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(CHECK)
+            try:
+                await connect(channel, PATIENCE_S)
+                return await check(SCHEDULER, timeout=PATIENCE_S) == SERVING
+            except CannotConnect:
+                self._channels.forget(address)  # the next probe dials anew
+                return False
+            except grpc.aio.AioRpcError:
+                return False

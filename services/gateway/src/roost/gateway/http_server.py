@@ -1,0 +1,196 @@
+"""An HTTP server as the gateway has it: on one address, without signals or logs of its own, and with a bound on its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import socket
+from collections.abc import AsyncIterator, Iterator
+from typing import Final, cast
+
+import httptools
+import uvicorn
+from starlette.types import ASGIApp, Scope
+from uvicorn._types import ASGISendEvent
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+
+from roost.gateway.corking import CorkedTransport
+from roost.service.auth.callers import names_in
+from roost.service.process.addresses import check_free, family_of, join
+from roost.service.process.listening import stop_listening
+from roost.service.process.startup import PortTaken
+from roost.service.rpc.server_tls import server_context
+from roost.service.tls import TlsFiles
+
+BACKLOG: Final = 4096  # a thousand clients may come at once
+NO_HTTP: Final = "This is no HTTP/1.1. Is TLS spoken to a port without it (https for http), or HTTP/2?"
+MAX_HEAD_BYTES: Final = 64 * 1024  # and what is read at once; cookies and tokens of proxies take some thousand
+LONG_HEAD: Final = f"Address and headers have more than {MAX_HEAD_BYTES} bytes."
+STILL_THERE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # every client passes over it, and one that has gone makes the next one fail
+FIRST_LOOK_S: Final = 0.1  # between the first two; each further pause is twice as long
+IDLE_S: Final = 620  # longer than proxies keep an unused connection, Google's 600 s: who ends it must be who sends
+CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the verified client certificate's names, None without one
+FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
+
+
+class _Unchunked(RequestResponseCycle):
+    """An answer to a client that speaks HTTP/1.0 and knows no chunks: where no length is told, it ends with its connection."""
+
+    _has_length = True
+
+    async def send(self, message: ASGISendEvent) -> None:
+        if message["type"] == "http.response.start":
+            self._has_length = any(name.lower() == b"content-length" for name, _ in message.get("headers", ()))
+            self.chunked_encoding = None if self._has_length else False
+        elif message["type"] == "http.response.body" and not self._has_length:
+            self.expected_content_length = len(message.get("body", b""))
+        await super().send(message)
+
+
+class _Http11(HttpToolsProtocol):
+    """HTTP/1.1, also for clients that say with a request that they would rather speak another protocol, as Java's do unless told otherwise.
+
+    A server may pass over that. The parser takes it for the end of HTTP and the body for something else, so what it has read of such a
+    request is given to a new one, without the wish.
+    """
+
+    _head_bytes = 0  # that have come of a head that is not whole
+    _is_in_head = False
+    _certificate_names: tuple[bytes, ...] | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn's
+        super().connection_made(transport)
+        self.transport = cast("asyncio.Transport", CorkedTransport(transport))
+        if certificate := transport.get_extra_info("peercert"):
+            self._certificate_names = names_in(certificate)
+
+    def on_message_begin(self) -> None:
+        self._is_in_head, self._head_bytes = True, 0
+        super().on_message_begin()
+        cast("Scope", self.scope)[CERTIFICATE_NAMES] = self._certificate_names
+
+    def on_headers_complete(self) -> None:
+        self._is_in_head = False
+        if not self.parser.should_upgrade():
+            super().on_headers_complete()
+            if self.scope["http_version"] == "1.0":
+                self.cycle.__class__ = _Unchunked  # it has said nothing yet
+
+    def on_message_complete(self) -> None:
+        if not self.parser.should_upgrade():
+            super().on_message_complete()
+
+    def data_received(self, data: bytes) -> None:
+        self._unset_keepalive_if_required()
+        try:
+            self.parser.feed_data(data)
+        except httptools.HttpParserUpgrade as wish:
+            head = [b"%s %s HTTP/1.1" % (self.parser.get_method(), self.url)]
+            head += [b"%s: %s" % header for header in self.headers if header[0] not in (b"upgrade", b"connection")]
+            self.parser = httptools.HttpRequestParser(self)
+            self.data_received(b"\r\n".join([*head, b"", data[wish.args[0] :]]))
+        except httptools.HttpParserError:
+            self.send_400_response(NO_HTTP)
+        if self._is_in_head:
+            self._head_bytes += len(data)
+            if self._head_bytes > MAX_HEAD_BYTES:
+                self.send_400_response(LONG_HEAD)
+
+    def eof_received(self) -> bool:  # type: ignore[override]  # asyncio asks for an answer, uvicorn gives none
+        """The client will send no more. Many old ones say so behind their request, and wait for the answer; one that has left looks the
+        same, until it is written to. Over TLS, and once an answer has begun, it has left. True keeps the connection open.
+        """
+        cycle = self.cycle
+        may_listen = self.scheme == "http" and cycle is not None and not (cycle.more_body or cycle.response_started)
+        if may_listen:
+            cycle.keep_alive = False
+            if cycle.scope["http_version"] != "1.0":  # to which it would be an answer
+                self._look(cycle, FIRST_LOOK_S)
+        return may_listen
+
+    def _look(self, cycle: RequestResponseCycle, pause_s: float) -> None:
+        if not (cycle.response_started or cycle.disconnected or self.transport.is_closing()):
+            self.transport.write(STILL_THERE)
+            self.loop.call_later(pause_s, self._look, cycle, 2 * pause_s)
+
+
+class _Server(uvicorn.Server):
+    grace_s = FLUSH_S
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """They are the process's."""
+        yield
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        await stop_listening(self.servers)
+        # Abort before uvicorn's own timeout: handlers then see a disconnect and return, whereas uvicorn logs a traceback for each.
+        self.config.timeout_graceful_shutdown = math.ceil(self.grace_s + FLUSH_S)
+        aborting = asyncio.get_running_loop().call_later(self.grace_s, self._abort_connections)
+        await super().shutdown(sockets)
+        aborting.cancel()
+        self._abort_connections()
+
+    def _abort_connections(self) -> None:
+        for connection in list(self.server_state.connections):  # whose requests did not end in time, or whose clients never say goodbye
+            connection.transport.abort()
+
+
+class HttpServer:
+    """A server that listens. Made by `http_server`."""
+
+    def __init__(self, server: _Server, port: int) -> None:
+        self._server = server
+        self.port = port
+
+    def stop(self, grace_s: float = 0.0) -> None:
+        """Stop listening, and abort the connections that remain after `grace_s` (at least FLUSH_S). Only the first call has an effect."""
+        if not self._server.should_exit:
+            self._server.grace_s = max(grace_s, FLUSH_S)
+            self._server.should_exit = True
+
+
+@contextlib.asynccontextmanager
+async def http_server(
+    application: ASGIApp, *, host: str, port: int, tls: TlsFiles | None, shares_port: bool = False
+) -> AsyncIterator[HttpServer]:
+    """A server for as long as the block lasts. Port 0 takes a free one; `shares_port` as for `rpc_server`.
+
+    Raises PortTaken, CannotStart for a bad TLS file.
+    """
+    address = host if shares_port else check_free(host, port, flag="--http-port")
+    with socket.socket(family_of(address), socket.SOCK_STREAM) as listening:
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT if shares_port else socket.SO_REUSEADDR, 1)
+        try:
+            listening.bind((address, port))
+        except OSError as error:  # taken since it was checked
+            raise PortTaken(join(host, port), "another process listens there; choose another port with --http-port") from error
+        listening.listen(BACKLOG)
+        listening.setblocking(False)
+        server = _Server(_config(application, tls))
+        serving = asyncio.create_task(server.serve(sockets=[listening]), name="http")
+        running = HttpServer(server, listening.getsockname()[1])
+        try:
+            yield running
+        finally:
+            running.stop()
+            await serving
+
+
+def _config(application: ASGIApp, tls: TlsFiles | None) -> uvicorn.Config:
+    """Make the client certificate optional in the handshake: probes and token holders have none. `HttpGate` enforces credentials."""
+    context = None if tls is None else server_context(tls, speaks="http/1.1", insists=False)
+    return uvicorn.Config(
+        application,
+        http=_Http11,
+        loop="none",
+        lifespan="off",
+        ws="none",
+        log_config=None,
+        log_level="warning",
+        access_log=False,
+        server_header=False,
+        timeout_keep_alive=IDLE_S,
+        ssl_context_factory=None if context is None else lambda *_: context,
+    )

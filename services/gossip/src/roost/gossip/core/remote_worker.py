@@ -1,0 +1,170 @@
+"""What another sidecar tells of its worker, put together from its records. A change costs what has changed, not all that is told."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from itertools import islice
+from typing import Final, cast
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_model_name
+from roost.cluster.values import value
+from roost.cluster.worker_state import (
+    MAX_FAILING,
+    NOTHING_FAILS,
+    SOONEST_READY_S,
+    CatalogueModel,
+    Liveness,
+    ModelFailure,
+    ModelStatus,
+    ModelTiming,
+    WorkerState,
+)
+from roost.gossip.core.records import (
+    ASKED,
+    CATALOGUE,
+    COUNTERS,
+    FAILING,
+    MAX_TOLD_ASKED,
+    MODEL,
+    TIMING,
+    WORKER,
+    CountersRecord,
+    DemandRecord,
+    Record,
+    WorkerRecord,
+)
+from roost.gossip.protocol.state.hot_state import Load
+from roost.placement.cost.demand import Rates
+
+ReadRecord = Callable[[str, bytes], Record | None]
+"""A record from its key and bytes; None for a key that nobody knows. Raises InvalidField."""
+
+_KINDS: Final[dict[str, type]] = {
+    WORKER: WorkerRecord,
+    COUNTERS: CountersRecord,
+    MODEL: ModelStatus,
+    TIMING: ModelTiming,
+    CATALOGUE: CatalogueModel,
+    FAILING: ModelFailure,
+    ASKED: DemandRecord,
+}
+
+
+@value
+class RemoteReport:
+    """What a sidecar tells of its worker. `state` has no load; `liveness` is its own judgement, `asked` what clients ask it for."""
+
+    state: WorkerState
+    liveness: Liveness
+    asked: Rates = ()
+
+    def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
+        """The worker's state under that load. `timestamp`: when the load was written; `loading_for_s`: how long each load is known of.
+
+        `has_catalogue` False: as a report that leaves the catalogue as it was.
+        """
+        state = self.state
+        held_up = load.queue_depth if load.busy_slots < state.slots else 0  # who waits beside a free slot waits for a load
+        return WorkerState(  # `replace` takes three times as long
+            state.node_id,
+            _nearer(state.models, loading_for_s, held_up) if loading_for_s else state.models,
+            load.queue_depth,
+            load.gpu_utilization,
+            timestamp,
+            state.epoch,
+            state.sequence,
+            state.address,
+            state.memory_capacity_bytes,
+            state.memory_used_bytes,
+            state.slots,
+            load.busy_slots,
+            timings=state.timings,
+            is_draining=load.is_draining,
+            gpu_source=state.gpu_source,
+            catalogue=state.catalogue if has_catalogue else None,
+            cache=state.cache,
+            failing=state.failing,
+            http_address=state.http_address,
+            peer_address=state.peer_address,
+        )
+
+
+def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
+    """The models, with loads that much nearer to their end, for which so many wait in equal shares: nobody tells who waits for which."""
+    nearer, queued = dict(models), waiting // len(by_s)
+    for name, seconds in by_s.items():
+        nearer[name] = replace(models[name], queued=queued, ready_in_s=max(SOONEST_READY_S, models[name].ready_in_s - seconds))
+    return nearer
+
+
+class RemoteWorker:
+    """Of one other sidecar. State: its keys as they were last read, and their records by kind and model.
+
+    Invariant: a table that went into a state is never written to again; one that did not change goes into the next state as it is.
+    """
+
+    def __init__(self, node_id: str, read: ReadRecord) -> None:
+        self._node_id = node_id
+        self._read = read
+        self._keys: Mapping[str, bytes] = {}
+        self._tables: dict[str, dict[str, Record]] = {prefix: {} for prefix in _KINDS}
+        self._catalogue: tuple[CatalogueModel, ...] = ()
+        self._asked: Rates = ()
+
+    def told(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
+        """What it tells by these, which are all of its keys; None if it tells of no worker. Raises InvalidField."""
+        changed = self._changed_tables(keys)
+        self._keys = dict(keys)
+        self._tables.update(changed)
+        if CATALOGUE in changed:
+            catalogue = cast("dict[str, CatalogueModel]", changed[CATALOGUE])
+            self._catalogue = tuple([catalogue[name] for name in sorted(catalogue)])
+        if ASKED in changed:
+            asked = cast("dict[str, DemandRecord]", changed[ASKED])
+            self._asked = tuple([(model, each.rate_per_s) for model, each in asked.items()][:MAX_TOLD_ASKED])
+        worker = self._tables[WORKER].get("")
+        return RemoteReport(self._state(worker), worker.presence, self._asked) if isinstance(worker, WorkerRecord) else None
+
+    def _changed_tables(self, keys: Mapping[str, bytes]) -> dict[str, dict[str, Record]]:
+        """New ones in place of those that differ. Raises InvalidField."""
+        changed: dict[str, dict[str, Record]] = {}
+        for key in sorted({key for key, _ in keys.items() ^ self._keys.items()}):  # in order, so that a run can be repeated
+            record = self._read(key, keys[key]) if key in keys else None
+            prefix, name = key[: len(MODEL)], key[len(MODEL) :]
+            if prefix not in _KINDS:
+                continue
+            if prefix not in changed:
+                changed[prefix] = self._tables[prefix].copy()
+            if record is None:
+                changed[prefix].pop(name, None)
+            elif type(record) is _KINDS[prefix]:
+                changed[prefix][check_model_name(name, "record") if prefix.endswith("/") else name] = record
+            else:
+                raise InvalidField("record", f"{key!r} is of another kind")
+        return changed
+
+    def _state(self, worker: WorkerRecord) -> WorkerState:
+        models, failing = cast("dict[str, ModelStatus]", self._tables[MODEL]), cast("dict[str, ModelFailure]", self._tables[FAILING])
+        counters = self._tables[COUNTERS].get("")
+        is_whole = worker.catalogue_models == len(self._catalogue)  # else a part of it is still on its way
+        return WorkerState(
+            self._node_id,
+            models,
+            epoch=worker.epoch,
+            address=worker.address,
+            http_address=worker.http_address,
+            peer_address=worker.peer_address,
+            memory_capacity_bytes=worker.memory_capacity_bytes,
+            memory_used_bytes=sum([status.size_bytes for status in models.values()]),
+            slots=worker.slots or 1,
+            timings=cast("dict[str, ModelTiming]", self._tables[TIMING]),
+            gpu_source=worker.gpu_source,
+            catalogue=self._catalogue if is_whole else None,
+            failing=dict(islice(failing.items(), MAX_FAILING)) if failing else NOTHING_FAILS,
+            cache=counters.counters if isinstance(counters, CountersRecord) else None,
+        )
+
+    def __repr__(self) -> str:
+        return f"<Hearing {len(self._keys)} keys of {self._node_id}>"

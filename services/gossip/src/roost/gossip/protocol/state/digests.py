@@ -1,0 +1,104 @@
+"""The versions that a node holds, kept in the columns in which digests travel.
+
+Owners stand in the order of their ids, so members who know the same members send the same column of owners, and their digests are compared
+as bytes: nothing is done for an owner on whom they agree. Any other digest is compared owner by owner, with the same result.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Iterable, Sequence
+from itertools import compress, repeat
+from typing import Final
+
+from roost.gossip.protocol.messages import Digest
+from roost.gossip.protocol.state.versions import low
+
+DIGEST_ENTRY_BYTES: Final = 8
+
+Row = tuple[int, int, int]
+"""An owner, its hot and its cold version; 0 where there is none."""
+Difference = tuple[int, int, int]
+"""An owner, the low bits of the version that we hold, and those of theirs."""
+
+
+def digest_of(rows: Iterable[Row]) -> Digest:
+    """These rows, in that order."""
+    listed = list(rows)
+    return Digest(
+        struct.pack(f">{len(listed)}I", *[row[0] for row in listed]),
+        struct.pack(f">{len(listed)}H", *[low(row[1]) for row in listed]),
+        struct.pack(f">{len(listed)}H", *[low(row[2]) for row in listed]),
+    )
+
+
+def entries_in(digest: Digest) -> int:
+    return len(digest.hot) // 2
+
+
+class Versions:
+    """Of a fixed set of owners: when that changes, another is made."""
+
+    def __init__(self, rows: Iterable[Row]) -> None:
+        ordered = sorted(rows)
+        whole = digest_of(ordered)
+        self._owners = [row[0] for row in ordered]
+        self._places = {owner: place for place, owner in enumerate(self._owners)}
+        self._column = whole.owners
+        self._hot = bytearray(whole.hot)
+        self._cold = bytearray(whole.cold)
+
+    def note_hot(self, owner: int, version: int) -> None:
+        self._note(self._hot, owner, version)
+
+    def note_cold(self, owner: int, version: int) -> None:
+        self._note(self._cold, owner, version)
+
+    def _note(self, column: bytearray, owner: int, version: int) -> None:
+        place = self._places.get(owner)
+        if place is not None:
+            column[2 * place] = low(version) >> 8
+            column[2 * place + 1] = version & 0xFF
+
+    def digest(self) -> Digest:
+        """Of all owners."""
+        return Digest(self._column, bytes(self._hot), bytes(self._cold))
+
+    def sample(self, first: int, count: int) -> Digest:
+        """Of at most `count` owners from the `first` on, and round to the beginning."""
+        whole, first, count = self.digest(), first % len(self), min(count, len(self))
+        return Digest(_around(whole.owners, 4 * first, 4 * count), *(_around(c, 2 * first, 2 * count) for c in (whole.hot, whole.cold)))
+
+    def differences(self, theirs: Digest) -> tuple[list[Difference], list[Difference]]:
+        """Of the owners in that digest, in its order: where the hot versions differ, and where the cold ones do."""
+        owners: Sequence[int] = self._owners
+        hot, cold = bytes(self._hot), bytes(self._cold)
+        if theirs.owners != self._column:
+            owners = struct.unpack(f">{entries_in(theirs)}I", theirs.owners)
+            places = list(map(self._places.get, owners, repeat(len(self))))
+            hot, cold = _gathered(hot, places), _gathered(cold, places)
+        return _differences(owners, hot, theirs.hot), _differences(owners, cold, theirs.cold)
+
+    def __len__(self) -> int:
+        return len(self._owners)
+
+
+def _around(column: bytes, start: int, size: int) -> bytes:
+    return (column + column)[start : start + size]
+
+
+def _gathered(column: bytes, places: list[int]) -> bytes:
+    """The versions at those places; behind the last there is none."""
+    return array("H", map(array("H", column + b"\0\0").__getitem__, places)).tobytes()
+
+
+def _differences(owners: Sequence[int], mine: bytes, theirs: bytes) -> list[Difference]:
+    if mine == theirs:
+        return []
+    differs = array("H", (int.from_bytes(mine) ^ int.from_bytes(theirs)).to_bytes(len(mine)))
+    return [(owners[place], _at(mine, place), _at(theirs, place)) for place in compress(range(len(owners)), differs)]
+
+
+def _at(column: bytes, place: int) -> int:
+    return column[2 * place] << 8 | column[2 * place + 1]

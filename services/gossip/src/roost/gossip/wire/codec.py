@@ -1,0 +1,136 @@
+"""Packets as bytes (`BytesCodec`), or as they are (`ObjectCodec`, for fast simulations with the same sizes).
+
+    datagram = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | frames
+    stream   = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | body
+
+The same inside a seal, if there is a keyring. Decoders raise Rejected and nothing else, and never build more than their bytes can carry.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+from roost.gossip.protocol.config import Bounds
+from roost.gossip.protocol.messages import Frame, Packet, StreamMessage
+from roost.gossip.protocol.wire import Rejected
+from roost.gossip.wire.frame_format import encode_frame, frame_size, name_bytes, name_size, read_frames
+from roost.gossip.wire.keyring import SEAL_BYTES, Keyring
+from roost.gossip.wire.reader import ByteReader
+from roost.gossip.wire.stream_format import encode_body, read_body
+
+VERSION = 1
+_DATAGRAM = b"datagram"
+_STREAM = b"stream"
+_LENGTH_AT = 5  # of the sender's name, behind version and cluster
+MAX_HEADS = 8_192  # members and their recent former lives
+
+
+def cluster_mark(cluster: str) -> bytes:
+    """Four bytes by which a plain packet of another cluster is recognised (a sealed one fails its seal)."""
+    return zlib.crc32(cluster.encode()).to_bytes(4, "big")
+
+
+def header_size(sender: str) -> int:
+    return 1 + 4 + name_size(sender) + 8
+
+
+class BytesCodec:
+    """Packets as bytes, sealed if there is a keyring."""
+
+    def __init__(self, cluster: str, *, keyring: Keyring | None = None, bounds: Bounds | None = None) -> None:
+        self._mark = cluster_mark(cluster)
+        self._keyring = keyring
+        self._bounds = bounds or Bounds()
+        self._heads: dict[bytes, tuple[str, int]] = {}  # a life begins all its packets alike: each is read once
+        self._own_head = ("", 0, b"")
+
+    def room(self, sender: str) -> int:
+        return self._bounds.datagram_bytes - header_size(sender) - (SEAL_BYTES if self._keyring is not None else 0)
+
+    def frame_size(self, frame: Frame) -> int:
+        return frame_size(frame)
+
+    def encode(self, packet: Packet, now: float, to: str = "") -> bytes:
+        plain = self._head(packet.sender, packet.epoch) + b"".join(map(encode_frame, packet.frames))
+        return plain if self._keyring is None else self._keyring.seal(plain, _DATAGRAM, now, to)
+
+    def decode(self, datagram: bytes, now: float) -> Packet:
+        if len(datagram) > self._bounds.datagram_bytes:
+            raise Rejected("oversized")
+        plain = datagram if self._keyring is None else self._keyring.open(datagram, _DATAGRAM, now)
+        sender, epoch = self._sender_of(plain)
+        return Packet(sender, epoch, read_frames(ByteReader(plain, header_size(sender))))
+
+    def encode_stream(self, message: StreamMessage, now: float, to: str = "") -> bytes:
+        plain = self._head(message.sender, message.epoch) + encode_body(message.body)
+        return plain if self._keyring is None else self._keyring.seal(plain, _STREAM, now, to)
+
+    def decode_stream(self, blob: bytes, now: float) -> StreamMessage:
+        if len(blob) > self._bounds.stream_bytes:
+            raise Rejected("oversized")
+        plain = blob if self._keyring is None else self._keyring.open(blob, _STREAM, now)
+        sender, epoch = self._sender_of(plain)
+        reader = ByteReader(plain, header_size(sender))
+        body = read_body(reader)
+        reader.end()
+        return StreamMessage(sender, epoch, body)
+
+    def set_keys(self, keys: tuple[bytes, ...]) -> None:
+        if self._keyring is None:
+            raise ValueError("this cluster is not encrypted; restart it with a key")
+        self._keyring.set_keys(keys)
+
+    def _head(self, sender: str, epoch: int) -> bytes:
+        if (sender, epoch) != self._own_head[:2]:
+            self._own_head = sender, epoch, bytes((VERSION,)) + self._mark + name_bytes(sender) + epoch.to_bytes(8, "big")
+        return self._own_head[2]
+
+    def _sender_of(self, plain: bytes) -> tuple[str, int]:
+        """Its name and epoch. Raises Rejected."""
+        head = plain[: _LENGTH_AT + 9 + plain[_LENGTH_AT]] if len(plain) > _LENGTH_AT else b""
+        known = self._heads.get(head)
+        if known is None:
+            known = self._read_head(ByteReader(plain))
+            if len(self._heads) >= MAX_HEADS:
+                self._heads.clear()
+            self._heads[head] = known
+        return known
+
+    def _read_head(self, reader: ByteReader) -> tuple[str, int]:
+        if reader.number(1) != VERSION:
+            raise Rejected("version")
+        if reader.take(4) != self._mark:
+            raise Rejected("wrong_cluster")
+        return reader.name(), reader.epoch()
+
+
+class ObjectCodec:
+    """Packets as they are, with the sizes they would have in bytes: for simulations that want speed."""
+
+    def __init__(self, bounds: Bounds | None = None) -> None:
+        self._bounds = bounds or Bounds()
+
+    def room(self, sender: str) -> int:
+        return self._bounds.datagram_bytes - header_size(sender) - SEAL_BYTES
+
+    def frame_size(self, frame: Frame) -> int:
+        return frame_size(frame)
+
+    def encode(self, packet: Packet, now: float, to: str = "") -> Packet | StreamMessage:  # noqa: ARG002 - they matter to seals only
+        return packet
+
+    def decode(self, datagram: Packet | StreamMessage, now: float) -> Packet:  # noqa: ARG002 - as above
+        if not isinstance(datagram, Packet):
+            raise Rejected("malformed")
+        return datagram
+
+    def encode_stream(self, message: StreamMessage, now: float, to: str = "") -> Packet | StreamMessage:  # noqa: ARG002 - as above
+        return message
+
+    def decode_stream(self, blob: Packet | StreamMessage, now: float) -> StreamMessage:  # noqa: ARG002 - as above
+        if not isinstance(blob, StreamMessage):
+            raise Rejected("malformed")
+        return blob
+
+    def set_keys(self, keys: tuple[bytes, ...]) -> None:
+        """Objects have no seals."""

@@ -1,0 +1,125 @@
+"""llama.cpp's own server in a process of its own: `python -m roost.worker.engines.llama_server.child`, started by its engine only.
+
+It listens on this machine alone and answers nobody without the key that the worker made up. The end of stdin ends the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+import xllamacpp
+
+from roost.cluster.fingerprints import PROCESSOR
+from roost.worker.engines.gguf.cpu_features import processor
+from roost.worker.engines.gguf.header import Header, chat_template_of, read_shape
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, cache_bytes
+from roost.worker.engines.process.child_pipe import Pipe
+from roost.worker.engines.process.frames import Message, text_of, whole_of
+
+HOST = "127.0.0.1"
+# A processor reads a prompt about as fast in these as in wider ones, and other texts wait for each of them to be read.
+PROCESSOR_BATCH_TOKENS: Final = 64
+
+
+def with_fitting_batch(order: Message) -> Message:
+    """The order, with a narrower batch where nobody chose one and a processor computes; not for embeddings, which are made of one."""
+    is_fitting = order["is_batch_chosen"] or order["pooling"] or (order["n_gpu_layers"] and has_gpu())
+    return order if is_fitting else {**order, "batch_tokens": max(PROCESSOR_BATCH_TOKENS, whole_of(order, "parallel"))}
+
+
+def parameters_of(order: Message) -> xllamacpp.CommonParams:
+    """What the server is started with."""
+    parallel, threads, layers = whole_of(order, "parallel"), whole_of(order, "threads"), whole_of(order, "n_gpu_layers")
+    parameters = xllamacpp.CommonParams()
+    parameters.model.path = text_of(order, "path")
+    parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [text_of(order, "key")]
+    parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, text_of(order, "slot_folder")
+    parameters.n_parallel, parameters.n_ctx = parallel, parallel * whole_of(order, "context_tokens")
+    parameters.n_batch = parameters.n_ubatch = whole_of(order, "batch_tokens")
+    parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
+    parameters.n_gpu_layers = layers
+    parameters.fit_params = layers < 0 and has_gpu()  # finds out how much fits there, which takes as long as a load
+    parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[text_of(order, 'flash_attn')]}")
+    parameters.cache_type_k = cache_type(text_of(order, "cache_type_k"))
+    parameters.cache_type_v = cache_type(text_of(order, "cache_type_v"))
+    parameters.swa_full = True  # else the beginning of a conversation is forgotten, and read anew at each turn
+    parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # memory that no budget would know of
+    if pooling := text_of(order, "pooling"):
+        parameters.embedding = parameters.kv_unified = True  # else texts read together are cut into pieces, and a piece is embedded
+        parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{pooling.upper()}")
+    parameters.warmup = False
+    parameters.use_jinja, parameters.chat_template = True, text_of(order, "chat_template")
+    return parameters
+
+
+_FLASH = {"auto": "AUTO", "on": "ENABLED", "off": "DISABLED"}
+
+
+def cache_type(name: str) -> xllamacpp.ggml_type:
+    """Ggml's number of it."""
+    return getattr(xllamacpp.ggml_type, f"GGML_TYPE_{name.upper()}")
+
+
+def has_gpu() -> bool:
+    """Whether llama.cpp sees a device beside the processor."""
+    kinds = xllamacpp.ggml_backend_dev_type
+    return any(
+        device["type"] in (kinds.GGML_BACKEND_DEVICE_TYPE_GPU, kinds.GGML_BACKEND_DEVICE_TYPE_IGPU)
+        for device in xllamacpp.get_device_info()
+    )
+
+
+def token_bytes(shape: Header, order: Message) -> int:
+    """What each token takes in a context."""
+    return cache_bytes(shape, CONTEXT_STEP, (text_of(order, "cache_type_k"), text_of(order, "cache_type_v"))) // CONTEXT_STEP
+
+
+def fingerprint_of(order: Message) -> str:
+    """All that text depends on but the weights and the requests that run beside it."""
+    named = (
+        "batch_tokens",
+        "context_tokens",
+        "parallel",
+        "threads",
+        "n_gpu_layers",
+        "flash_attn",
+        "cache_type_k",
+        "cache_type_v",
+        "pooling",
+    )
+    parts = {"engine": "llama-server", "xllamacpp": version("xllamacpp"), PROCESSOR: processor()}
+    return ";".join(f"{name}={value}" for name, value in (parts | {name: str(order[name]) for name in named}).items())
+
+
+def main() -> int:
+    """Loads what the first frame names, then serves until stdin ends."""
+    pipe = Pipe()
+    with contextlib.suppress(EOFError, BrokenPipeError):
+        order = with_fitting_batch(pipe.first())
+        try:
+            path = Path(text_of(order, "path"))
+            shape, chats = read_shape(path), bool(text_of(order, "chat_template") or chat_template_of(path))
+            server = xllamacpp.Server(parameters_of(order))
+        except (ValueError, RuntimeError, OSError, MemoryError) as error:
+            pipe.send({"is": "load_failed", "why": str(error)})
+            return 1
+        known: Message = {
+            "vocabulary": shape.vocabulary,
+            "token_bytes": token_bytes(shape, order),
+            "chats": chats,
+            "fingerprint": fingerprint_of(order),
+        }
+        pipe.send({"is": "ready", "address": server.listening_address, **known})
+        while True:
+            for _ in pipe.receive(wait=True):
+                pass  # nothing is said after the first frame
+    os._exit(0)  # its end would wait for the requests that run
+
+
+if __name__ == "__main__":
+    sys.exit(main())

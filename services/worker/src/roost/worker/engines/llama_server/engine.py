@@ -1,0 +1,177 @@
+"""Real generation from GGUF files by llama.cpp's own server: many at once, and no beginning is read twice.
+
+The server is a child process for each loaded model, on this machine's loopback, with a key that only this worker knows.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from pathlib import Path
+from typing import Final
+
+import httpx
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.chat import Prompt
+from roost.cluster.embedding import Embedding
+from roost.cluster.errors import EngineFailed, ModelLoadFailed
+from roost.cluster.model_spec import LLAMA_SERVER
+from roost.worker.engines.gguf.engine import FileSource, GgufEngine, batch_tokens_of
+from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
+from roost.worker.engines.interface import GenerationEvent, Resume, Sampling
+from roost.worker.engines.llama_server.slots import FOLDER, SlotMemory
+from roost.worker.engines.openai.client import CONNECT_TIMEOUT_S
+from roost.worker.engines.openai.dialects import LlamaServer
+from roost.worker.engines.openai.model import MAX_WAIT_S, OpenAIModel
+from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.process.frames import Message, text_of, whole_of
+from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S, ModelProcess
+
+KEY_BYTES: Final = 32
+
+_CHILD: Final = "roost.worker.engines.llama_server.child"
+
+
+def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
+    """What keys and values are kept in."""
+    return str(spec.options.get("cache_type_k", "f16")), str(spec.options.get("cache_type_v", "f16"))
+
+
+class LlamaServerModel:
+    """State: the server's process, and the line to it once it listens."""
+
+    def __init__(self, spec: ModelSpec, *, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+        self._spec = spec
+        self._process = ModelProcess(spec, self, patience_s=patience_s)
+        self._client: httpx.AsyncClient | None = None
+        self._line: OpenAIModel | None = None
+        self._memory: SlotMemory | None = None
+
+    @property
+    def max_parallel(self) -> int:
+        return self._spec.max_parallel
+
+    @property
+    def fingerprint(self) -> str:
+        """See `LoadedModel.fingerprint`."""
+        return "engine=llama-server" if self._line is None else self._line.fingerprint
+
+    @property
+    def is_open(self) -> bool:
+        """False once it was closed or lost."""
+        return self._process.is_open
+
+    @property
+    def pid(self) -> int:
+        """The server's process id; 0 before it has one."""
+        return self._process.pid
+
+    async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
+        """See `ModelProcess.open`."""
+        key = secrets.token_urlsafe(KEY_BYTES)
+        try:
+            self._memory = memory = SlotMemory(0 if "pooling" in self._spec.options else self._spec.max_parallel)
+        except OSError as error:
+            raise ModelLoadFailed(self._spec.name, f"there is no file for its contexts: {error}") from error
+        ready = await self._process.open(_CHILD, _load_order(self._spec, path, threads, key), sha256, memory.files)
+        address = text_of(ready, "address")
+        self._client = httpx.AsyncClient(
+            headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
+            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),  # its process is watched: one that computes may be silent
+            limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
+            trust_env=False,  # no proxy stands between a worker and its child
+        )
+        server = Server.of(self._spec, source=f"{address}/v1#{self._spec.name}")
+        dialect = LlamaServer(address, text_of(ready, "fingerprint"), whole_of(ready, "vocabulary"), can_chat=ready.get("chats") is True)
+        memory.reach(self._client, address, whole_of(ready, "token_bytes"))
+        self._line = OpenAIModel(self._spec, server, self._client, dialect, seats=memory)
+
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
+        """See `LoadedModel.generate`."""
+        async with aclosing(self._heard(lambda line: line.generate(prompt, sampling, resume))) as events:
+            async for event in events:
+                yield event
+
+    async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
+        """See `Embedder.embed`. Without `options.pooling` the server refuses."""
+        async with aclosing(self._heard(lambda line: line.embed(embedding, request_id))) as events:
+            async for event in events:
+                yield event
+
+    async def _heard(self, ask: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
+        """What the server answers, which shows that it lives."""
+        if self._line is None or not self.is_open:
+            raise self._process.failure()
+        try:
+            async with aclosing(ask(self._line)) as events:
+                async for event in events:
+                    self._process.heard += 1
+                    yield event
+        except EngineFailed as error:
+            if await self._process.is_gone():
+                raise self._process.failure() from error
+            raise
+
+    async def wait_lost(self) -> str:
+        """See `LoadedModel.wait_lost`."""
+        return await self._process.wait_lost()
+
+    async def close(self) -> None:
+        """See `LoadedModel.close`."""
+        await self._process.close()
+        if self._client is not None:
+            await self._client.aclose()
+        if self._memory is not None:
+            self._memory.close()
+
+    # --- called by its process ------------------------------------------------------------------------
+
+    def owes(self) -> bool:
+        return self._line is not None and self._line.is_waiting
+
+    def receive(self, message: Message) -> None:
+        """It says nothing more by its pipe."""
+
+    def bereave(self) -> None:
+        if self._line is not None:
+            self._line.hang_up()
+
+    def __repr__(self) -> str:
+        return f"<LlamaServerModel {self._process}>"
+
+
+def _load_order(spec: ModelSpec, path: Path, threads: int, key: str) -> Message:
+    keys, values = cache_types_of(spec)
+    return {
+        "do": "load",
+        "path": str(path),
+        "key": key,
+        "slot_folder": FOLDER,
+        "parallel": spec.max_parallel,
+        "context_tokens": spec.context_tokens,
+        "batch_tokens": batch_tokens_of(spec),
+        "is_batch_chosen": "batch_tokens" in spec.options,
+        "threads": int(spec.options.get("threads", threads)),
+        "chat_template": str(spec.options.get("chat_template", "")),
+        "n_gpu_layers": int(spec.options.get("n_gpu_layers", -1)),
+        "flash_attn": str(spec.options.get("flash_attn", "auto")),
+        "cache_type_k": keys,
+        "cache_type_v": values,
+        "pooling": str(spec.options.get("pooling", "")),
+    }
+
+
+class LlamaServerEngine(GgufEngine[LlamaServerModel]):
+    """`threads` is the default for each model. A server that owes an answer and does nothing for `patience_s` is given up."""
+
+    package = PACKAGES[LLAMA_SERVER]
+    missing = SERVER_MISSING
+
+    def __init__(self, files: FileSource, *, threads: int = 1, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+        super().__init__(files, threads=threads)
+        self._patience_s = patience_s
+
+    def _model(self, spec: ModelSpec) -> LlamaServerModel:
+        return LlamaServerModel(spec, patience_s=self._patience_s)

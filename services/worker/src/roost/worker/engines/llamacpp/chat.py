@@ -1,0 +1,45 @@
+"""Makes a prompt of the messages that a model's child process is sent, by the catalogue's template or the one in the model's file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Final
+
+from roost.worker.engines.gguf.chat_template import ChatTemplate, TemplateFailed
+from roost.worker.engines.gguf.header import chat_template_of, read_header
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE
+from roost.worker.engines.llamacpp.bindings import Weights
+from roost.worker.engines.llamacpp.generation import InvalidPrompt
+from roost.worker.engines.process.frames import Message, text_of
+
+_END: Final = "tokenizer.ggml.eos_token_id"
+
+
+class ChatWriter:
+    """State: the template, read when the first conversation comes. `override` is the catalogue's own, or empty."""
+
+    def __init__(self, path: Path, override: str, weights: Weights) -> None:
+        self._path = path
+        self._override = override
+        self._weights = weights
+        self._template: ChatTemplate | None = None
+
+    def written(self, order: Message) -> Message:
+        """The order with the prompt that its messages make; as it is, where it has a prompt. Raises Unreadable."""
+        messages = text_of(order, "messages")
+        if not messages:
+            return order
+        try:
+            return {**order, "prompt": self._read().write(json.loads(messages))}
+        except TemplateFailed as error:
+            raise InvalidPrompt("messages", str(error)) from error
+
+    def _read(self) -> ChatTemplate:
+        if self._template is None:
+            source = self._override or chat_template_of(self._path)
+            if not source:
+                raise TemplateFailed(NO_CHAT_TEMPLATE)
+            end = read_header(self._path).metadata.get(_END)
+            self._template = ChatTemplate(source, end_mark=self._weights.mark(end) if isinstance(end, int) else "")
+        return self._template

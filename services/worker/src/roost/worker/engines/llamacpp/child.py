@@ -1,0 +1,123 @@
+"""One model in a process of its own: `python -m roost.worker.engines.llamacpp.child`, started by the llamacpp engine only.
+
+Reads frames from stdin and writes frames to stdout (what libraries print goes to stderr). Running generations take turns: one chunk
+of prompt or one token each, so that each gives the text it would give alone and a cancel is seen within one turn. The end of stdin,
+which is also the death of the worker, ends the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+
+from roost.worker.engines.llamacpp.bindings import Weights
+from roost.worker.engines.llamacpp.chat import ChatWriter
+from roost.worker.engines.llamacpp.generation import InvalidPrompt, LlamaGeneration, begin
+from roost.worker.engines.llamacpp.time_slicing import TimeSlicer
+from roost.worker.engines.process.child_pipe import Pipe
+from roost.worker.engines.process.frames import PAYLOAD, Message, text_of, whole_of
+
+
+class ModelChild:
+    """The weights, the contexts that are free, and the generations that take turns. At most `parallel` contexts are ever made."""
+
+    def __init__(self, pipe: Pipe, weights: Weights, writer: ChatWriter, parallel: int, *, clock: Callable[[], float]) -> None:
+        self._pipe = pipe
+        self._clock = clock
+        self._weights = weights
+        self._writer = writer
+        self._free = [weights.open_context() for _ in range(parallel)]
+        self._waiting: deque[Message] = deque()
+        self._running: TimeSlicer[LlamaGeneration] = TimeSlicer()
+
+    def run(self) -> None:
+        """Until the worker closes the pipe, which raises EOFError."""
+        while True:
+            for message in self._pipe.receive(wait=not self._running and not self._waiting):
+                self._obey(message)
+            self._start_waiting()
+            if self._running:
+                self._take_turn(self._running.next())
+
+    def _obey(self, message: Message) -> None:
+        match message.get("do"):
+            case "start":
+                self._waiting.append(message)
+            case "leave":
+                self._let_go(whole_of(message, "id"), whole_of(message, "most_bytes"))
+            case _:
+                self._cancel(whole_of(message, "id"))
+
+    def _let_go(self, generation_id: int, most_bytes: int) -> None:
+        """It ends here, and what it takes along is said; nothing if it has ended by itself."""
+        generation = next((each for each in self._running if each.id == generation_id), None)
+        if generation is not None:
+            self._pipe.send({"is": "left", "id": generation_id, PAYLOAD: generation.state(most_bytes)})
+            self._running.remove(generation)
+            self._release(generation)
+
+    def _cancel(self, generation_id: int) -> None:
+        self._waiting = deque(order for order in self._waiting if order.get("id") != generation_id)
+        for generation in [generation for generation in self._running if generation.id == generation_id]:
+            self._running.remove(generation)
+            self._release(generation)
+
+    def _start_waiting(self) -> None:
+        while self._waiting and self._free:
+            order = self._waiting.popleft()
+            try:
+                self._running.add(begin(self._writer.written(order), self._weights, self._free[-1]))
+                self._free.pop()
+            except InvalidPrompt as refusal:
+                self._pipe.send({"is": "refused", "id": order["id"], "field": refusal.field, "why": str(refusal)})
+            except (ValueError, RuntimeError) as error:
+                self._free[-1].clear()  # a state may have been put in
+                self._pipe.send({"is": "failed", "id": order["id"], "why": str(error)})
+
+    def _take_turn(self, generation: LlamaGeneration) -> None:
+        began_at, was_reading = self._clock(), generation.is_reading
+        try:
+            for message in generation.advance(began_at):
+                self._pipe.send(message)
+        except (ValueError, RuntimeError) as error:
+            self._pipe.send({"is": "failed", "id": generation.id, "why": str(error)})
+            generation.is_over = True
+        self._running.took(self._clock() - began_at, was_reading=was_reading)
+        if generation.is_over:
+            self._release(generation)
+        else:
+            self._running.add(generation)
+
+    def _release(self, generation: LlamaGeneration) -> None:
+        generation.context.clear()
+        self._free.append(generation.context)
+
+
+def main() -> int:
+    """Loads what the first frame names, then serves until stdin ends."""
+    pipe = Pipe()
+    with contextlib.suppress(EOFError, BrokenPipeError):
+        order = pipe.first()
+        try:
+            weights = Weights(
+                Path(text_of(order, "path")),
+                context_tokens=whole_of(order, "context_tokens"),
+                batch_tokens=whole_of(order, "batch_tokens"),
+                threads=whole_of(order, "threads"),
+            )
+            writer = ChatWriter(Path(text_of(order, "path")), text_of(order, "chat_template"), weights)
+            child = ModelChild(pipe, weights, writer, whole_of(order, "parallel"), clock=time.monotonic)
+        except (ValueError, RuntimeError, OSError, MemoryError) as error:
+            pipe.send({"is": "load_failed", "why": str(error)})
+            return 1
+        pipe.send({"is": "ready", "fingerprint": weights.fingerprint})
+        child.run()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

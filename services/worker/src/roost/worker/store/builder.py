@@ -1,0 +1,162 @@
+"""Makes model files in child processes, which can be given up at any moment: fetched, or made of another or of what was fetched."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.sizes import format_size
+from roost.worker.engines.process.sandbox import confined, harmless
+from roost.worker.store.checksums import hash_file
+
+POLL_S: Final = 0.1  # how often waiting looks whether it was cancelled
+PROGRESS_S: Final = 5.0  # how far apart it is told how much is there
+QUANTIZE_THREADS: Final = 2  # a second or two for a small model; more would starve what runs beside it
+
+_QUANTIZE: Final = "roost.worker.store.quantize_child"
+_FETCH: Final = "roost.worker.store.download_child"
+_CONVERT: Final = "roost.worker.store.convert.convert_child"
+
+Report = Callable[[str], None]
+
+
+class Cancelled(Exception):
+    """Whoever wanted the file does not want it any more."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelBuilder:
+    """What a child is told: the environment, and by `cancelled` that nobody wants its file any more."""
+
+    environment: Mapping[str, str]
+    cancelled: threading.Event
+
+
+def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, making: ModelBuilder) -> None:
+    """Raises ModelLoadFailed, Cancelled."""
+    log = paths[1].with_suffix(".log")
+    making = replace(making, environment=harmless(making.environment))
+    command = confined(_QUANTIZE, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
+    code, words = run(command, log, making, lambda: None)
+    if code != 0:
+        raise ModelLoadFailed(spec.name, f"{paths[0]} could not be quantized to {quantization}: {'; '.join(words[-3:])[-600:]}")
+
+
+def fetch(spec: ModelSpec, source: str, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
+    """Brings a file from its source, through a folder of its own, checked where the source tells a digest.
+
+    What a fetch that was cancelled or broke left in the folder is where the next one goes on. Raises ModelLoadFailed, Cancelled.
+    """
+    folder, target = paths
+    [path] = _fetch_into(folder, spec, source, report, making)
+    path.replace(target)
+    shutil.rmtree(folder)
+
+
+def convert(spec: ModelSpec, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
+    """Makes a GGUF file of a model as its authors publish it, which is fetched as by `fetch`. Raises ModelLoadFailed, Cancelled."""
+    folder, target = paths
+    published = _fetch_into(folder, spec, spec.source, report, making)[0].parent
+    report(f"{spec.name}: making a GGUF file of it")
+    making = replace(making, environment=harmless(making.environment))
+    code, words = run(confined(_CONVERT, str(published), str(target)), folder / "log", making, lambda: None)
+    if code >= 0:  # else it was killed, and what was fetched is as good as before
+        shutil.rmtree(folder)
+    if code != 0:
+        raise ModelLoadFailed(
+            spec.name, f"no GGUF file could be made of {spec.source}: {words[-1][:600] if words else f'exit code {code}'}"
+        )
+
+
+def _fetch_into(folder: Path, spec: ModelSpec, source: str, report: Report, making: ModelBuilder) -> list[Path]:
+    """All files of the source. Raises ModelLoadFailed, Cancelled."""
+    folder.mkdir(exist_ok=True)
+    log = folder / "log"
+    progress = BuildProgress(spec.name, folder, log, report)
+    code, words = run(confined(_FETCH, source, str(folder)), log, making, progress.look)
+    if code != 0:
+        raise ModelLoadFailed(spec.name, f"{source} could not be fetched: {words[-1][:600] if words else f'exit code {code}'}")
+    fetched = [json.loads(line) for line in words if line.startswith('{"path"')]
+    for file in fetched:
+        found = hash_file(Path(file["path"]), making.cancelled.is_set) if file["sha256"] else ""
+        if found != file["sha256"]:
+            shutil.rmtree(folder)  # to go on from it would never end well
+            raise ModelLoadFailed(spec.name, f"what came from {source} has the sha256 {found}, its source says {file['sha256']}")
+    return [Path(file["path"]) for file in fetched]
+
+
+class BuildProgress:
+    """Tells now and then how much of a file has come. State: when it was last told, and how much there was then."""
+
+    def __init__(self, name: str, folder: Path, log: Path, report: Report) -> None:
+        self._name = name
+        self._folder = folder
+        self._log = log
+        self._report = report
+        self._told_at = time.monotonic()
+        self._there = self._size()
+
+    def look(self) -> None:
+        now = time.monotonic()
+        if now - self._told_at < PROGRESS_S:
+            return
+        there = self._size()
+        pace = (there - self._there) / (now - self._told_at)
+        self._report(f"{self._name}: {format_size(there)} of {self._whole()} are here, {format_size(max(0, round(pace)))}/s")
+        self._told_at, self._there = now, there
+
+    def _size(self) -> int:
+        sizes = 0
+        for path in self._folder.rglob("*"):
+            with contextlib.suppress(OSError):  # it was renamed meanwhile
+                sizes += path.stat().st_size if path.is_file() else 0
+        return sizes
+
+    def _whole(self) -> str:
+        """Of several files first some are told of, then all."""
+        sizes = []
+        for line in self._log.read_text("utf-8", "replace").splitlines():
+            with contextlib.suppress(ValueError, KeyError, TypeError):
+                sizes.append(int(json.loads(line)["size"]))
+        return format_size(max(sizes)) if sizes else "what is not known yet"
+
+
+def run(command: Sequence[str], log: Path, making: ModelBuilder, look: Callable[[], None]) -> tuple[int, list[str]]:
+    """Runs the command; its exit code and all that it said. `look` is called meanwhile. Raises Cancelled."""
+    try:
+        with (
+            log.open("wb") as said,
+            subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=said,
+                stderr=said,
+                env={**making.environment, "GGML_NO_BACKTRACE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"},
+                start_new_session=True,
+            ) as process,
+        ):
+            try:
+                _wait(process, making.cancelled, look)
+            except BaseException:  # also a Ctrl-C: nobody wants the file any more
+                process.kill()
+                raise
+        return process.returncode, [line for line in log.read_text("utf-8", "replace").splitlines() if line]
+    finally:
+        log.unlink(missing_ok=True)
+
+
+def _wait(process: subprocess.Popen[bytes], cancelled: threading.Event, look: Callable[[], None]) -> None:
+    while process.poll() is None:
+        if cancelled.wait(POLL_S):
+            raise Cancelled
+        look()

@@ -1,0 +1,94 @@
+"""Makes one GGUF file of a model as its authors publish it, in a process of its own: `... convert_child FOLDER FILE`.
+
+In the folder lie config.json, tokenizer.json, tokenizer_config.json and the weights, *.safetensors. No more than one matrix is in memory
+at a time. The last line of stderr says what went wrong.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import gguf
+import numpy as np
+
+from roost.cluster.errors import words_of
+from roost.cluster.json_tables import Table
+from roost.worker.store.convert.llama_shape import LlamaShape, llama_shape
+from roost.worker.store.convert.model_config import UnsupportedModel, table_of
+from roost.worker.store.convert.pre_tokenizer import pre_tokenizer
+from roost.worker.store.convert.tensors import Tensor, rope_tensors, tensors_of
+from roost.worker.store.convert.vocabulary import tokens_of
+
+
+def main(folder: Path, target: Path) -> int:
+    try:
+        convert(folder, target)
+    except UnsupportedModel as error:
+        sys.stderr.write(f"it {error}\n")
+        return 1
+    except (OSError, ValueError) as error:
+        sys.stderr.write(f"{words_of(error)}\n")
+        return 1
+    return 0
+
+
+def convert(folder: Path, target: Path) -> None:
+    """Raises Unfit, OSError, ValueError."""
+    shape, tokenizer = llama_shape(read(folder / "config.json")), read(folder / "tokenizer.json")
+    tensors = [tensor for path in sorted(folder.glob("*.safetensors")) for tensor in tensors_of(path, shape)]
+    writer = gguf.GGUFWriter(target, "llama")
+    try:
+        describe(writer, shape)
+        add_tokenizer(writer, tokenizer, shape, folder)
+        write_tensors(writer, [*rope_tensors(shape), *tensors])
+    finally:
+        writer.close()
+
+
+def read(path: Path) -> Table:
+    """Raises OSError, Unfit."""
+    return table_of(path.read_text("utf-8"), path.name)
+
+
+def describe(writer: gguf.GGUFWriter, shape: LlamaShape) -> None:
+    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q8_0)
+    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+    writer.add_vocab_size(shape.vocabulary)
+    writer.add_context_length(shape.context_tokens)
+    writer.add_embedding_length(shape.width)
+    writer.add_block_count(shape.layers)
+    writer.add_feed_forward_length(shape.inner_width)
+    writer.add_head_count(shape.heads)
+    writer.add_head_count_kv(shape.key_heads)
+    writer.add_key_length(shape.head_width)
+    writer.add_value_length(shape.head_width)
+    writer.add_layer_norm_rms_eps(shape.norm_epsilon)
+    writer.add_rope_dimension_count(shape.head_width)
+    writer.add_rope_freq_base(shape.rope_base)
+
+
+def add_tokenizer(writer: gguf.GGUFWriter, tokenizer: Table, shape: LlamaShape, folder: Path) -> None:
+    """With the special tokens and the chat template."""
+    texts, kinds = tokens_of(tokenizer, shape.vocabulary)
+    writer.add_tokenizer_model("gpt2")  # llama.cpp's word for all byte-level BPE
+    writer.add_tokenizer_pre(pre_tokenizer(tokenizer))
+    writer.add_token_list(texts)
+    writer.add_token_types(kinds)
+    special = gguf.SpecialVocab(folder, load_merges=True, n_vocab=shape.vocabulary)
+    special.add_special_token.setdefault("bos", False)  # else llama.cpp begins texts with a mark where its rule is Llama 3's
+    special.add_to_gguf(writer, quiet=True)
+
+
+def write_tensors(writer: gguf.GGUFWriter, tensors: list[Tensor]) -> None:
+    for each in tensors:
+        writer.add_tensor_info(each.name, each.stored.shape, np.dtype(np.float32), each.size_bytes, each.kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    for each in tensors:
+        writer.write_tensor_data(each.read())
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), Path(sys.argv[2])))

@@ -1,0 +1,52 @@
+"""Fetches into a folder, in a process of its own: `... fetch_child SOURCE FOLDER`, with SOURCE "https://...", "hf:ORG/REPO/FILE.gguf" or
+"hf:ORG/REPO", which is all that a GGUF file is made of.
+
+What is there already is not fetched again. Says by lines of JSON on stdout how long it is, then of each file where it lies and which sha256
+its source gives it ("" where it gives none); the last line of stderr says what went wrong.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Final
+
+import httpx
+
+from roost.cluster.errors import words_of
+from roost.cluster.models.sources import hub_file
+from roost.worker.store.download import DownloadFailed, fetch_file, say
+
+TIMEOUT_S: Final = 30.0
+
+
+def from_web(url: str, folder: Path) -> tuple[Path, str]:
+    """By plain HTTP. Raises Unfetchable, OSError."""
+    path = folder / "file"
+    with httpx.Client(follow_redirects=True, timeout=TIMEOUT_S) as client:
+        fetch_file(client, url, path)
+    return path, ""
+
+
+def _from_hub(source: str, folder: Path) -> list[tuple[Path, str]]:
+    from roost.worker.store.hub_download import from_hub  # noqa: PLC0415 - the hub's library takes a second, and not all need it
+
+    return from_hub(hub_file(source), folder)
+
+
+def main(source: str, folder: Path) -> int:
+    try:
+        fetched = _from_hub(source, folder) if source.startswith("hf:") else [from_web(source, folder)]
+    except (DownloadFailed, OSError, ValueError) as error:
+        sys.stderr.write(f"{words_of(error)}\n")
+        return 1
+    except ImportError as error:
+        sys.stderr.write(f"{error} (huggingface_hub comes with the extra `llamacpp` of Roost)\n")
+        return 1
+    for path, sha256 in fetched:
+        say(path=str(path), sha256=sha256)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], Path(sys.argv[2])))

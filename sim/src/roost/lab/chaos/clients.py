@@ -1,0 +1,93 @@
+"""A steady load of callers that know every token they should get."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Final
+
+from roost.client.client import RoostClient
+from roost.client.results import Completed, Exactness, Resumed, Token
+from roost.cluster.errors import RoostError
+from roost.lab.chaos.core.report import Trial
+from roost.lab.chaos.core.scenario import CALL_S, INEXACT, ChaosScenario
+from roost.lab.chaos.core.stream_check import CheckedStream, Pauses, Useful
+
+REFUSALS: Final = {"NO_CAPACITY", "DEADLINE_IMPOSSIBLE"}  # what a crowd may be told
+AT_ONCE_S: Final = 1.0
+AGAIN_S: Final = 0.2  # before a caller that was refused asks the next thing
+
+
+@dataclass
+class Callers:
+    """State: what each stream was worth so far, and how long nothing came."""
+
+    client: RoostClient
+    model: str
+    row: ChaosScenario
+    pauses: Pauses = field(default_factory=Pauses)
+    useful: Useful = field(default_factory=Useful)
+    streams: list[CheckedStream] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    refused: int = 0
+    tokens: int = 0
+
+    async def undisturbed(self, number: int) -> tuple[str, ...]:
+        """The texts of the tokens that caller `number` gets where nothing is wrong."""
+        generation = self.client.generate(self.model, _prompt(number), max_tokens=self.row.tokens, timeout_s=CALL_S)
+        async with aclosing(generation) as events:
+            return tuple([event.text async for event in events if isinstance(event, Token)])
+
+    async def call(self, number: int, expected: tuple[str, ...], is_over: asyncio.Event) -> None:
+        """Asks the same thing again and again until it is over; what runs then is heard to its end."""
+        while not is_over.is_set():
+            await self.ask(number, number, expected)
+
+    async def ask(self, caller: int, number: int, expected: tuple[str, ...]) -> None:
+        """One request, with prompt `number`. Nobody else is `caller` meanwhile."""
+        stream, now = CheckedStream(expected, differs=self.row.engine == INEXACT), asyncio.get_running_loop().time
+        self.streams.append(stream)
+        told_at: list[float] = []
+        asked_at = now()
+        self.pauses.opened(caller, asked_at)
+        try:
+            generation = self.client.generate(self.model, _prompt(number), max_tokens=self.row.tokens, timeout_s=self.row.call_s)
+            async with aclosing(generation) as events:
+                async for event in events:
+                    if isinstance(event, Token):
+                        stream.hear(event.index, event.text)
+                        self.tokens += 1
+                        told_at.append(now())
+                        self.pauses.token(caller, told_at[-1])
+                    elif isinstance(event, Resumed):
+                        stream.differs |= event.exactness is Exactness.APPROXIMATE
+                    elif isinstance(event, Completed):
+                        stream.complete()
+                        self.useful.add(told_at)
+        except RoostError as error:
+            if self.row.crowd and error.reason in REFUSALS and now() - asked_at < AT_ONCE_S:
+                self.refused += 1
+            else:
+                self.failures.append(f"{error.reason}: {error}")
+            await asyncio.sleep(AGAIN_S)
+        finally:
+            self.pauses.closed(caller, now())
+
+    def measured(self, *, goodput: float | None = None) -> Trial:
+        return Trial(
+            requests=len(self.streams),
+            tokens=self.tokens,
+            lost=sum(stream.lost for stream in self.streams),
+            repeated=sum(stream.repeated for stream in self.streams),
+            wrong=sum(stream.wrong for stream in self.streams),
+            failures=tuple(self.failures),
+            recovery_s=self.pauses.recovery_s,
+            longest_s=self.pauses.longest_s,
+            refused=self.refused,
+            goodput=goodput,
+        )
+
+
+def _prompt(number: int) -> str:
+    return f"Story number {number}: once"

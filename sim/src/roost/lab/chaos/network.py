@@ -1,0 +1,131 @@
+"""What befalls a process from outside: packets that are lost, bytes that make no sense, callers that behave oddly."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import grpc
+
+from roost.cli.local.plan import ProcessPlan
+from roost.lab.chaos.core.scenario import FaultKind
+from roost.v1 import worker_pb2
+from roost.v1.worker_pb2_grpc import WorkerStub
+
+HOST: Final = "127.0.0.1"
+GARBAGE_S: Final = 1.0  # for each process
+PACKETS_A_S: Final = 10_000
+BATCH: Final = 50  # datagrams between two looks at the clock; one connection beside them
+ODD_S: Final = 3.0
+ODD_CALLERS: Final = 4  # of each kind
+LONG: Final = 400  # tokens, so that those who do not read leave much unread
+_TABLE: Final = "iptables"
+
+
+def way_to_etcd(coordinator: str) -> str:
+    """An address of this machine at which only that coordinator calls etcd."""
+    return f"127.0.0.{10 + int(coordinator.partition('-')[2] or 1)}"
+
+
+def _rules(act: FaultKind, plan: ProcessPlan) -> list[list[str]]:
+    """What `act` drops, as arguments of iptables behind the command. A sidecar gossips on its first port, by datagrams and streams."""
+    port = str(plan.ports[0].port)
+    match act:
+        case FaultKind.MUTE:
+            return [["OUTPUT", "-p", "tcp", "--sport", port, "-j", "DROP"]]
+        case FaultKind.LOSE:
+            chance = ["-m", "statistic", "--mode", "random", "--probability", "0.25"]
+            return [["INPUT", "-p", "udp", "--dport", port, *chance, "-j", "DROP"]]
+        case FaultKind.DEAFEN:
+            return [["INPUT", "-p", protocol, "--dport", port, "-j", "DROP"] for protocol in ("udp", "tcp")]
+        case FaultKind.PART:
+            return [["INPUT", "-p", "udp", way, port, "-j", "DROP"] for way in ("--dport", "--sport")]
+        case FaultKind.CUT_STREAMS:
+            return [["INPUT", "-p", "tcp", "--dport", port, "-j", "DROP"]]
+        case FaultKind.CUT_OFF:
+            return [["OUTPUT", "-d", way_to_etcd(plan.name), "-j", "DROP"]]
+    raise AssertionError(f"{act} drops nothing")
+
+
+class Network:
+    """State: the rules that drop packets now."""
+
+    def __init__(self) -> None:
+        self._rules: list[list[str]] = []
+
+    async def disturb(self, act: FaultKind, plan: ProcessPlan) -> None:
+        for rule in _rules(act, plan):
+            await _iptables("--append", *rule)
+            self._rules.append(rule)
+
+    async def heal(self) -> None:
+        """Everything arrives again."""
+        while self._rules:
+            await _iptables("--delete", *self._rules[-1])
+            self._rules.pop()
+
+
+@asynccontextmanager
+async def network() -> AsyncIterator[Network]:
+    """Healed when the block ends."""
+    disturbed = Network()
+    try:
+        yield disturbed
+    finally:
+        await disturbed.heal()
+
+
+async def _iptables(*arguments: str) -> None:
+    process = await asyncio.create_subprocess_exec(_TABLE, "--wait", *arguments)
+    if await process.wait():
+        raise OSError(f"{_TABLE} {' '.join(arguments)} failed")
+
+
+async def send_garbage(plan: ProcessPlan, rng: random.Random) -> None:
+    """Random bytes to each of its ports for a while, by datagrams and by connections."""
+    loop = asyncio.get_running_loop()
+    ends = loop.time() + GARBAGE_S
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
+        datagrams.setblocking(False)  # its only parameter
+        while loop.time() < ends:
+            for planned in plan.ports:
+                for _ in range(BATCH):
+                    with suppress(OSError):  # a full buffer, or nobody who listens by datagrams: that is theirs to bear
+                        datagrams.sendto(rng.randbytes(rng.randrange(1, 1400)), (HOST, planned.port))
+                await _garbled_connection(planned.port, rng)
+            await asyncio.sleep(BATCH * len(plan.ports) / PACKETS_A_S)
+
+
+async def _garbled_connection(port: int, rng: random.Random) -> None:
+    with suppress(OSError, TimeoutError):
+        async with asyncio.timeout(GARBAGE_S):
+            _, writer = await asyncio.open_connection(HOST, port)
+            writer.write(rng.randbytes(rng.randrange(1, 5_000)))
+            writer.close()
+            await writer.wait_closed()
+
+
+async def call_oddly(plan: ProcessPlan, model: str) -> None:
+    """Callers of that worker that vanish after the first token, others that read no further, and others that read slowly."""
+    ends = asyncio.get_running_loop().time() + ODD_S
+    async with asyncio.TaskGroup() as tasks:
+        for number in range(3 * ODD_CALLERS):
+            tasks.create_task(_odd_caller(plan.ports[0].port, model, ends, reads_every_s=(0.0, ODD_S, 0.3)[number % 3]))
+
+
+async def _odd_caller(port: int, model: str, ends: float, *, reads_every_s: float) -> None:
+    """0.0: it vanishes at its first token."""
+    clock = asyncio.get_running_loop().time
+    while clock() < ends:
+        async with grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:
+            call = WorkerStub(channel).Generate(worker_pb2.GenerateRequest(model=model, prompt="odd", max_tokens=LONG))
+            with suppress(grpc.aio.AioRpcError):
+                await call.read()
+                while reads_every_s and clock() < ends:
+                    await asyncio.sleep(min(reads_every_s, max(0.0, ends - clock())))
+                    await call.read()
+        await asyncio.sleep(0.05)

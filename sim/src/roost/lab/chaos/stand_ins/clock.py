@@ -1,0 +1,19 @@
+"""Runs a module with another wall clock: `python -m roost.lab.chaos.stand_ins.clock SECONDS MODULE ARGUMENT...`."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+import time
+
+
+def main(shift_s: float, arguments: list[str]) -> None:
+    """`arguments`: the module's name, and what it is called with."""
+    seconds, nanoseconds = time.time, time.time_ns
+    vars(time).update(time=lambda: seconds() + shift_s, time_ns=lambda: nanoseconds() + int(shift_s * 1e9))
+    sys.argv = arguments
+    runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]), sys.argv[2:])

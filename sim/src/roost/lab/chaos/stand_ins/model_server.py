@@ -1,0 +1,69 @@
+"""A model server that speaks the OpenAI completions API: `python -m roost.lab.chaos.stand_ins.model_server PORT`.
+
+Its text is decided by all that was said before, so that any of them goes on with what another began.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Final
+
+from roost.lab.chaos.stand_ins.behaviour import BREAK_OFF_AFTER, Behaviour, SignalledBehaviour
+from roost.worker.engines.interface import Sampling
+from roost.worker.engines.simulated import SimulatedText
+
+MODEL: Final = "told"
+TOKEN_S: Final = 0.01
+PATIENCE_S: Final = 60.0  # of a silence, which whoever waits ends before
+
+
+class MadeUpAnswers(BaseHTTPRequestHandler):
+    """Streams made-up text."""
+
+    moody: SignalledBehaviour
+
+    def do_GET(self) -> None:
+        self._begin(200, "application/json")
+        self.wfile.write(json.dumps({"data": [{"id": MODEL}]}).encode())
+
+    def do_POST(self) -> None:
+        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.moody.mood is Behaviour.SPOILT:
+            self._begin(500, "application/json")
+            self.wfile.write(b'{"error": {"message": "out of luck"}}')
+            return
+        self._begin(200, "text/event-stream")
+        text = SimulatedText(MODEL, 0, asked["prompt"], Sampling(max_tokens=1))
+        last = asked["max_tokens"] - 1
+        for index in range(last + 1):
+            if self.moody.mood is Behaviour.BREAKING_OFF and index >= BREAK_OFF_AFTER:
+                threading.Event().wait(PATIENCE_S)
+            time.sleep(TOKEN_S)
+            self._say({"choices": [{"index": 0, "text": text.next_token().text, "finish_reason": "length" if index == last else None}]})
+        self.wfile.write(b"data: [DONE]\n\n")
+
+    def _say(self, chunk: object) -> None:
+        self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
+
+    def _begin(self, status: int, kind: str) -> None:
+        self.send_response(status)
+        self.send_header("Content-Type", kind)
+        self.end_headers()
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # its name there
+        del format, args
+
+
+def main(port: str) -> None:
+    MadeUpAnswers.moody = SignalledBehaviour()
+    server = ThreadingHTTPServer(("127.0.0.1", int(port)), MadeUpAnswers)
+    server.daemon_threads = True
+    server.serve_forever()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,58 @@
+"""Stands before a worker: `python -m roost.lab.chaos.stand_ins.proxy PORT WORKER_ADDRESS`.
+
+It passes generations on, and falls silent when told to, without ending anything, while its worker goes on to report that all is well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Final
+
+import grpc
+
+from roost.lab.chaos.stand_ins.behaviour import SignalledBehaviour
+from roost.v1 import worker_pb2_grpc
+from roost.v1.worker_pb2 import DESCRIPTOR, GenerateRequest, GenerateResponse
+
+SERVICE: Final = DESCRIPTOR.services_by_name["Worker"].full_name
+
+
+class WorkerProxy:
+    """State: its mood."""
+
+    def __init__(self, worker: worker_pb2_grpc.WorkerAsyncStub) -> None:
+        self._worker = worker
+        self._moody = SignalledBehaviour()
+
+    async def generate(self, request: GenerateRequest, context: grpc.aio.ServicerContext[GenerateRequest, GenerateResponse]) -> None:
+        """See roost.v1.Worker.Generate."""
+        call = self._worker.Generate(request)
+        tokens = 0
+        try:
+            async for response in call:
+                if tokens >= self._moody.most_tokens and not response.HasField("accepted"):
+                    await asyncio.Event().wait()  # until the caller has had enough
+                tokens += response.HasField("token")
+                await context.write(response)
+        except grpc.aio.AioRpcError as error:
+            await context.abort(error.code(), error.details() or "", error.trailing_metadata())
+        finally:
+            call.cancel()
+
+
+async def main(port: str, worker: str) -> None:
+    async with grpc.aio.insecure_channel(worker) as channel:
+        front = WorkerProxy(worker_pb2_grpc.WorkerStub(channel))
+        method = grpc.unary_stream_rpc_method_handler(
+            front.generate, request_deserializer=GenerateRequest.FromString, response_serializer=GenerateResponse.SerializeToString
+        )
+        server = grpc.aio.server()
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Generate": method}),))
+        server.add_insecure_port(f"127.0.0.1:{port}")
+        await server.start()
+        await server.wait_for_termination()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:3]))

@@ -1,0 +1,290 @@
+"""Experiment 6, foresight: how long to hold a model that nobody asks for, and which to put out, if one cannot know what comes?"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean, geometric_mean
+from typing import Final
+
+from roost.lab.experiments.reporting.outcome import Chart, Claim, Curve, ExperimentResult, Figure, Table
+from roost.lab.experiments.reporting.statistics import Verdict
+from roost.lab.experiments.rules.demands import DemandCase
+from roost.lab.experiments.rules.eviction import clairvoyant_hits, hits
+from roost.lab.experiments.rules.keep_alive import (
+    Asks,
+    Fixed,
+    HoldingCost,
+    HybridHistogram,
+    Learned,
+    clairvoyant,
+    least_recently_used,
+    play,
+)
+from roost.lab.experiments.rules.replicas import Mean, Peak, ReplicaRule, clairvoyant_s
+from roost.lab.experiments.rules.replicas import play as play_copies
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS
+from roost.worker.core.cache.eviction import EVICTIONS
+
+NUMBER, TITLE = 6, "Foresight"
+QUESTION = "How much of what a clairvoyant would save can be had by learning how models are asked for?"
+LOAD_S: Final = 1.35  # as in the other experiments
+WORTH_S: Final = COLD_START_LOADS * LOAD_S
+MOST_COST: Final = 1.45  # times the clairvoyant's
+LEAST_WAY: Final = 0.25  # from LRU to the clairvoyant
+ROOMS: Final = (2, 4, 8, 12, 16, 20)
+SWEPT: Final = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # times WORTH_S
+KEEP_ALIVE_S: Final = 600.0  # a usual one
+SLOTS: Final = 8  # of a copy
+MOST_WITHOUT_SLOT: Final = 0.01
+MOST_COPIES: Final = 1.35  # times the clairvoyant's
+PEAK: Final = "the most at once of late"
+OURS, OURS_AHEAD, LRU, BELADY = "learned", "learned, with loads ahead", "lru", "clairvoyant"
+
+Plays = Callable[[Asks, float], HoldingCost]
+"""By what a cold start is worth."""
+RULES: Final[Mapping[str, Plays]] = {
+    "fixed, 600 s": lambda asks, _: play(asks, Fixed(KEEP_ALIVE_S)),
+    "hybrid histogram": lambda asks, _: play(asks, HybridHistogram()),
+    "LRU, best room": lambda asks, worth_s: min(CURVES["LRU"](asks), key=lambda kept: kept.cost_s(worth_s)),
+    "break-even": lambda asks, worth_s: play(asks, Fixed(worth_s)),
+    OURS: lambda asks, worth_s: play(asks, Learned(worth_s, is_ahead=False)),
+    OURS_AHEAD: lambda asks, worth_s: play(asks, Learned(worth_s)),
+}
+CURVES: Final[Mapping[str, Callable[[Asks], list[HoldingCost]]]] = {
+    "LRU": lambda asks: [least_recently_used(asks, room) for room in ROOMS],
+    "fixed": lambda asks: [play(asks, Fixed(share * WORTH_S)) for share in SWEPT],
+    "hybrid histogram": lambda asks: [play(asks, HybridHistogram(8 * share * WORTH_S)) for share in SWEPT],
+    OURS_AHEAD: lambda asks: [play(asks, Learned(share * WORTH_S)) for share in SWEPT],
+    BELADY: lambda asks: [clairvoyant(asks, share * WORTH_S) for share in SWEPT],
+}
+COPY_RULES: Final[Mapping[str, Callable[[], ReplicaRule]]] = {PEAK: lambda: Peak(WORTH_S), "the mean of late": Mean}
+CopyShares = Mapping[str, Mapping[str, tuple[float, float]]]
+"""By recorded demand and rule: the share of requests without a slot, and copies held, times the clairvoyant's."""
+Costs = Mapping[str, Mapping[str, float]]
+"""By demand and rule, times the clairvoyant's."""
+Ways = Mapping[str, Mapping[int, Mapping[str, float]]]
+"""The share of hits by demand, room and order."""
+
+LIMITS = (
+    "A request takes no time here, models are of one size, and there is one copy of each: no cluster is played.",
+    "Where copies are counted, each request takes as long as its tokens take an 8B model on an H100 that has nothing else to do.",
+    "The clairvoyant of the costs loads nothing ahead, so whoever does can be better than that.",
+    "Of the hybrid histogram the part by ARIMA is left out. Its bins are those of the paper, for functions that are called for days.",
+    "The two Azure traces name no models: their times are real, and who is asked for is drawn.",
+)
+
+
+def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> ExperimentResult:
+    """What they say. Nothing here hangs on a clock or a machine."""
+    costs: dict[str, dict[str, float]] = {}
+    cold: dict[str, dict[str, float]] = {}
+    found: dict[str, dict[int, dict[str, float]]] = {}
+    for demand in demands:
+        progress(f"{demand.name}: {sum(map(len, demand.runs))} requests")
+        costs[demand.name], cold[demand.name] = _costs(demand)
+        found[demand.name] = {room: _found(demand, room) for room in ROOMS}
+    recorded = [demand.name for demand in demands if demand.is_recorded]
+    copies = {demand.name: _copies(demand) for demand in demands if demand.is_recorded}
+    return ExperimentResult(
+        NUMBER,
+        TITLE,
+        QUESTION,
+        (
+            _claim_of_cost(costs),
+            _claim_of_others(costs),
+            _claim_of_loads_ahead(costs, cold),
+            _claim_of_lru(found),
+            _claim_of_way(found, recorded),
+            _claim_of_copies(copies),
+        ),
+        (_table_of_costs(costs, cold), _table_of_hits(found), *([_table_of_copies(copies)] if copies else ())),
+        (_figure_of_keeping(demands), _figure_of_hits(found)),
+        LIMITS,
+        {"cost_by_clairvoyant": costs, "cold_start_share": cold, "hit_rate": found, "copies": copies},
+        setting=_setting(demands),
+    )
+
+
+def _setting(demands: Sequence[DemandCase]) -> str:
+    recorded = "; ".join(f"{demand.name}: {len(demand.runs[0]):,} requests" for demand in demands if demand.is_recorded) or "none"
+    return (
+        f"Recorded requests: {recorded}. A cold start is worth holding a model for {WORTH_S:.1f} s, which is {COLD_START_LOADS:g} loads of "
+        f"{LOAD_S:g} s. Nothing is loaded when a run begins, and all of it counts."
+    )
+
+
+# --- what is measured -----------------------------------------------------------------------------
+
+
+def _costs(demand: DemandCase) -> tuple[dict[str, float], dict[str, float]]:
+    """Of each rule: its cost, times the clairvoyant's, and its share of cold starts. Means over the seeds."""
+    best = [clairvoyant(asks, WORTH_S) for asks in demand.runs]
+    costs, cold = {}, {BELADY: fmean(kept.cold_starts / len(asks) for kept, asks in zip(best, demand.runs, strict=True))}
+    for name, plays in RULES.items():
+        kept = [plays(asks, WORTH_S) for asks in demand.runs]
+        costs[name] = geometric_mean(one.cost_s(WORTH_S) / other.cost_s(WORTH_S) for one, other in zip(kept, best, strict=True))
+        cold[name] = fmean(one.cold_starts / len(asks) for one, asks in zip(kept, demand.runs, strict=True))
+    return costs, cold
+
+
+def _found(demand: DemandCase, room: int) -> dict[str, float]:
+    """The share of hits of each order, and of the clairvoyant."""
+    shares = {name: fmean(hits(asks, room, make) / len(asks) for asks in demand.runs) for name, make in EVICTIONS.items()}
+    return {**shares, BELADY: fmean(clairvoyant_hits(asks, room) / len(asks) for asks in demand.runs)}
+
+
+def _copies(demand: DemandCase) -> dict[str, tuple[float, float]]:
+    """Of each rule: the share of requests without a slot, and copies held, times the clairvoyant's."""
+    requests, best_s = sum(map(len, demand.stays.values())), sum(clairvoyant_s(stays, SLOTS, WORTH_S) for stays in demand.stays.values())
+    played = {name: [play_copies(stays, make(), SLOTS) for stays in demand.stays.values()] for name, make in COPY_RULES.items()}
+    return {
+        name: (sum(each.without_slot for each in costs) / requests, sum(each.held_s for each in costs) / best_s)
+        for name, costs in played.items()
+    }
+
+
+def _way(shares: Mapping[str, float], order: str) -> float:
+    """How far the order goes from LRU to the clairvoyant; 0.0 where there is no way to go."""
+    whole = shares[BELADY] - shares[LRU]
+    return (shares[order] - shares[LRU]) / whole if whole > 0 else 0.0
+
+
+# --- what it says of the hypotheses ---------------------------------------------------------------
+
+
+def _claim_of_cost(costs: Costs) -> Claim:
+    worst = max(costs, key=lambda name: costs[name][OURS_AHEAD])
+    most = costs[worst][OURS_AHEAD]
+    return Claim(
+        f"Who learns from gaps how long to hold a model pays at most {MOST_COST:g} times what the clairvoyant does, whatever the demand.",
+        _verdict(is_so=most <= MOST_COST),
+        f"{min(each[OURS_AHEAD] for each in costs.values()):.2f} to {most:.2f} times; most where it is {worst}.",
+    )
+
+
+def _claim_of_others(costs: Costs) -> Claim:
+    others = [name for name in RULES if name not in {OURS, OURS_AHEAD}]
+    lost = [
+        f"{name} ({rule} {rules[rule]:.2f}, learned {rules[OURS_AHEAD]:.2f})"
+        for name, rules in costs.items()
+        for rule in others
+        if rules[rule] < rules[OURS_AHEAD]
+    ]
+    means = ", ".join(f"{rule} {geometric_mean(rules[rule] for rules in costs.values()):.2f}" for rule in (*others, OURS_AHEAD))
+    return Claim(
+        "No rule that learns nothing, and no hybrid histogram, costs less.",
+        _verdict(is_so=not lost),
+        f"Means over the demands: {means}. {'It was beaten at: ' + '; '.join(lost) if lost else 'It was beaten nowhere'}.",
+    )
+
+
+def _claim_of_loads_ahead(costs: Costs, cold: Costs) -> Claim:
+    changes = {name: rules[OURS_AHEAD] / rules[OURS] - 1.0 for name, rules in costs.items()}
+    best, worst = min(changes, key=changes.__getitem__), max(changes, key=changes.__getitem__)
+    spared = 1.0 - cold[best][OURS_AHEAD] / cold[best][OURS]
+    return Claim(
+        "Loads ahead of requests save a tenth of the cost where models are asked for by the clock, and cost at most a fiftieth elsewhere.",
+        _verdict(is_so=changes[best] <= -0.1 and changes[worst] <= 0.02),
+        f"Cost {changes[best]:+.1%} and {spared:.0%} fewer cold starts where it is {best}; at worst {changes[worst]:+.1%}: {worst}.",
+    )
+
+
+def _claim_of_lru(found: Ways) -> Claim:
+    played = [(f"{name} with room for {room}", shares) for name, rooms in found.items() for room, shares in rooms.items()]
+    behind = [where for where, shares in played if shares["adaptive"] < shares[LRU]]
+    return Claim(
+        "`--eviction adaptive` finds at least as many models ready as `lru`, whatever the room.",
+        _verdict(is_so=not behind),
+        f"In {len(played) - len(behind)} of {len(played)} cases{': not at ' + '; '.join(behind) if behind else ''}.",
+    )
+
+
+def _claim_of_way(found: Ways, recorded: Sequence[str]) -> Claim:
+    ways = {name: fmean(_way(shares, "adaptive") for shares in rooms.values()) for name, rooms in found.items()}
+    far = [name for name in recorded if ways[name] >= LEAST_WAY]
+    return Claim(
+        "It goes at least a quarter of the way from `lru` to the clairvoyant, on two recorded demands of three.",
+        _verdict(is_so=3 * len(far) >= 2 * len(recorded)) if recorded else Verdict.OPEN,
+        "Mean over the rooms: " + ", ".join(f"{name} {share:.0%}" for name, share in ways.items()) + ".",
+    )
+
+
+def _claim_of_copies(copies: CopyShares) -> Claim:
+    found = [rules[PEAK] for rules in copies.values()]
+    told = (f"{name} {rules[PEAK][0]:.2%} at {rules[PEAK][1]:.2f}" for name, rules in copies.items())
+    return Claim(
+        "With copies for the most requests at once of late fewer than 1 % find no slot, for at most 1.35 times the clairvoyant's copies.",
+        _verdict(is_so=all(without < MOST_WITHOUT_SLOT and held <= MOST_COPIES for without, held in found)) if found else Verdict.OPEN,
+        "; ".join(told) + "." if found else "Nothing was recorded.",
+    )
+
+
+def _verdict(*, is_so: bool) -> Verdict:
+    """Runs of one demand differ by little, and what was recorded is played once: the means alone decide."""
+    return Verdict.SUPPORTED if is_so else Verdict.CONTRADICTED
+
+
+# --- tables and pictures --------------------------------------------------------------------------
+
+
+def _table_of_costs(costs: Costs, cold: Costs) -> Table:
+    rows = tuple(
+        (name, *(f"{rules[rule]:.2f} ({cold[name][rule]:.1%})" for rule in RULES), f"1 ({cold[name][BELADY]:.1%})")
+        for name, rules in costs.items()
+    )
+    return Table(
+        "Cost of holding and of cold starts, times the clairvoyant's; in brackets the share of cold starts",
+        ("demand", *RULES, BELADY),
+        rows,
+    )
+
+
+def _table_of_hits(found: Ways) -> Table:
+    rows = tuple(
+        (name, str(room), *(f"{shares[order]:.3f}" for order in (*EVICTIONS, BELADY)), f"{_way(shares, 'adaptive'):+.0%}")
+        for name, rooms in found.items()
+        for room, shares in rooms.items()
+    )
+    return Table("Share of hits by room", ("demand", "room", *EVICTIONS, BELADY, "adaptive's way"), rows)
+
+
+def _table_of_copies(copies: CopyShares) -> Table:
+    rows = tuple((name, *(f"{without:.2%} ({held:.2f})" for without, held in rules.values())) for name, rules in copies.items())
+    return Table(
+        f"Requests that find no slot, on copies of {SLOTS}; in brackets the copies held, times the clairvoyant's",
+        ("demand", *COPY_RULES),
+        rows,
+    )
+
+
+def _figure_of_keeping(demands: Sequence[DemandCase]) -> Figure:
+    shown = [*[demand for demand in demands if demand.is_recorded][:1], *[demand for demand in demands if not demand.is_recorded][-1:]]
+    return Figure(
+        "keeping",
+        "Each line is a rule with more or less patience; lower and further left is better. The clairvoyant loads nothing ahead.",
+        tuple(Chart(demand.name, "models held on average", "share of cold starts", _curves(demand.runs[0])) for demand in shown),
+    )
+
+
+def _curves(asks: Asks) -> tuple[Curve, ...]:
+    lasts_s = asks[-1][0] - asks[0][0]
+    return tuple(
+        Curve(name, tuple(each.held_s / lasts_s for each in kept), tuple(each.cold_starts / len(asks) for each in kept))
+        for name, kept in ((name, points(asks)) for name, points in CURVES.items())
+    )
+
+
+def _figure_of_hits(found: Ways) -> Figure:
+    orders = ("cost-aware", "adaptive")
+    rooms = tuple(map(float, ROOMS))
+    charts = tuple(
+        Chart(
+            name,
+            "models that fit",
+            "share of hits",
+            tuple(Curve(order, rooms, tuple(found[name][room][order] for room in ROOMS)) for order in (LRU, *orders, BELADY)),
+        )
+        for name in dict.fromkeys((next(iter(found)), "in bursts"))
+        if name in found
+    )
+    return Figure("hits", "Who leaves memory first: the worker's three orders, and the clairvoyant.", charts)

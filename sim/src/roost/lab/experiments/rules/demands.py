@@ -1,0 +1,115 @@
+"""How models are asked for: recorded requests, and drawn ones whose nature is known."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from random import Random
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from roost.lab.experiments.rules.keep_alive import Asks
+from roost.lab.experiments.rules.replicas import Stay
+from roost.sim.load.popularity import zipf
+from roost.sim.seeds import rng_for
+from roost.sim.traces import TraceRow, models_of, read_trace
+from roost.worker.core.published_speeds import DEFAULT_PROFILE, TIMES_BY_PROFILE
+
+MODELS: Final = 27  # as many as the Chatbot Arena trace has
+ZIPF: Final = 0.9
+REQUESTS: Final = 3_000
+RATE: Final = 0.5
+BURST: Final = 6.0  # requests on average, within seconds
+MOVES_EVERY_S: Final = 1_200.0
+SHORTEST_PERIOD_S, LONGEST_PERIOD_S = 60.0, 900.0
+JITTER: Final = 0.02
+SPEED: Final = TIMES_BY_PROFILE[DEFAULT_PROFILE]
+
+
+class DemandCase(NamedTuple):
+    """Requests of one nature: one list for each seed, or one alone where they were recorded. `stays`: of these, by the models that they
+    name, from when to when each request takes a slot.
+    """
+
+    name: str
+    is_recorded: bool
+    runs: tuple[Asks, ...]
+    stays: Mapping[str, Sequence[Stay]] = MappingProxyType({})
+
+
+def recorded(path: Path, seed: int) -> DemandCase:
+    """A trace that names no models, or one, is given to MODELS by Zipf's law. Raises UnreadableTrace, OSError."""
+    rows = read_trace(path, seed=seed)
+    name, stays = path.name.split(".")[0], _stays(rows)
+    if len(models_of(rows)) > 1:
+        return DemandCase(name, is_recorded=True, runs=(tuple((row.arrival_s, row.model) for row in rows),), stays=stays)
+    pick = zipf(MODELS, ZIPF).picker(rng_for(seed, "models"))
+    asks = tuple((row.arrival_s, _name(pick())) for row in rows)
+    return DemandCase(f"{name}, {MODELS} models", is_recorded=True, runs=(asks,), stays=stays)
+
+
+def _stays(rows: Iterable[TraceRow]) -> Mapping[str, Sequence[Stay]]:
+    """As long as the trace says, or as an 8B model on an H100 takes for so many tokens."""
+    stays: dict[str, list[Stay]] = {}
+    for row in rows:
+        read_s = SPEED.prefill_overhead_s + row.prompt_tokens * SPEED.prefill_s_per_token
+        takes_s = row.service_s or read_s + row.output_tokens * SPEED.decode_s_per_token
+        stays.setdefault(row.model, []).append((row.arrival_s, row.arrival_s + takes_s))
+    return stays
+
+
+def drawn(seeds: Sequence[int]) -> tuple[DemandCase, ...]:
+    """REQUESTS for MODELS, RATE a second, in four natures."""
+    return tuple(
+        DemandCase(name, is_recorded=False, runs=tuple(tuple(draw(rng_for(seed, name))) for seed in seeds))
+        for name, draw in (("steady", _steady), ("moving", _moving), ("in bursts", _bursts), ("by the clock", _clock))
+    )
+
+
+def _steady(rng: Random) -> Iterable[tuple[float, str]]:
+    return _drawn(rng, moves_every_s=math.inf)
+
+
+def _moving(rng: Random) -> Iterable[tuple[float, str]]:
+    return _drawn(rng, moves_every_s=MOVES_EVERY_S)
+
+
+def _drawn(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
+    """Poisson, by Zipf's law; who is popular is drawn anew now and then."""
+    pick, names = zipf(MODELS, ZIPF).picker(rng), [_name(number) for number in range(MODELS)]
+    now, moves_at = 0.0, moves_every_s
+    for _ in range(REQUESTS):
+        now += rng.expovariate(RATE)
+        if now > moves_at:
+            rng.shuffle(names)
+            moves_at += moves_every_s
+        yield now, names[pick()]
+
+
+def _bursts(rng: Random) -> Iterable[tuple[float, str]]:
+    """Each request brings others for its model within a second or two."""
+    pick, now = zipf(MODELS, ZIPF).picker(rng), 0.0
+    asks: list[tuple[float, str]] = []
+    while len(asks) < REQUESTS:
+        now += rng.expovariate(RATE / BURST)
+        model, together = _name(pick()), 1 + int(rng.expovariate(1.0 / BURST))
+        asks += [(now + 0.1 * number, model) for number in range(together)]
+    return sorted(asks)
+
+
+def _clock(rng: Random) -> Iterable[tuple[float, str]]:
+    """Every other model by a timer of its own, the others by chance as often."""
+    asks: list[tuple[float, str]] = []
+    ends_s = REQUESTS / RATE
+    for number in range(MODELS):
+        period_s = math.exp(rng.uniform(math.log(SHORTEST_PERIOD_S), math.log(LONGEST_PERIOD_S)))
+        at_s = rng.uniform(0.0, period_s)
+        while at_s < ends_s:
+            asks.append((max(0.0, at_s + rng.gauss(0.0, JITTER * period_s) * (number % 2)), _name(number)))
+            at_s += period_s if number % 2 else rng.expovariate(1.0 / period_s)
+    return sorted(asks)
+
+
+def _name(number: int) -> str:
+    return f"model-{number:02}"

@@ -1,0 +1,177 @@
+"""How long to hold a model that nobody asks for: rules, played against recorded or drawn requests for the last copy of each model. Pure.
+
+A request takes no time here. What counts is how long models were held between requests, and how many requests found theirs gone.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from statistics import fmean, pstdev
+from typing import Final, NamedTuple, Protocol
+
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS, KNOWN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
+
+Asks = Sequence[tuple[float, str]]
+"""Requests in order of arrival: seconds, and the model."""
+
+
+class HoldingCost(NamedTuple):
+    """What came of a rule: requests whose model was not there, model-seconds held, and loads before anybody asked."""
+
+    cold_starts: int
+    held_s: float
+    loads_ahead: int = 0
+
+    def cost_s(self, cold_start_s: float) -> float:
+        """In model-seconds held, where a cold start is worth so many. A load ahead costs the load itself."""
+        return self.held_s + cold_start_s * (self.cold_starts + self.loads_ahead / COLD_START_LOADS)
+
+
+class Rule(Protocol):
+    """When a model that was in use is held."""
+
+    def ended(self, model: str, gap_s: float) -> None:
+        """It was asked for again after so long."""
+
+    def windows(self, model: str) -> Iterable[KeepAliveWindow]:
+        """In order, and apart from each other. A model that is held from a later moment on is loaded ahead then."""
+        ...
+
+
+class Fixed:
+    """For the same time always: `keep_alive` of most servers. With what a cold start is worth it is the break-even rule."""
+
+    def __init__(self, for_s: float) -> None:
+        self._windows = (KeepAliveWindow(0.0, for_s),)
+
+    def ended(self, model: str, gap_s: float) -> None:
+        """Learns nothing."""
+
+    def windows(self, model: str) -> Iterable[KeepAliveWindow]:
+        del model
+        return self._windows
+
+
+class Learned:
+    """Ours, as deciders do it; `is_ahead`: with loads before a request is expected."""
+
+    def __init__(self, cold_start_s: float, *, is_ahead: bool = True) -> None:
+        self._cold_start_s = cold_start_s
+        self._is_ahead = is_ahead
+        self._gaps = IdleGaps()
+
+    def ended(self, model: str, gap_s: float) -> None:
+        self._gaps.ended(model, gap_s)
+
+    def windows(self, model: str) -> Iterable[KeepAliveWindow]:
+        windows = self._gaps.windows(model, self._cold_start_s)
+        return windows if self._is_ahead else (next(windows),)
+
+
+class HybridHistogram:
+    """As Azure Functions do it (Shahrad et al., ATC 2020, section 4.2): from the 5th to the 99th percentile of a model's gaps.
+
+    A tenth earlier and later, in BINS that reach to `range_s`; where gaps are too few or too alike in number over the bins, for all of
+    `range_s`. What the paper does by ARIMA for models whose gaps are mostly longer is left out: they are held for `range_s`, too.
+    """
+
+    BINS: Final = 240
+    REPRESENTATIVE_CV: Final = 2.0
+    MARGIN: Final = 0.1
+
+    def __init__(self, range_s: float = 4 * 3_600.0) -> None:
+        self._range_s = range_s
+        self._gaps: dict[str, list[int]] = {}
+        self._longer: dict[str, int] = {}
+
+    def ended(self, model: str, gap_s: float) -> None:
+        if gap_s >= self._range_s:
+            self._longer[model] = self._longer.get(model, 0) + 1
+        else:
+            self._gaps.setdefault(model, [0] * self.BINS)[int(gap_s / self._range_s * self.BINS)] += 1
+
+    def windows(self, model: str) -> Iterable[KeepAliveWindow]:
+        counts = self._gaps.get(model, ())
+        total = sum(counts)
+        if total < max(KNOWN_GAPS, self._longer.get(model, 0)) or pstdev(counts) < self.REPRESENTATIVE_CV * fmean(counts):
+            return (KeepAliveWindow(0.0, self._range_s),)
+        bin_s = self._range_s / self.BINS
+        head_s = _place(counts, 0.05 * total) * bin_s * (1.0 - self.MARGIN)
+        tail_s = (_place(counts, 0.99 * total) + 1) * bin_s * (1.0 + self.MARGIN)
+        return (KeepAliveWindow(0.0, 0.0), KeepAliveWindow(head_s, tail_s)) if head_s else (KeepAliveWindow(0.0, tail_s),)
+
+
+def _place(counts: Sequence[int], wanted: float) -> int:
+    """The bin in which that many have been counted."""
+    seen = 0
+    for place, count in enumerate(counts):
+        seen += count
+        if seen >= wanted:
+            return place
+    return len(counts) - 1
+
+
+def play(asks: Asks, rule: Rule) -> HoldingCost:
+    """All of them, in order; what is held at the end is counted until the last request."""
+    last: dict[str, float] = {}
+    cold_starts, held_s, loads_ahead = 0, 0.0, 0
+    for now, model in asks:
+        before = last.get(model)
+        last[model] = now
+        if before is None:
+            cold_starts += 1
+            continue
+        gap_s = now - before
+        if gap_s <= SHORTEST_S:
+            held_s += gap_s
+            continue
+        kept = _between(rule.windows(model), gap_s)
+        cold_starts, held_s, loads_ahead = cold_starts + kept.cold_starts, held_s + kept.held_s, loads_ahead + kept.loads_ahead
+        rule.ended(model, gap_s)
+    for model, before in last.items():
+        kept = _between(rule.windows(model), asks[-1][0] - before)
+        held_s, loads_ahead = held_s + kept.held_s, loads_ahead + kept.loads_ahead
+    return HoldingCost(cold_starts, held_s, loads_ahead)
+
+
+def _between(windows: Iterable[KeepAliveWindow], gap_s: float) -> HoldingCost:
+    held_s, loads_ahead, is_there = 0.0, 0, False
+    for from_s, until_s in windows:
+        if from_s >= gap_s:
+            break
+        loads_ahead += from_s > 0
+        held_s += min(gap_s, until_s) - from_s
+        is_there = gap_s <= until_s
+    return HoldingCost(int(not is_there), held_s, loads_ahead)
+
+
+def clairvoyant(asks: Asks, cold_start_s: float) -> HoldingCost:
+    """Who knows when each model is asked for again, and holds it where that is cheaper. It loads nothing ahead."""
+    last: dict[str, float] = {}
+    cold_starts, held_s = 0, 0.0
+    for now, model in asks:
+        gap_s = now - last.get(model, -math.inf)
+        if gap_s <= max(SHORTEST_S, cold_start_s):
+            held_s += gap_s
+        else:
+            cold_starts += 1
+        last[model] = now
+    return HoldingCost(cold_starts, held_s)
+
+
+def least_recently_used(asks: Asks, room: int) -> HoldingCost:
+    """Memory for so many models is always held, as far as so many were asked for."""
+    there: dict[str, None] = {}
+    cold_starts, held_s, before = 0, 0.0, asks[0][0]
+    for now, model in asks:
+        held_s += len(there) * (now - before)
+        before = now
+        if model in there:
+            del there[model]
+        else:
+            cold_starts += 1
+            if len(there) >= room:
+                del there[next(iter(there))]
+        there[model] = None
+    return HoldingCost(cold_starts, held_s)

@@ -1,0 +1,50 @@
+"""Both planes at once: workers report to both, and clients have two doors, of which `roost.flow` chooses one as real clients do."""
+
+from __future__ import annotations
+
+from roost.sim.planes.base import SchedulerEndpoint
+from roost.sim.planes.central import SimCentralPlane
+from roost.sim.planes.gossip import SimGossipPlane
+
+
+class HybridPlane:
+    """The coordinator, and behind it the sidecars."""
+
+    name = "hybrid"
+
+    def __init__(self, central: SimCentralPlane, gossip: SimGossipPlane) -> None:
+        self._central = central
+        self._gossip = gossip
+
+    def start(self) -> None:
+        self._central.boot_decider()
+        self._gossip.start()
+
+    @property
+    def doors(self) -> tuple[SchedulerEndpoint, ...]:
+        return (self._central, self._gossip)
+
+    def worker_crashed(self, number: int) -> None:
+        self._central.worker_crashed(number)
+        self._gossip.worker_crashed(number)
+
+    def worker_booted(self, number: int) -> None:
+        self._central.worker_booted(number)
+        self._gossip.worker_booted(number)
+
+    def crash_decider(self) -> None:
+        self._central.crash_decider()
+
+    def boot_decider(self) -> None:
+        self._central.boot_decider()
+
+    def part(self, numbers: frozenset[int]) -> None:
+        self._central.part(numbers)
+        self._gossip.part(numbers)
+
+    def heal(self, numbers: frozenset[int]) -> None:
+        self._central.heal(numbers)
+        self._gossip.heal(numbers)
+
+    def __repr__(self) -> str:
+        return f"<HybridPlane {self._central!r} {self._gossip!r}>"

@@ -1,0 +1,70 @@
+"""Pieces of a coordinator's knowledge, given to simulated sidecars at once and for nothing: what each would be worth if it could be had.
+
+No real cluster has any of them. `demand`: each counts the requests of all. `reservations`: each knows whom the others have just sent a
+request for a model that is ready. `loads`: each knows where the others have just had a model loaded (single flight). `news`: each hears
+every worker's whole reports, as its own sidecar does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from typing import Final
+
+from roost.cluster.worker_state import Liveness, WorkerState
+from roost.gossip.core.local_view import ARRIVAL_S, Hear
+from roost.placement.decision import Action, Decision
+from roost.placement.inputs import Fact, Gossiped, RemoteDemand
+from roost.placement.request import PlacementRequest
+from roost.placement.state.reservations import Reservation
+from roost.sim.event_queue import EventQueue
+from roost.sim.planes.scheduler import SimScheduler
+
+DEMAND, RESERVATIONS, LOADS, NEWS = "demand", "reservations", "loads", "news"
+PIECES: Final = (DEMAND, RESERVATIONS, LOADS, NEWS)
+
+
+class Oracles:
+    """`living` lists the sidecars that are up. Raises ValueError for a piece that there is not."""
+
+    def __init__(self, pieces: Collection[str], agenda: EventQueue, living: Callable[[], Iterator[SimScheduler]]) -> None:
+        if unknown := sorted(set(pieces) - set(PIECES)):
+            raise ValueError(f"granted: {unknown[0]!r} is not one of {', '.join(PIECES)}")
+        self._pieces = frozenset(pieces)
+        self._agenda = agenda
+        self._living = living
+
+    def by_gossip(self, hear: Hear) -> Hear:
+        """`hear`, deaf to what is granted: that would come a second time, and older."""
+
+        def hear_the_rest(fact: Fact, now: float) -> bool:
+            is_granted = NEWS in self._pieces if isinstance(fact, Gossiped) else isinstance(fact, RemoteDemand) and DEMAND in self._pieces
+            return is_granted or hear(fact, now)
+
+        return hear_the_rest if self._pieces else hear
+
+    def asked(self, at: SimScheduler, request: PlacementRequest) -> None:
+        for other in self._others(DEMAND, at):
+            other.decider.placer.demand.arrived(request.model, self._agenda.now)
+
+    def decided(self, by: SimScheduler, request: PlacementRequest, decision: Decision) -> None:
+        if decision.action is not Action.SERVE:
+            self.told_to_load(decision.worker_id, request.model)
+            return
+        for other in self._others(RESERVATIONS, by):
+            placer = other.decider.placer
+            if (candidate := placer.fleet.get(decision.worker_id)) is not None:
+                reservation = Reservation(decision.worker_id, request.model, request.priority, self._agenda.now)
+                placer._reservations.make(decision.decision_id, reservation)  # noqa: SLF001  # no real decider hears of another's
+                candidate.reserve()
+
+    def told_to_load(self, node_id: str, model: str) -> None:
+        for each in self._others(LOADS, None):  # who has decided it knows already, and takes no notice
+            each.decider.placer.told_to_load(node_id, model, self._agenda.now)
+
+    def reported(self, to: SimScheduler, state: WorkerState) -> None:
+        now = self._agenda.now
+        for other in self._others(NEWS, to):
+            other.hear(Gossiped(state, Liveness.LIVE, now, now - ARRIVAL_S), now)
+
+    def _others(self, piece: str, one: SimScheduler | None) -> list[SimScheduler]:
+        return [each for each in self._living() if each is not one] if piece in self._pieces else []
