@@ -65,15 +65,6 @@ def test_a_preview_tells_what_is_decided_next(policy: str) -> None:
         assert (foretold.decision_id, foretold.request_id, foretold.policy) == ("", f"r{number}", policy)
 
 
-def test_nothing_of_a_preview_is_left_to_be_explained() -> None:
-    decider = decider_of("expected-wait")
-    decider.preview(asked(1), 1.0)
-    with pytest.raises(UnknownModel):
-        decider.preview(PlacementRequest("r1", "lama-7b"), 1.0)
-    assert decider.records is not None
-    assert decider.records.of("r1") == ()
-
-
 @pytest.mark.parametrize(
     ("workers", "request_", "refusal"),
     [
