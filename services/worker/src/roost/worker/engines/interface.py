@@ -1,7 +1,7 @@
-"""What the worker asks of an engine. Every implementation passes `tests/engines/test_engine_suite.py`.
+"""The engine interface. Every implementation passes `tests/engines/test_engine_suite.py`.
 
-An engine turns a catalogue entry into a `LoadedModel`; a `LoadedModel` turns a prompt into numbered tokens. Loading and closing
-never block the event loop; closing an async generator early (`aclose`) frees what the generation held within one token.
+An `Engine` turns a catalogue entry into a `LoadedModel`, which turns a prompt into tokens. Loading and closing never block the event loop.
+Closing a generation's async generator early frees its resources within one token.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.worker.engines.byte_chunks import Pieces
 
-READING_S: Final = 0.5  # how far apart it is told that the prompt is still being read
+READING_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
-    "need a chat template, and this model has none: ask for a model that was trained to chat, set options.chat_template in models.toml, "
+    "need a chat template, and this model has none: use a chat model, set options.chat_template in models.toml, "
     "or send a prompt (/v1/completions)"
 )
 
 NO_EMBEDDINGS: Final = (
-    "cannot be embedded by this model: ask for one that an OpenAI-compatible server has, or have llama-server run its file with "
+    "cannot be embedded by this model: use an embedding model on an OpenAI-compatible server, or run the file on llama-server with "
     "options.pooling in models.toml"
 )
 
@@ -38,23 +38,22 @@ class FinishReason(enum.Enum):
 
 
 class ResumePolicy(enum.Enum):
-    """What is wanted of a continued generation; see ResumePolicy in worker.proto."""
+    """The trade-off between exactness and speed when a generation is resumed. See ResumePolicy in worker.proto."""
 
     EXACT = "exact"
     FAST = "fast"
     NEVER = "never"
 
 
-@dataclass(frozen=True, slots=True)
-class Sampling:
-    """How tokens are chosen. `temperature` 0.0 is greedy; `top_k` 0 and `top_p` 1.0 do not cut; `seed` None is the engine's choice.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SamplingParams:
+    """The sampling fields shared by a request (`GenerationRequest`) and an engine call (`Sampling`).
 
-    The penalties look at the generated tokens, not at the prompt; 0.0 (and 1.0 for `repeat_penalty`) are none. With `logprobs` each token's
-    `delta` tells how likely it was, and so many of the most likely ones (`logprobs.py`). `request_id` changes nothing: a server elsewhere
-    has it in its own log. `is_bound_asked_for`: whether `max_tokens` is what somebody wants, and not only the most that there may be.
+    `temperature` 0.0 is greedy. `top_k` 0 and `top_p` 1.0 disable those filters. `seed` None lets the engine choose. Penalties apply to
+    generated tokens, not to the prompt; 0.0 (1.0 for `repeat_penalty`) disables them. With `logprobs`, each token's `delta` carries its
+    log probability and that many top alternatives.
     """
 
-    max_tokens: int
     temperature: float = 0.0
     top_p: float = 1.0
     top_k: int = 0
@@ -64,6 +63,16 @@ class Sampling:
     frequency_penalty: float = 0.0
     repeat_penalty: float = 1.0
     logprobs: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling(SamplingParams):
+    """The sampling parameters of one engine call, with all defaults resolved.
+
+    `request_id` is only for a remote server's logs. `max_tokens_is_explicit` is false if `max_tokens` is just the model's upper limit.
+    """
+
+    max_tokens: int
     request_id: str = field(default="", compare=False)
     is_bound_asked_for: bool = True
 
@@ -74,7 +83,7 @@ class Sampling:
 
 @dataclass(slots=True)
 class KvCache:
-    """All that an engine knows of a generation, as it leaves it: bytes that only an engine of the same fingerprint can read."""
+    """A generation's exported KV cache: opaque bytes that only an engine with the same fingerprint can restore."""
 
     fingerprint: str
     pieces: Pieces = field(repr=False)
@@ -84,18 +93,18 @@ class KvCache:
         return sum(map(len, self.pieces))
 
     def take(self, fingerprint: str) -> Pieces:
-        """The bytes, once, so that a generation does not hold all its life what it began with; none where they are of another engine."""
+        """Return the bytes and drop this reference to them, so that they can be freed. Return nothing if the fingerprint differs."""
         taken, self.pieces = self.pieces, ()
         return taken if self.fingerprint == fingerprint else ()
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Where a generation is taken up again: what was told of it so far, by whom, and how it is to go on.
+    """The point from which an engine resumes a generation.
 
-    `ids` are all `first_index` tokens, or empty where the engine that told them gave none; `text` is theirs, as far as it was told.
-    `fingerprint` is that of the engine that began. The sampling is the one of the whole generation: `max_tokens` counts from its start.
-    `state` is what the engine before left of it, None where nothing came: an engine that cannot use it reads everything again.
+    `ids` holds all `first_index` earlier tokens, or is empty if the previous engine gave no ids. `text` is their text as sent to the
+    caller. `fingerprint` identifies the engine that started the generation, and `max_tokens` counts from that start. `state` is the
+    transferred KV cache; an engine that lacks a usable one repeats the prefill.
     """
 
     first_index: int
@@ -108,7 +117,7 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class PrefillProgress:
-    """So many of so many tokens have been read; told now and then before PromptRead where reading takes long."""
+    """The prefill has processed `read` of `of` tokens. Emitted periodically during a long prefill."""
 
     read: int
     of: int
@@ -116,9 +125,9 @@ class PrefillProgress:
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """Nothing has come for longer than it takes: what computes hangs, or is only slow.
+    """The engine has produced no output for longer than expected: it is hung or very slow.
 
-    A generation that is closed here goes on for a while: whoever asks for the same again has what came meanwhile.
+    If the caller closes the stream at this point, the generation runs on for a while, so that a retry can pick up its output.
     """
 
     why: str
@@ -126,12 +135,13 @@ class Stalled:
 
 @dataclass(frozen=True, slots=True)
 class PrefillDone:
-    """The prompt has this many tokens, and it and all that is resumed from has been read.
+    """The prefill of the prompt and of any resumed tokens is complete.
 
-    `approximate_because` says why what follows may differ from what the undisturbed generation would have told; empty: it does not.
-    `used_state`: it goes on from `Resume.state`, and next to nothing was read. `leave`, of an engine that can give a state away, has the
-    generation end with `Exported` in place of `Finished`, after the tokens that were made already and with a state of at most so many bytes; it
-    returns at once. `can_continue` is false if another worker could only rerun the request, which may fail.
+    - `approximate_because`: why the output may differ from an uninterrupted run, or empty if it is exact.
+    - `used_state`: the KV cache in `Resume.state` was restored, so almost no prefill was needed.
+    - `request_export`: set if the engine can export its KV cache. Calling it with a size limit in bytes returns immediately; the generation
+      then emits its pending tokens and ends with `Exported` instead of `Finished`.
+    - `can_continue`: false if another worker could only rerun the request, which may fail.
     """
 
     prompt_tokens: int
@@ -143,9 +153,9 @@ class PrefillDone:
 
 @dataclass(frozen=True, slots=True)
 class GeneratedToken:
-    """One token. `id` is -1 where the engine does not tell; `text` may be empty while a character is incomplete.
+    """One output token. `id` is -1 if the engine does not report ids. `text` may be empty while a character is incomplete.
 
-    `delta` is what was said beside the text (reasoning and calls of tools by a server's own chat API, logprobs): a JSON object, or empty.
+    `delta` is a JSON object with any non-text output (reasoning, tool calls, logprobs), or empty.
     """
 
     id: int
@@ -155,11 +165,11 @@ class GeneratedToken:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Last event of a generation that was not cancelled.
+    """The last event of a generation that ran to completion.
 
-    `prompt_tokens` is -1, or the count where an engine learns it only at the end (its PromptRead then said 0). `completion_tokens` is
-    -1 where each GeneratedToken was one token, or the count where the engine was told it: a server may send several at once.
-    `prompt_token_s` is what reading a token of the prompt took, where the engine keeps prompts' beginnings and tells; else 0.0.
+    - `prompt_tokens`: -1, unless the engine learns the count only at the end (`PrefillDone` then reported 0).
+    - `completion_tokens`: -1 if each `GeneratedToken` was one token, else the server's count.
+    - `prompt_token_s`: prefill seconds per token if the engine has a prefix cache and reports timings, else 0.0.
     """
 
     reason: FinishReason
@@ -170,7 +180,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """Last event of a generation that was told to leave. `state` None: it could not be taken out, or would be too large."""
+    """The last event of a migrating generation. `state` is its KV cache, or None if the export failed or was too large."""
 
     state: KvCache | None
 
@@ -179,62 +189,62 @@ GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | Fin
 
 
 class LoadedModel(Protocol):
-    """Weights in memory. Owned by the model cache, which closes it when it evicts it."""
+    """A model in memory. `ModelHost` owns it and closes it on eviction."""
 
     @property
     def max_parallel(self) -> int:
-        """Generations it can run at once, 1 or more; the worker asks for no more than this."""
+        """The maximum number of concurrent generations, 1 or more. The worker never exceeds it."""
 
     @property
     def fingerprint(self) -> str:
-        """All that text depends on beside the request, as `name=value` parts joined by ";": equal ones give equal text."""
+        """Everything besides the request that affects output, as `name=value` pairs joined by ";". Equal values give equal output."""
 
     def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        """PromptRead (Reading before it where that takes long), then GeneratedToken for each token, then Finished (or Left).
+        """Yield any `PrefillProgress`, then `PrefillDone`, the tokens, and `Finished` or `Exported`. `Stalled` may occur between them.
 
-        Stalled may come between them.
+        A `Chat` is rendered with the model's template or passed to the server's chat API. If neither exists, raises
+        InvalidField("messages"); template engines also reject tools and other non-text input. With `resume`, only tokens from
+        `resume.first_index` on are yielded.
 
-        A `Chat` is written down by the model's template, or given to a server's own chat API; InvalidField("messages") where there is
-        neither, and `Chat.refuse_all_but_text` for what no template can do.
-        With `resume` the tokens from `resume.first_index` on, and nothing of those before it. Raises InvalidField (too long for the
-        context, nothing to read, unknown ids), NoCapacity (it is busy), EngineFailed (this generation broke; the model and what else
-        runs on it are lost only if the error says so).
+        Raises InvalidField (prompt empty or too long, unknown ids), NoCapacity (engine busy) or EngineFailed (which affects other requests
+        only if `is_model_lost` is set).
         """
 
     async def wait_lost(self) -> str:
-        """Returns, with the reason, when the weights are gone without `close` (a child died). May never return."""
+        """Wait until the model is lost without `close`, as when its process dies, and return why. May never return."""
 
     async def close(self) -> None:
-        """Frees the memory. Generations still running end with EngineFailed. Idempotent."""
+        """Free the model's memory. Running generations end with EngineFailed. Idempotent."""
 
 
 @runtime_checkable
 class Embedder(Protocol):
-    """A loaded model that has embeddings, too."""
+    """A loaded model that supports embeddings."""
 
     def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
-        """PromptRead, a GeneratedToken for each input with the embedding in its `delta`, Finished. Raises as `LoadedModel.generate`."""
+        """Yield `PrefillDone`, one `GeneratedToken` per input with the vector in `delta`, then `Finished`. Raises as `generate` does."""
 
 
 class Engine(Protocol):
-    """Makes loaded models out of catalogue entries."""
+    """Loads models from catalogue entries."""
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        """Seconds a load of `spec` takes before one was measured; 0.0 where nothing is loaded here."""
+        """Estimate the load time in seconds, for use until one is measured. Return 0.0 if the model is served remotely."""
 
     def least_tokens(self, prompt: str) -> int:
-        """So many tokens has the prompt at least, whatever the model; 0 where nothing is known. Cheap."""
+        """Return a cheap lower bound on the prompt's token count for any model, or 0 if unknown."""
 
     async def check(self, spec: ModelSpec) -> None:
-        """Raises ModelLoadFailed for what can be seen to make `load` fail before anything is loaded: a missing or broken file, a
-        server that does not answer, a key that is not set. Cheap: seconds at most, and no memory for weights.
+        """Raise ModelLoadFailed if `load` is certain to fail: a missing or corrupt file, an unreachable server, an unset API key.
+
+        Takes a few seconds at most and loads no weights.
         """
 
     async def has_chats(self, spec: ModelSpec) -> bool:
-        """False if it can be seen before the model is loaded that it has nothing to write conversations down by. Raises OSError."""
+        """Return False if the model is known, without loading it, to have no chat template. Raises OSError."""
 
     async def load(self, spec: ModelSpec) -> LoadedModel:
-        """Raises ModelLoadFailed, naming what is wrong with the source. Cancelling it leaves nothing behind."""
+        """Load a model. Raises ModelLoadFailed with the cause. Cancellation leaks nothing."""
 
     async def close(self) -> None:
-        """Closes everything it loaded. Idempotent."""
+        """Close all models that this engine loaded. Idempotent."""

@@ -1,9 +1,9 @@
-"""One request for text and what comes back, as values: validated field by field, in the words of worker.proto."""
+"""The generation request and its response events. Validation errors use the field names of worker.proto."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, fields
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
@@ -13,7 +13,7 @@ from roost.cluster.limits import GENERATION_ID_BYTES, HAND_ON_ATTEMPTS, MAX_PROM
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.outcomes import MAX_DECISION_ID
-from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling
+from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
 from roost.worker.requests.resume_point import NOTHING, Generated
 
 MAX_TEMPERATURE = 2.0
@@ -24,23 +24,23 @@ MAX_SEED = 2**32 - 1
 MAX_PENALTY = 2.0
 MAX_LOGPROBS = 20
 MAX_ATTEMPT = 1_000_000
-MOST_SILENCES = 8  # that one generation is asked elsewhere for
+MOST_SILENCES = 8  # attempts after which a stalled generation no longer fails over
+
+_SAMPLING_FIELDS = tuple(each.name for each in fields(SamplingParams))
 
 
 @dataclass(frozen=True, slots=True)
-class GenerationRequest:
-    """Asks for text; each field means what GenerateRequest's comment says. Raises InvalidField if one is out of range."""
+class GenerationRequest(SamplingParams):
+    """A validated request. Fields are as in GenerateRequest in worker.proto. Raises InvalidField if one is out of range."""
 
     model: str
     prompt: str = ""
     request_id: str = ""
     priority: int = 0
     max_tokens: int = 0
-    temperature: float = 0.0
-    top_p: float = 0.0
-    top_k: int = 0
-    seed: int | None = None
-    stop: tuple[str, ...] = ()
+    _: KW_ONLY
+    top_p: float = 0.0  # as on the wire, 0 means unset
+    repeat_penalty: float = 0.0  # likewise
     decision_id: str = ""
     waited_s: float = 0.0
     waited_for_load: bool = False
@@ -48,10 +48,6 @@ class GenerationRequest:
     generation_id: bytes = b""
     attempt: int = 0
     resume_policy: ResumePolicy = ResumePolicy.FAST
-    presence_penalty: float = 0.0
-    frequency_penalty: float = 0.0
-    repeat_penalty: float = 0.0
-    logprobs: int | None = None
     chat: Chat | None = None
     embedding: Embedding | None = None
     spare_copies: tuple[str, ...] = ()
@@ -63,7 +59,7 @@ class GenerationRequest:
         if self.chat is None and self.embedding is None:
             _check_prompt(self.prompt)
         elif self.prompt or (self.chat and self.embedding):
-            raise InvalidField("embed" if self.chat is None else "messages", "stand beside a prompt; give one of them")
+            raise InvalidField("embed" if self.chat is None else "messages", "set only one of prompt, messages and embed")
         if self.max_tokens < 0:
             raise InvalidField("max_tokens", f"must be 0 (the model's default) or more (got {self.max_tokens})")
         _check_sampling(self)
@@ -77,53 +73,42 @@ class GenerationRequest:
 
     @property
     def asked(self) -> Input:
-        """What the engine is given."""
+        """The input for the engine: a chat, an embedding request or a plain prompt."""
         return self.chat or self.embedding or self.prompt
 
     @property
     def can_go_on(self) -> bool:
-        """Whether its caller would have it continued by another worker."""
+        """Whether the caller allows another worker to resume this generation."""
         return bool(self.generation_id) and self.resume_policy is not ResumePolicy.NEVER
 
     @property
     def may_be_handed_on(self) -> bool:
-        """While it waits: a few times, so that it goes round in no circle."""
+        """Whether the request may be re-routed while queued. The attempt limit prevents routing loops."""
         return self.attempt in HAND_ON_ATTEMPTS and self.can_go_on
 
     @property
     def may_leave_silence(self) -> bool:
-        """While nothing comes. Whoever comes back loses nothing, so that this bounds only how often it is tried."""
+        """Whether the request may fail over when its engine stalls. The attempt limit only bounds retries: no output is lost."""
         return self.attempt <= MOST_SILENCES and self.can_go_on
 
     @property
     def resume(self) -> Resume | None:
-        """Where the generation is taken up again; None where it begins."""
+        """The point from which to resume, or None for a new generation."""
         return self.generated.resume(self.resume_policy)
 
     def sampling_for(self, spec: ModelSpec) -> Sampling:
-        """How the engine of `spec` shall choose tokens. Raises InvalidField if more are wanted, or were told, than the model's limit."""
+        """Resolve the sampling defaults for a model. Raises InvalidField if `max_tokens` or the resumed output exceeds its limit."""
         if self.max_tokens > spec.max_tokens:
             raise InvalidField("max_tokens", f"must be at most {spec.max_tokens}, the limit of {spec.name} (got {self.max_tokens})")
         max_tokens = self.max_tokens or spec.tokens_unless_told(is_chat=self.chat is not None)
         if self.generated.first_index > max_tokens:
             told = self.generated.first_index
             raise InvalidField(
-                "generated.tokens", f"are {told}, more than the {max_tokens} of max_tokens; send the first call's max_tokens"
+                "generated.tokens", f"must be at most max_tokens, {max_tokens} (got {told}); send the first attempt's max_tokens"
             )
-        return Sampling(
-            max_tokens=max_tokens,
-            temperature=self.temperature,
-            top_p=self.top_p or 1.0,
-            top_k=self.top_k,
-            seed=self.seed,
-            stop=self.stop,
-            presence_penalty=self.presence_penalty,
-            frequency_penalty=self.frequency_penalty,
-            repeat_penalty=self.repeat_penalty or 1.0,
-            logprobs=self.logprobs,
-            request_id=self.request_id,
-            is_bound_asked_for=self.max_tokens > 0 or self.chat is None,
-        )
+        params = {name: getattr(self, name) for name in _SAMPLING_FIELDS}
+        params.update(top_p=self.top_p or 1.0, repeat_penalty=self.repeat_penalty or 1.0)
+        return Sampling(max_tokens, request_id=self.request_id, is_bound_asked_for=self.max_tokens > 0 or self.chat is None, **params)
 
 
 def _check_prompt(prompt: str) -> None:
@@ -138,13 +123,13 @@ def _check_sampling(request: GenerationRequest) -> None:
     if not (math.isfinite(request.temperature) and 0.0 <= request.temperature <= MAX_TEMPERATURE):
         raise InvalidField("temperature", f"must be 0.0 (greedy) to {MAX_TEMPERATURE} (got {request.temperature})")
     if not (math.isfinite(request.top_p) and 0.0 <= request.top_p <= 1.0):
-        raise InvalidField("top_p", f"must be above 0.0 and up to 1.0, or 0 for no cut (got {request.top_p})")
+        raise InvalidField("top_p", f"must be above 0.0 and up to 1.0, or 0 to disable (got {request.top_p})")
     if not 0 <= request.top_k <= MAX_TOP_K:
-        raise InvalidField("top_k", f"must be 0 (no cut) to {MAX_TOP_K} (got {request.top_k})")
+        raise InvalidField("top_k", f"must be 0 (disabled) to {MAX_TOP_K} (got {request.top_k})")
     if request.seed is not None and not 0 <= request.seed <= MAX_SEED:
         raise InvalidField("seed", f"must be 0 to {MAX_SEED} (got {request.seed})")
     if request.logprobs is not None and not 0 <= request.logprobs <= MAX_LOGPROBS:
-        raise InvalidField("logprobs", f"must be 0-{MAX_LOGPROBS} of the most likely tokens, or absent (got {request.logprobs})")
+        raise InvalidField("logprobs", f"must be 0-{MAX_LOGPROBS} or unset (got {request.logprobs})")
     if request.presence_penalty or request.frequency_penalty or request.repeat_penalty:
         _check_penalties(request)
 
@@ -163,9 +148,9 @@ def _check_attempt(request: GenerationRequest) -> None:
     if not 0 <= request.attempt <= MAX_ATTEMPT:
         raise InvalidField("attempt", f"must be 0-{MAX_ATTEMPT} (got {request.attempt})")
     if request.attempt and not request.generation_id:
-        raise InvalidField("attempt", "needs generation_id, which says of what it is an attempt")
+        raise InvalidField("attempt", "requires generation_id")
     if request.resume_policy is ResumePolicy.NEVER and request.generated.first_index:
-        raise InvalidField("resume_policy", "is NEVER although there is something to continue; leave generated out, or say EXACT or FAST")
+        raise InvalidField("resume_policy", "is NEVER but generated is set; omit generated, or use EXACT or FAST")
 
 
 def _check_stops(stops: tuple[str, ...]) -> None:
@@ -178,9 +163,9 @@ def _check_stops(stops: tuple[str, ...]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedEvent:
-    """The request is in the queue, with so many accepted requests ahead of it.
+    """The request was queued behind `queue_position` others.
 
-    `seed` is None where nothing is drawn; `fingerprint` is empty where the model is not loaded yet.
+    `seed` is None if sampling is not random. `fingerprint` is empty if the model is not loaded yet.
     """
 
     request_id: str
@@ -194,7 +179,7 @@ class AcceptedEvent:
 
 @dataclass(frozen=True, slots=True)
 class StartedEvent:
-    """The engine has begun, which is told where Accepted could not say this. `approximate_because` is empty where all is exact."""
+    """The engine has started. Sent for a resume or a changed fingerprint. `approximate_because` is empty if the output is exact."""
 
     fingerprint: str
     approximate_because: str
@@ -202,7 +187,7 @@ class StartedEvent:
 
 @dataclass(frozen=True, slots=True)
 class NumberedToken:
-    """One token; `index` counts from 0, or from where the generation is resumed, without gaps."""
+    """One output token. `index` counts without gaps from 0, or from the resume point."""
 
     index: int
     id: int
@@ -212,7 +197,7 @@ class NumberedToken:
 
 @dataclass(frozen=True, slots=True)
 class PhaseTimes:
-    """Where a request's time went, in seconds; each 0.0 or more."""
+    """The seconds (0.0 or more) that a request spent in each phase."""
 
     queued_s: float
     load_s: float
@@ -222,7 +207,7 @@ class PhaseTimes:
 
 @dataclass(frozen=True, slots=True)
 class CompletedEvent:
-    """Everything was sent. The counts are those of the whole generation; `approximate_because` is empty where all of it is exact."""
+    """The final event. Token counts cover the whole generation, across resumes. `approximate_because` is empty if the output is exact."""
 
     reason: FinishReason
     prompt_tokens: int
