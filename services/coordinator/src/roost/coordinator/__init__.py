@@ -1,1 +1,1 @@
-"""The central plane: report streams in, decisions and commands out."""
+"""The coordinator: a central scheduler that receives worker reports, routes requests and sends commands."""

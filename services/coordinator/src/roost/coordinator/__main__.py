@@ -1,4 +1,4 @@
-"""`python -m roost.coordinator`: one coordinator, until SIGINT or SIGTERM. SIGHUP has it read its catalogue again."""
+"""Run a coordinator until SIGINT or SIGTERM (`python -m roost.coordinator`). SIGHUP reloads the catalogue."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from roost.service.process.lifecycle import Signals, freeze_after_start, reloadi
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 
-DESCRIPTION = """Routes inference requests to the worker that already holds the model. Workers connect to it and report what they hold;
-clients ask it where a request should run. Every flag can also be set in the environment; flags win."""
+DESCRIPTION = """Route inference requests to a worker that already has the model loaded. Workers connect and report their state;
+clients request a worker for each inference. Each flag has an environment variable; flags take precedence."""
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""Builds the coordinator: every object once, handed to those that need it. Reading `coordinator` is reading the service."""
+"""Build the coordinator's components and run them together."""
 
 from __future__ import annotations
 
@@ -52,15 +52,15 @@ from roost.service.telemetry.tracing import Spans, exporting
 from roost.v1 import coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 SCHEDULER: Final = "roost.v1.Scheduler"
-STOP_GRACE_S: Final = 2.0  # for calls that are being answered; streams are told at once
-WARM_S: Final = 2.0  # workers look for a coordinator that is away at least twice a second
-LEADS_EVERY_S: Final = 0.1  # how often it is looked whether it still does
-LONGEST_TICK_S: Final = 0.25  # so that a death is seen within a fortieth of the default bound
+STOP_GRACE_S: Final = 2.0  # for in-flight calls; streams are closed immediately
+WARM_S: Final = 2.0  # time for workers to reconnect; they retry at least twice per second
+LEADS_EVERY_S: Final = 0.1  # interval between leadership checks
+LONGEST_TICK_S: Final = 0.25  # detects a dead worker within 1/40 of the default timeout
 
 
 @dataclass(frozen=True, slots=True)
 class RunningCoordinator:
-    """The ports it was given. `reload` reads its catalogue again."""
+    """A started coordinator's bound ports. Calling `reload` reloads its catalogue."""
 
     port: int
     metrics_port: int
@@ -69,9 +69,9 @@ class RunningCoordinator:
 
 @contextlib.asynccontextmanager
 async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoordinator]:
-    """A coordinator that serves while the block runs, and then stops: not serving, streams told, calls finished, ports closed.
+    """Run a coordinator for the duration of the block. On exit: fail health checks, end streams, finish calls, close ports.
 
-    Raises CannotStart: the catalogue cannot be read, the recording not be written, or a port is taken.
+    Raises CannotStart if the catalogue is unreadable, the recording is unwritable or a port is in use.
     """
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("coordinator", registry)
@@ -148,7 +148,7 @@ def _build(
         max_workers=settings.max_workers,
         catalogue=catalogue.models,
     )
-    rng = random.Random()  # noqa: S311  # spreads load; guards nothing
+    rng = random.Random()  # noqa: S311  # for load spreading, not security
     terms = SchedulerConfig(f"c{epoch:x}", settings.policy, can_tell=True, aging_s=settings.aging_s, plans=plans_named(settings.plans))
     decider = Decider(view, terms, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
     leadership = Leadership(time.monotonic, is_alone=settings.is_alone)
@@ -160,7 +160,7 @@ def _build(
         taps.append(recorded)
 
     def begin(errand: Errand) -> None:
-        if leadership.is_leading:  # the others see the same, and leave it to the one that decides
+        if leadership.is_leading:  # followers plan the same commands but only the leader sends them
             errands.begin(errand)
 
     shell = DeciderShell(decider, clock=time.monotonic, taps=taps, load=begin)
@@ -188,7 +188,7 @@ def _build(
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:
-    """One where there are others to agree with. Raises CannotStart."""
+    """Return the configured leader election, or () for a single coordinator. Raises CannotStart."""
     name = f"{socket.gethostname()}:{port}"
     if settings.kubernetes_lease:
         return (LeaseElection(server_of_pod(os.environ), settings.kubernetes_lease, leadership, name, clock=time.monotonic),)
@@ -198,7 +198,10 @@ def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int)
 
 
 async def _tell_who_decides(server: RpcServer, stop: StopSignal, parts: _Parts) -> None:
-    """Clients that have other deciders keep to them while another one leads, and until the view is whole: workers are only just coming."""
+    """Report the Scheduler service as healthy only while leading, and after workers have had time to connect.
+
+    Clients use another scheduler until then. Queued requests are rejected when leadership is lost.
+    """
     await asyncio.sleep(WARM_S)
     told = False
     while not stop.is_set:

@@ -26,7 +26,7 @@ class Change(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """The result of a report. `has_opened`: the worker may now take requests it could not. `later_epoch`: the epoch that supersedes it."""
+    """The result of a report. `has_opened` means that the worker gained capacity. `later_epoch` is the epoch that supersedes it."""
 
     is_accepted: bool
     change: Change | None = None

@@ -1,4 +1,4 @@
-"""The coordinator's own messages, to and from the wire. What both planes share is in `roost.service`."""
+"""Convert the worker stream's messages to and from protobuf. Conversions shared with gossip are in `roost.service`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from roost.v1 import coordinator_pb2
 
 
 def upward_from_wire(message: coordinator_pb2.ConnectRequest, reports: ReportReader) -> Upward:
-    """`reports` are those of the message's stream. Raises InvalidField."""
+    """Decode a worker's report or command result. `reports` holds the stream's delta baseline. Raises InvalidField."""
     if message.HasField("report"):
         return reports.read(message.report)
     if message.HasField("result"):

@@ -1,8 +1,7 @@
-"""Serves a worker's one stream: reports and results come up, commands go down. Free of wire types and gRPC.
+"""Serve a worker's stream, which carries reports and results in and commands out. Independent of protobuf and gRPC.
 
-The order at the start matters: the view judges the first report (is this life of the worker the latest?) before the stream takes the
-place of an older one; at the end the view hears of the loss, or of the worker's leaving, only from the stream that is still the worker's
-current one.
+The cluster view checks the first report's epoch before the stream replaces an older one. When a stream ends, the view is updated only if
+that stream is still the worker's current one.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from roost.service.admin.worker_session import Upward, first_report, serve_strea
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write
 
-BREAK_SHOWS_S: Final = 0.1  # a broken stream looks like one that was ended, until gRPC cancels its call a moment later
+BREAK_SHOWS_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The coordinator's terms, sent once after the first report."""
+    """The coordinator's epoch and liveness timeout, sent once after the first report."""
 
     coordinator_epoch: int
     dead_after_s: float
@@ -34,7 +33,7 @@ Downward = Welcome | Command
 
 
 class Connections:
-    """Serves any number of streams; each call of `serve` is one of them."""
+    """Serves worker streams, one per call of `serve`."""
 
     def __init__(self, plane: CentralPlane, streams: WorkerStreams, *, welcome: Welcome, stop: StopSignal) -> None:
         self._plane = plane
@@ -43,10 +42,10 @@ class Connections:
         self._stop = stop
 
     async def serve(self, messages: Incoming[Upward], write: Write[Downward]) -> None:
-        """Returns when the worker ends the stream.
+        """Serve one stream until the worker closes it.
 
-        Raises, alone or in a group, InvalidField (a bad message), NoCapacity (the view is full), WorkerSuperseded (a newer stream exists),
-        WorkerUnreachable (silent for too long), ServerStopping.
+        Raises, possibly in an ExceptionGroup: InvalidField (bad message), NoCapacity (too many workers), WorkerSuperseded (a newer stream
+        exists), WorkerUnreachable (no reports) or ServerStopping.
         """
         with self._plane.counting_superseded():
             first = await first_report(messages)

@@ -1,17 +1,17 @@
-"""What is said again only after a while. Pure."""
+"""Rate-limit repeated log messages. Pure."""
 
 from __future__ import annotations
 
 
 class LogThrottle:
-    """State: when each key was last allowed, oldest first; none older than `every_s` is kept once another is allowed."""
+    """Allows each key at most once per `every_s` seconds. Expired keys are dropped on each call."""
 
     def __init__(self, *, every_s: float) -> None:
         self._every_s = every_s
         self._allowed: dict[str, float] = {}
 
     def allows(self, key: str, now: float) -> bool:
-        """True, unless it was for this key within the last `every_s`."""
+        """Return True and record the key, unless it was allowed within the last `every_s` seconds."""
         self._forget(now)
         if key in self._allowed:
             return False

@@ -1,4 +1,4 @@
-"""The coordinator's metrics, all of them. Called from outside the decision code; gauges are set about once a second by `measure`."""
+"""The coordinator's Prometheus metrics. `measure` updates the gauges about once per second."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from roost.service.admin.metrics import CommandMetrics
 from roost.service.scheduler.metrics import DecisionMetrics
 from roost.service.telemetry.collectors import FastCounter
 
-REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # as requests wait
+REGRET_BUCKETS_S: Final = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)  # the range of request wait times
 
 
 class CoordinatorMetrics(DecisionMetrics):
-    """State: the collectors, registered once. `policy` is the label of every decision."""
+    """Registers and updates the coordinator's metrics. Every decision is labelled with `policy`."""
 
     def __init__(self, registry: CollectorRegistry, policy: str) -> None:
         super().__init__(registry, policy)
-        workers = Gauge("roost_workers", "Known workers by what is believed of their life.", ["liveness"], registry=registry)
+        workers = Gauge("roost_workers", "Known workers by liveness.", ["liveness"], registry=registry)
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
         self._report_age = Gauge("roost_report_age_seconds", "Age of the oldest last report among live workers.", registry=registry)
-        reports = FastCounter("roost_reports", "Reports received, by what became of them.", ["result"], registry)
+        reports = FastCounter("roost_reports", "Reports received, by result.", ["result"], registry)
         self._accepted_reports = reports.series("accepted")
         self._stale_reports = reports.series("stale")
         self._invalid_reports = reports.series("invalid")
         self._superseded = Counter(
-            "roost_superseded_streams", "Workers' streams refused or ended because a newer one of that name exists.", registry=registry
+            "roost_superseded_streams", "Worker streams rejected or closed because a newer one has the same name.", registry=registry
         )
-        self._reservations = Gauge("roost_reservations", "Decisions that no report has shown yet.", registry=registry)
-        self._view_version = Gauge("roost_view_version", "Visible changes of the view since the coordinator started.", registry=registry)
+        self._reservations = Gauge("roost_reservations", "Decisions not yet confirmed by a worker report.", registry=registry)
+        self._view_version = Gauge("roost_view_version", "Changes to the cluster view since startup.", registry=registry)
         self._workers_wanted = Gauge(
-            "roost_workers_wanted", "Workers that the demand of the last five minutes is worth, for an autoscaler.", registry=registry
+            "roost_workers_wanted", "Workers needed for the demand of the last 5 minutes, for an autoscaler.", registry=registry
         )
         self._wanted = WorkersWanted()
         self._regret = Histogram(
             "roost_decision_regret_seconds",
-            "What sidecars' choices are expected to cost more than the coordinator's, in a sample of requests.",
+            "Expected extra cost of a sidecar's choice over the coordinator's, for sampled requests.",
             buckets=REGRET_BUCKETS_S,
             registry=registry,
         )
         compared = Counter(
             "roost_decisions_compared",
-            "Requests a sidecar was asked about, too: priced; unusable: its worker gets nothing new; unanswered.",
+            "Sampled requests also sent to a sidecar, by result: priced, unusable (it chose an ineligible worker) or unanswered.",
             ["result"],
             registry=registry,
         )
@@ -59,22 +59,22 @@ class CoordinatorMetrics(DecisionMetrics):
         (self._accepted_reports if is_accepted else self._stale_reports).count()
 
     def compared(self, regret_s: float | None) -> None:
-        """A sidecar named a worker for a request, too; None: one that gets nothing new."""
+        """Record a sidecar's shadow decision. `regret_s` is None if it chose a worker that cannot take requests."""
         self._compared["unusable" if regret_s is None else "priced"].inc()
         if regret_s is not None:
             self._regret.observe(regret_s)
 
     def not_compared(self) -> None:
-        """The sidecar that was asked could not be reached, or named no worker."""
+        """Count a shadow decision that failed because the sidecar was unreachable or no worker was found."""
         self._compared["unanswered"].inc()
 
     def bad_report(self) -> None:
-        """One was refused as invalid."""
+        """Count a report that was rejected as invalid."""
         self._invalid_reports.count()
 
     @contextlib.contextmanager
     def counting_superseded(self) -> Iterator[None]:
-        """Around a worker's stream: counts it if it ends, alone or in a group, with WorkerSuperseded."""
+        """Count a worker stream that ends with WorkerSuperseded, including inside an ExceptionGroup."""
         try:
             yield
         except* WorkerSuperseded:
@@ -82,7 +82,7 @@ class CoordinatorMetrics(DecisionMetrics):
             raise
 
     def measure(self, decider: Decider, now: float) -> None:
-        """One pass over the workers."""
+        """Update the gauges from the scheduler's state, in O(workers)."""
         for liveness, count in decider.view.counts().items():
             self._workers[liveness].set(count)
         live = [entry for entry in decider.view.entries.values() if entry.liveness is Liveness.LIVE]

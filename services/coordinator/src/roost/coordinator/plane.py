@@ -1,4 +1,4 @@
-"""The central plane: what workers say becomes facts for the decider, and what befell them is logged and counted."""
+"""Feed worker reports and stream events to the scheduler, and log and count liveness changes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from roost.service.scheduler.observers import Observer
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.telemetry.logs import Logger
 
-WARN_EVERY_S: Final = 60.0  # of one worker: the loser of a shared name comes back every two seconds
+WARN_EVERY_S: Final = 60.0  # per worker; a rejected duplicate reconnects every 2 s
 NAME: Final = "the coordinator"
 _QUIET: Final = {LivenessEffect.JOINED, LivenessEffect.RESTARTED, LivenessEffect.RETURNED, LivenessEffect.LEFT}
 
 
 class LivenessObserver(Observer):
-    """Logs what befell workers; `ended` is told of those that are dead, and how long they were silent."""
+    """Logs worker liveness changes. Calls `ended` with each dead worker's id and the seconds since its last report."""
 
     def __init__(self, log: Logger, ended: Callable[[str, float], None]) -> None:
         self._log = log
@@ -55,7 +55,7 @@ def _details(fact: Fact, silent_s: float) -> dict[str, str | int | float]:
 
 
 class CentralPlane:
-    """Must be used from one event loop."""
+    """Passes worker events and clock ticks to the scheduler. Use it from one event loop."""
 
     def __init__(self, shell: DeciderShell, streams: WorkerStreams, *, metrics: CoordinatorMetrics, log: Logger) -> None:
         self.shell = shell
@@ -64,12 +64,12 @@ class CentralPlane:
         self._log = log
         self._warnings = LogThrottle(every_s=WARN_EVERY_S)
 
-    # --- what workers say -------------------------------------------------------------------------
+    # --- worker events ---
 
     def report(self, state: WorkerState, *, is_streamed: bool, stream: int = 0) -> bool:
-        """False if something newer of the worker is known.
+        """Apply a worker's report. Return False if it is stale.
 
-        Raises NoCapacity if the view is full, WorkerSuperseded if that is a later life, and this one came on a stream.
+        Raises NoCapacity if the view is full, or WorkerSuperseded if a streamed report has an outdated epoch.
         """
         is_accepted = self.shell.hear(Reported(state, is_streamed, stream))
         self._metrics.reported(is_accepted=is_accepted)
@@ -80,51 +80,51 @@ class CentralPlane:
         return is_accepted
 
     def bad_report(self) -> None:
-        """One was refused as invalid."""
+        """Count a report that was rejected as invalid."""
         self._metrics.bad_report()
 
     def stream_lost(self, worker_id: str, epoch: int, stream: int) -> None:
-        """The worker's current stream broke."""
+        """Notify the scheduler that the worker's current stream broke."""
         self.shell.hear(StreamLost(worker_id, epoch, stream))
 
     def stream_ended(self, worker_id: str, epoch: int, stream: int) -> None:
-        """The worker itself ended its current stream."""
+        """Notify the scheduler that the worker closed its current stream cleanly."""
         self.shell.hear(StreamEnded(worker_id, epoch, stream))
 
     def _older_life(self, refusal: WorkerSuperseded) -> None:
-        """An earlier life of a worker still reports: a second living process with its name, which would go unnoticed otherwise."""
+        """Warn, with throttling, that a report with an older epoch shows 2 live workers with the same name."""
         if self._warnings.allows(refusal.worker_id, self.shell.now):
             self._log.warning(
                 "worker_superseded",
                 worker_id=refusal.worker_id,
                 epoch=refusal.epoch,
                 later_epoch=refusal.current_epoch,
-                fix="two living workers share this name, and only the one that started last is used: give each its own --node-id",
+                fix="two live workers share this name and only the newer one is used; give each its own --node-id",
             )
 
     def counting_superseded(self) -> contextlib.AbstractContextManager[object]:
-        """Around a worker's stream: counts it if a newer one took its place."""
+        """Return a context manager that counts a worker stream if it is superseded."""
         return self._metrics.counting_superseded()
 
     # --- time -------------------------------------------------------------------------------------
 
     def advance(self, *, expected_interval_s: float | None = None) -> None:
-        """Lets the time that has passed take effect. `expected_interval_s`: after which the last call should have been followed by this."""
+        """Run liveness timeouts and notify watchers. `expected_interval_s` is the intended time since the previous call."""
         self.shell.hear(SilenceJudged(expected_interval_s))
         self.shell.changes.announce()
 
     def measure(self) -> None:
-        """Sets the gauges."""
+        """Update the gauges."""
         self._metrics.measure(self.shell.decider, self.shell.now)
 
     def stop(self) -> None:
-        """Refuses whoever waits for a worker."""
+        """Reject all queued requests and close the scheduler."""
         self.shell.hear(Stopping(NAME))
         self.shell.close()
 
 
 def ends_streams(streams: WorkerStreams) -> Callable[[str, float], None]:
-    """Ends the stream of a worker that is dead."""
+    """Return a callback that closes a dead worker's stream."""
 
     def end(worker_id: str, silent_s: float) -> None:
         streams.end(worker_id, WorkerUnreachable(worker_id, f"it sent no report for {silent_s:.1f} s"))

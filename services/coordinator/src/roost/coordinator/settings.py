@@ -1,6 +1,6 @@
-"""The coordinator's settings: read once, in `__main__`, from flags and from the environment (`ROOST_COORDINATOR_*`).
+"""The coordinator's settings, read once at startup from flags and `ROOST_COORDINATOR_*` environment variables.
 
-The variable `ROOST_COORDINATOR` itself is not one of them: it tells clients where coordinators are.
+`ROOST_COORDINATOR` itself is a client setting: the coordinators' addresses.
 """
 
 from __future__ import annotations
@@ -23,25 +23,22 @@ from roost.service.tls import TlsFiles
 
 
 class CoordinatorSettings(ServiceSettings):
-    """Frozen. The common fields (host, TLS, logging) are `ServiceSettings`'."""
+    """Immutable coordinator settings. Host, TLS and logging fields come from `ServiceSettings`."""
 
     model_config = SettingsConfigDict(env_prefix="ROOST_COORDINATOR_")
 
-    port: int = Field(default=9000, ge=0, le=65535, description="gRPC port; 0 for any free one")
-    metrics_port: int = Field(default=9100, ge=0, le=65535, description="port of /metrics; 0 for any free one")
-    policy: str = Field(
-        default=DEFAULT_POLICY, min_length=1, max_length=64, description=f"how a worker is chosen: {', '.join(policy_names())}"
-    )
+    port: int = Field(default=9000, ge=0, le=65535, description="gRPC port; 0 for any free port")
+    metrics_port: int = Field(default=9100, ge=0, le=65535, description="port of /metrics; 0 for any free port")
+    policy: str = Field(default=DEFAULT_POLICY, min_length=1, max_length=64, description=f"scheduling policy: {', '.join(policy_names())}")
     plans: str = Field(
         default=",".join(DEFAULT_PLANS),
         max_length=256,
-        description=f"what is loaded and moved without being asked for, with commas, empty for none: {', '.join(plan_names())}",
+        description=f"comma-separated background plans that load and move models, empty for none: {', '.join(plan_names())}",
     )
     etcd: str = Field(
         default="",
         max_length=4096,
-        description="HOST:PORT of etcd's servers, with commas, through which several coordinators agree which of them decides; empty: this "
-        "one is alone",
+        description="comma-separated HOST:PORT of the etcd servers for leader election; empty for a single coordinator",
     )
     etcd_key: str = Field(
         default=KEY.decode(),
@@ -51,74 +48,70 @@ class CoordinatorSettings(ServiceSettings):
     )
     etcd_authority: Path | None = Field(
         default=None,
-        description="PEM file of the authority of etcd's certificates; turns TLS to it on, with this coordinator's own certificate",
+        description="CA certificate (PEM) for verifying etcd; enables TLS to it, with this coordinator's certificate as client",
     )
     kubernetes_lease: str = Field(
         default="",
         pattern=r"^[a-z0-9]?(?:[a-z0-9.-]{0,251}[a-z0-9])?$",
-        description="name of a Lease in this pod's namespace of Kubernetes through which several coordinators agree, in place of etcd",
+        description="name of a Kubernetes Lease in this pod's namespace, for leader election instead of etcd",
     )
     models: Path | None = Field(
         default=None,
-        description="file (models.toml) of the models that are known before any worker connects, instead of the one that ships",
+        description="catalogue (models.toml) of the models known before any worker connects; empty for the built-in one",
     )
     dead_after_s: float = Field(
         default=10.0,
         ge=0.05,
         le=3600,
         json_schema_extra={"flag": "--dead-after"},
-        description="seconds of silence after which a worker is listed dead; by default, ten missed reports",
+        description="seconds without a report before a worker is marked dead; the default is 10 missed reports",
     )
-    max_workers: int = Field(default=20_000, ge=1, le=1_000_000, description="workers that are known at once; further ones are refused")
+    max_workers: int = Field(default=20_000, ge=1, le=1_000_000, description="maximum known workers; further ones are rejected")
     remember: int = Field(
         default=DEFAULT_CAPACITY,
         ge=0,
         le=100_000,
-        description="decisions kept for roost explain, the last ones; each keeps what was known of up to eight workers; 0 for none",
+        description="recent decisions kept for roost explain, each with up to 8 candidate workers; 0 for none",
     )
     aging_s: float = Field(
         default=AGING_S,
         gt=0,
         le=3600,
         json_schema_extra={"flag": "--aging"},
-        description="seconds of waiting that raise a waiting request's priority by one, here as on the workers; at 9 the order is that of "
-        "arrival",
+        description="seconds in the queue that raise a request by one priority level, as on the workers; level 9 is served FIFO",
     )
     tenants: Path | None = Field(
         default=None,
-        description="file of what each tenant may have, by which requests that wait are shared out; read again when it changes; empty: "
-        "nobody is told apart",
+        description="file of per-tenant limits and fair-share weights, reloaded when it changes; empty to disable tenants",
     )
-    record: Path | None = Field(
-        default=None, description="file to record decisions to, with all that they were made of, for roost replay; empty for none"
-    )
+    record: Path | None = Field(default=None, description="file to record decisionsand their inputs to, for roost replay; empty for none")
     record_bytes: int = Field(
         default=DEFAULT_BYTES,
         ge=LEAST_BYTES,
         le=1_000_000_000_000,
-        description="size at which that file becomes FILE.1, in place of the one before, and a new one begins; the disk needs twice that",
+        description="size at which the recording rotates to FILE.1, replacing the previous one; needs twice this on disk",
     )
     command_timeout_s: float = Field(
         default=300.0,
         gt=0,
         le=86_400,
         json_schema_extra={"flag": "--command-timeout"},
-        description="seconds a worker has to load, unload or drain where the caller sets no deadline; large models load for minutes",
+        description="seconds allowed for a load, unload or drain if the caller sets no deadline; large models load for minutes",
     )
 
     @property
     def etcd_servers(self) -> tuple[str, ...]:
-        """None where this coordinator is alone."""
+        """The etcd endpoints, or () if etcd is not used."""
         return tuple(filter(None, map(str.strip, self.etcd.split(","))))
 
     @property
     def is_alone(self) -> bool:
-        """Whether there are no others to agree with."""
+        """Whether this coordinator runs without leader election."""
         return not (self.etcd_servers or self.kubernetes_lease)
 
     @property
     def etcd_tls(self) -> TlsFiles | None:
-        """None where etcd speaks plain text."""
+        """TLS files for connecting to etcd, or None for plaintext."""
         return None if self.etcd_authority is None else TlsFiles(self.tls_certificate, self.tls_key, self.etcd_authority)
 
     @field_validator("etcd")
@@ -135,17 +128,17 @@ class CoordinatorSettings(ServiceSettings):
     @classmethod
     def _check_lease(cls, lease: str, info: ValidationInfo) -> str:
         if lease and info.data.get("etcd"):
-            raise ValueError("give this or --etcd: coordinators agree through one of them")
+            raise ValueError("cannot be combined with --etcd; choose one backend for leader election")
         return lease
 
     @field_validator("plans")
     @classmethod
     def _check_plans(cls, plans: str) -> str:
-        plans_named(plans)  # raises InvalidField, with the names there are
+        plans_named(plans)  # raises InvalidField, listing the valid names
         return plans
 
     @field_validator("policy")
     @classmethod
     def _check_policy(cls, policy: str) -> str:
-        policy_factory(policy)  # raises InvalidField, with the names there are
+        policy_factory(policy)  # raises InvalidField, listing the valid names
         return policy

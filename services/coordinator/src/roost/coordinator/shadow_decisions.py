@@ -1,10 +1,8 @@
-"""How well the cluster would be served without its coordinator: of a few requests a sidecar is asked, too, where it would send them.
+"""Measure how well the gossip sidecars would schedule, by sending them a sample of requests as dry runs.
 
-Its answer is priced by the coordinator's view, which hears from each worker directly, beside the answer that the coordinator itself would
-give at the same moment. So it tells what older news cost a decision, as far as the coordinator can know; not what the request itself has
-waited, nor that the coordinator was right. A sidecar that decided would remember what it decided, and is a little better than this says.
-
-State: when the last request was made that a sidecar was asked about. Nobody waits for any of this, and nothing is counted or reserved.
+The sidecar's choice and the coordinator's are both priced with the coordinator's fresher view. The difference estimates the cost of stale
+gossip data. It is not measured latency, nor proof that the coordinator is right. It is slightly pessimistic, since an active sidecar would
+also know its own recent decisions. Sampling delays no request and reserves nothing.
 """
 
 from __future__ import annotations
@@ -29,12 +27,12 @@ from roost.service.scheduler.sidecars import Sidecars
 from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2_grpc
 
-EVERY_S: Final = 1.0  # a question takes some milliseconds of processor time: bench/bench_regret.py
+EVERY_S: Final = 1.0  # one comparison takes a few ms of CPU time (bench/bench_regret.py)
 ANSWER_S: Final = 1.0
 
 
 class ShadowDecisions:
-    """Must be used from one event loop. Asks nobody while no worker tells of a sidecar, or no decisions are remembered."""
+    """Compares sampled decisions with a sidecar's. Idle if no sidecar is known or decision records are off. Use it from one event loop."""
 
     def __init__(self, shell: DeciderShell, sidecars: Sidecars, metrics: CoordinatorMetrics, *, tls: TlsFiles | None) -> None:
         self._shell = shell
@@ -44,7 +42,7 @@ class ShadowDecisions:
         self._seen_until = -1.0
 
     async def run(self) -> None:
-        """Asks of the last request each EVERY_S in which there was one."""
+        """Compare the most recent request once per SAMPLE_INTERVAL_S, until cancelled."""
         while True:
             await asyncio.sleep(EVERY_S)
             request = self._latest()
@@ -52,7 +50,7 @@ class ShadowDecisions:
                 await self.ask(request)
 
     def _latest(self) -> PlacementRequest | None:
-        """The last request that got a worker, unless that was looked at before."""
+        """Return the most recent request if it was assigned a worker and has not been sampled yet."""
         records = self._shell.decider.records
         if records is None or not self._sidecars.version:
             return None
@@ -63,8 +61,8 @@ class ShadowDecisions:
         return None
 
     async def ask(self, request: PlacementRequest) -> None:
-        """Compares what both would do with such a request now. Needs a sidecar that is told of."""
-        address = random.choice(self._sidecars.peer_addresses())  # noqa: S311  # each in its turn; and no draw of the decider's own
+        """Dry-run a request on a random sidecar and locally, and record the regret. At least one sidecar must be known."""
+        address = random.choice(self._sidecars.peer_addresses())  # noqa: S311  # leaves the scheduler's own RNG untouched
         request = replace(request, may_queue=False, deadline_s=0.0, tenant=None, asked_priority=0)
         wire = request_to_wire(request)
         wire.dry_run = True
@@ -72,7 +70,7 @@ class ShadowDecisions:
             async with open_channel(address, tls=self._tls, has_retries=False) as channel:
                 theirs = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(wire, timeout=ANSWER_S)
             ours = self._shell.preview(request)
-        except (grpc.aio.AioRpcError, CannotStart, RoostError):  # either has no worker now, or it cannot be reached
+        except (grpc.aio.AioRpcError, CannotStart, RoostError):  # no worker is available, or the sidecar is unreachable
             self._metrics.not_compared()
             return
         self._metrics.compared(regret_s(self._shell.placer, request, ours.worker_id, theirs.worker_id))

@@ -1,7 +1,4 @@
-"""Which stream is a worker's current one.
-
-State: worker name → its current stream. Invariant: a worker has at most one current stream, the one opened last.
-"""
+"""Track each worker's current stream: the one that it opened last."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ def _newer_term(result: CommandResult) -> int:
 
 
 class _FencedStream(WorkerStream):
-    """A stream that passes the term of each stale-term rejection to `observe_term`, also for commands that nobody awaits."""
+    """A stream that passes the term of each stale-term rejection to `observe_term`, even if the command is no longer awaited."""
 
     observe_term: Callable[[int], None]
 
@@ -36,7 +33,10 @@ class _FencedStream(WorkerStream):
 
 
 class WorkerStreams:
-    """Reaches a worker by the stream that it holds to this process. `command_prefix` names this life of it; `term` is `WorkerStream`'s."""
+    """Sends commands over the workers' open streams.
+
+    `command_prefix` makes command ids unique to this process. `term` returns the current leadership term.
+    """
 
     def __init__(self, command_prefix: str, term: Callable[[], int] = alone, observe_term: Callable[[int], None] = lambda _: None) -> None:
         self._observe_term = observe_term
@@ -46,12 +46,12 @@ class WorkerStreams:
         self._opened = 0
 
     def next_number(self) -> int:
-        """The number of the stream that is about to be opened: its first report carries it into the view."""
+        """Allocate the number of a new stream, which its reports carry into the cluster view."""
         self._opened += 1
         return self._opened
 
     def open(self, worker_id: str, epoch: int, number: int) -> WorkerStream:
-        """The worker's new current stream; the one it replaces is ended. Whether `epoch` may have it, the view has judged before."""
+        """Register a worker's new stream and end the previous one. The cluster view must already have accepted `epoch`."""
         current = self._current.get(worker_id)
         if current is not None:
             current.end(WorkerSuperseded(worker_id, current.epoch, epoch))
@@ -60,7 +60,7 @@ class WorkerStreams:
         return stream
 
     def close(self, stream: WorkerStream) -> bool:
-        """Ends `stream`; false if it was no longer the worker's current one."""
+        """End a stream. Return False if it had already been replaced."""
         stream.end(WorkerUnreachable(stream.worker_id, "its stream was closed"))
         if self._current.get(stream.worker_id) is not stream:
             return False
@@ -68,17 +68,17 @@ class WorkerStreams:
         return True
 
     def get(self, worker_id: str) -> WorkerStream:
-        """Raises WorkerUnreachable if the worker holds no stream."""
+        """Return the worker's current stream. Raises WorkerUnreachable if it has none."""
         stream = self._current.get(worker_id)
         if stream is None:
-            raise WorkerUnreachable(worker_id, "it holds no stream to this coordinator, so commands cannot be sent to it")
+            raise WorkerUnreachable(worker_id, "it has no stream to this coordinator, so it cannot receive commands")
         return stream
 
     async def command(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
-        """What the worker answers. Raises NoCapacity, WorkerUnreachable, NotLeading.
+        """Send a command to a worker and return its result. Raises NoCapacity, WorkerUnreachable, NotLeading.
 
-        A worker may know a higher term than the real leader's, if the election's store has lost data. The election then raises the term,
-        and the command is sent again. A stale leader gets no new term.
+        A worker may know a higher term than the real leader's if the election's store has lost data. The election then raises the term, and
+        the command is sent again. A stale leader gets no new term.
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
@@ -92,7 +92,7 @@ class WorkerStreams:
         return result
 
     def end(self, worker_id: str, why: RoostError) -> None:
-        """Ends the worker's stream, if it has one."""
+        """End the worker's stream with the error `why`, if it has one."""
         stream = self._current.get(worker_id)
         if stream is not None:
             stream.end(why)

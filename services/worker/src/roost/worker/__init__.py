@@ -1,4 +1,4 @@
-"""The worker: holds models, runs requests on them. `WorkerNode` is the way to have one inside any Python program."""
+"""The worker loads models and runs requests on them. `WorkerNode` embeds a worker in any Python program."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["Action", "NodeCannotStart", "ScheduleResult", "WorkerNode"]
 
 
 def __getattr__(name: str) -> object:
-    """Looked up when first used: importing one module of the worker must not import gRPC and every engine."""
+    """Import public names lazily, so that importing one worker module does not import gRPC and every engine."""
     if name in __all__:
         from roost.worker import node  # noqa: PLC0415 - the point of this function
 

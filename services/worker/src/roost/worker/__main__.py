@@ -1,4 +1,4 @@
-"""`python -m roost.worker`: one worker, until SIGINT or SIGTERM. `python -m roost.worker prepare [MODEL...]`: makes model files ready."""
+"""Run a worker until SIGINT or SIGTERM (`python -m roost.worker`), or prepare model files (`... prepare [MODEL...]`)."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from roost.worker.store.model_store import prepare_models
 from roost.worker.tasks import until
 
 PROGRAM = "python -m roost.worker"
-DESCRIPTION = """Holds models and runs requests on them, and tells a coordinator or its gossip sidecar, or both, what it holds.
-`prepare [MODEL...]` in place of flags makes model files ready beforehand. Every flag can also be set in the environment; flags win."""
+DESCRIPTION = """Load models, run requests on them, and report state to a coordinator, a gossip sidecar or both.
+`prepare [MODEL...]` downloads and converts model files ahead of time. Each flag has an environment variable; flags take precedence."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code."""
+    """Run the command line and return the exit code."""
     return prepare(argv[1:]) if argv[:1] == ["prepare"] else serve(argv)
 
 
 def serve(argv: Sequence[str]) -> int:
-    """Runs a worker until it is asked to stop."""
+    """Run a worker until it receives a stop signal or a restart command."""
     settings = read_settings(WorkerSettings, command_line(WorkerSettings, argv, PROGRAM, DESCRIPTION))
     configure("worker", verbose=settings.verbose, log_format=settings.log_format, log_file=settings.log_file)
     warn_of_misspelt(WorkerSettings, os.environ)
@@ -67,10 +67,10 @@ def serve(argv: Sequence[str]) -> int:
 
 
 def prepare(argv: Sequence[str]) -> int:
-    """Makes the files of the named models ready, of all where none is named, and says so step by step. 0: all are; 1: one cannot be."""
-    parser = argparse.ArgumentParser(prog=f"{PROGRAM} prepare", description="Makes model files ready, so that no request waits for it.")
-    parser.add_argument("names", metavar="MODEL", nargs="*", help="catalogue name; without one, every model that has a file")
-    parser.add_argument("--models", default=argparse.SUPPRESS, metavar="FILE", help="model catalogue, instead of the one that ships")
+    """Prepare the files of the named models (default: all) and print progress. Return 0 on success, 1 if a model fails."""
+    parser = argparse.ArgumentParser(prog=f"{PROGRAM} prepare", description="Download and convert model files ahead of time.")
+    parser.add_argument("names", metavar="MODEL", nargs="*", help="catalogue name; default: every model that has a file")
+    parser.add_argument("--models", default=argparse.SUPPRESS, metavar="FILE", help="model catalogue; default: the built-in one")
     parser.add_argument("--models-dir", default=argparse.SUPPRESS, metavar="DIR", help="folder of model files")
     given = vars(parser.parse_args(argv))
     names = given.pop("names")

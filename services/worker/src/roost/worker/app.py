@@ -1,4 +1,4 @@
-"""Builds every object of the worker once and runs them together: reading this is reading the service."""
+"""Build the worker's components and run them together."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ from roost.worker.tasks import task_scope
 
 SERVICE = worker_pb2.DESCRIPTOR.services_by_name["Worker"].full_name
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
-IDLE_CHECK_S = 1.0  # how often it is looked whether a model has been idle for long enough
-HEALTH_EVERY_S = 1.0  # that nobody sends requests is no event
-GOODBYE_S = 3.0  # for the last reports and the peers' ends of the streams
+IDLE_CHECK_S = 1.0  # interval between checks for idle models to unload
+HEALTH_EVERY_S = 1.0  # health is polled, because losing all schedulers raises no event
+GOODBYE_S = 3.0  # time allowed to send the final reports and close the streams
 
 Link = (
     ReportLink[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
@@ -60,7 +60,7 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class RunningWorker:
-    """A worker that listens."""
+    """A started worker and its components."""
 
     node_id: str
     port: int
@@ -74,9 +74,9 @@ class RunningWorker:
 
 @asynccontextmanager
 async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None = None) -> AsyncIterator[RunningWorker]:
-    """A worker that serves and reports for as long as the block lasts; leaving it drains first, leaving it by an exception does not.
+    """Run a worker for the duration of the block. A normal exit drains it first; an exception does not.
 
-    `engines` by name, in place of those that ship. Raises CannotStart (PortTaken for a taken port) before anything listens.
+    `engines` replaces the built-in engines, by name. Raises CannotStart (PortTaken if a port is in use) before listening.
     """
     service_metrics = ServiceMetrics("worker", CollectorRegistry())
     metrics = WorkerMetrics(service_metrics.registry)
@@ -104,7 +104,7 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
         listening = _listening(settings, servicer, service_metrics)
         async with _closing(engines), runtime.host.running(), listening as server, task_scope() as tasks:
             reporter.address = await asyncio.to_thread(settings.address, server.port)
-            linking = [(link, tasks.create_task(link.run(), name="link to a decider")) for link in links]
+            linking = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
                 tasks.create_task(gpu.run(), name="gpu"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
@@ -133,7 +133,7 @@ def _listening(settings: WorkerSettings, servicer: WorkerServicer, metrics: Serv
 
 
 def build_runtime(settings: WorkerSettings, catalogue: Catalogue, engines: Mapping[str, Engine], metrics: WorkerMetrics) -> Runtime:
-    """The work itself, which knows neither wire nor coordinator."""
+    """Build the request runtime, which is independent of gRPC and of the scheduler."""
 
     def unmeasured_load_s(spec: ModelSpec) -> float:
         engine = engines.get(spec.engine)
@@ -146,7 +146,7 @@ def build_runtime(settings: WorkerSettings, catalogue: Catalogue, engines: Mappi
 
 
 def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, metrics: WorkerMetrics) -> Links:
-    """The streams to the coordinators and to the sidecar, to whichever there are, not yet dialled."""
+    """Build the report links to the configured coordinators and sidecar, without connecting them."""
 
     def timing() -> LinkTiming:
         backoff = ReconnectBackoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
@@ -171,12 +171,12 @@ def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, 
 async def _wind_down(
     server: RpcServer, runtime: Runtime, states: KvTransfer, linking: Sequence[tuple[Link, asyncio.Task[None]]], drain_timeout_s: float
 ) -> None:
-    """Not serving, drained, what has not ended handed over and its state fetched, said goodbye: in this order."""
+    """Shut down in order: fail health checks, drain, migrate unfinished streams, wait for KV cache fetches, close the report links."""
     await server.set_serving(False)
-    unfinished = runtime.drain(resume=False, grace_s=drain_timeout_s)  # which the links report at once
+    unfinished = runtime.drain(resume=False, grace_s=drain_timeout_s)  # the links report this immediately
     log.info("draining", unfinished=unfinished, timeout_s=drain_timeout_s)
     try:
-        async with asyncio.timeout(drain_timeout_s + HANDOVER_S):  # those that cannot go on elsewhere end with the server
+        async with asyncio.timeout(drain_timeout_s + HANDOVER_S):  # requests that cannot migrate end when the server stops
             await runtime.wait_idle()
     except TimeoutError:
         log.warning("drain_timed_out", unfinished=runtime.core.slots.unfinished)
@@ -193,7 +193,7 @@ async def _wind_down(
 
 
 async def _tell_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
-    """Health says NOT_SERVING for as long as the worker drains, whoever asked it to, or no decider sends anybody here."""
+    """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
     changed = asyncio.Event()
     runtime.subscribe(changed.set)
     told = True
@@ -215,7 +215,7 @@ async def _unload_idle(runtime: Runtime) -> None:
 
 
 async def _show(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
-    """Keeps the gauges at what a report would say: after every change, at most 20 times a second."""
+    """Update the gauges from the worker's state after each change, at most 20 times per second."""
     changed, catalogue = asyncio.Event(), None
     runtime.subscribe(changed.set)
     while True:
@@ -226,7 +226,7 @@ async def _show(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) ->
         metrics.show(reporter.state())
         await asyncio.sleep(SMALLEST_GAP_S)
         try:
-            async with asyncio.timeout(1.0):  # the accelerator's load changes without a change of ours
+            async with asyncio.timeout(1.0):  # GPU utilisation changes without an event
                 await changed.wait()
         except TimeoutError:
             continue

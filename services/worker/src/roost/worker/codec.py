@@ -1,4 +1,4 @@
-"""Between worker.proto and the worker's own values."""
+"""Convert between worker.proto messages and the worker's own types."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 
 
 def generation_request_from_wire(wire: worker_pb2.GenerateRequest) -> GenerationRequest:
-    """Raises InvalidField, named as on the wire."""
+    """Decode and validate a request. Raises InvalidField with the proto field name."""
     return GenerationRequest(
         model=wire.model,
         prompt=wire.prompt,
@@ -94,19 +94,19 @@ def _messages_to_wire(chat: Chat) -> list[worker_pb2.ChatMessage]:
 def _policy_from_wire(wire: worker_pb2.ResumePolicy.ValueType) -> ResumePolicy:
     policy = _POLICIES_FROM_WIRE.get(wire)
     if policy is None:
-        raise InvalidField("resume_policy", f"has no value {wire}; it must be EXACT, FAST or NEVER")
+        raise InvalidField("resume_policy", f"must be EXACT, FAST or NEVER (got {wire})")
     return policy
 
 
 def generation_id_from_wire(generation_id: bytes) -> bytes:
-    """Of a generation that has one. Raises InvalidField."""
+    """Validate a required generation id. Raises InvalidField."""
     if len(generation_id) != GENERATION_ID_BYTES:
-        raise InvalidField("generation_id", f"must be the {GENERATION_ID_BYTES} bytes that name the generation (has {len(generation_id)})")
+        raise InvalidField("generation_id", f"must be {GENERATION_ID_BYTES} bytes (got {len(generation_id)})")
     return generation_id
 
 
 def generated_from_wire(wire: worker_pb2.Generated) -> Generated:
-    """Raises InvalidField, named as on the wire."""
+    """Decode the output that a resumed request has already received. Raises InvalidField with the proto field name."""
     is_approximate = wire.exactness == worker_pb2.EXACTNESS_APPROXIMATE
     return Generated(
         ids=tuple(wire.ids),

@@ -1,4 +1,4 @@
-"""Drives the core: the one place where its effects are taken. Whoever carries one out, or watches, is a tap."""
+"""Take effects from the worker core and pass them to observers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Tap = Callable[[Effect], None]
 
 
 class EffectDriver:
-    """State: who taps, in the order in which they are told of each effect, and whether effects are being told now."""
+    """Passes each effect of the core to every observer, in registration order."""
 
     def __init__(self, core: WorkerCore) -> None:
         self.core = core
@@ -19,11 +19,11 @@ class EffectDriver:
         self._is_telling = False
 
     def tap(self, tap: Tap) -> None:
-        """`tap` is told of every effect from now on. It may tell the core further facts; their effects follow the ones under way."""
+        """Register an observer of all future effects. If it calls the core, the resulting effects follow the current ones."""
         self._taps.append(tap)
 
     def carry_out(self) -> None:
-        """To be called after each fact that the core was told."""
+        """Dispatch all pending effects. Call this after every change to the core; a nested call does nothing."""
         if self._is_telling:
             return
         self._is_telling = True

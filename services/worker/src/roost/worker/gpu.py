@@ -1,4 +1,4 @@
-"""How busy the accelerator is, asked of NVIDIA's library where there is a device."""
+"""Sample GPU utilisation through NVML."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import pynvml
 from roost.cluster.worker_state import GpuSource
 from roost.service.telemetry.logs import get_logger
 
-SAMPLE_INTERVAL_S = 1.0  # the driver averages over up to a second itself
+SAMPLE_INTERVAL_S = 1.0  # the NVIDIA driver already averages over up to 1 s
 
 log = get_logger()
 
 
 class GpuMeter:
-    """State: `measured`, the last reading of the devices, 0.0-1.0, or None where there is none to ask: then reports take the busy slots.
+    """Samples GPU utilisation into `measured` (0.0-1.0). Without a GPU it is None, and reports use the share of busy slots.
 
-    `read_devices` blocks and returns the mean utilisation, 0.0-1.0; it runs in a thread, at most once a second.
+    `read_devices` blocks and returns the mean utilisation. It runs in a thread, at most once per second.
     """
 
     def __init__(self, read_devices: Callable[[], float] | None, *, interval_s: float = SAMPLE_INTERVAL_S) -> None:
@@ -27,7 +27,7 @@ class GpuMeter:
         self.measured: float | None = None
 
     async def run(self) -> None:
-        """Samples until cancelled; ends at once where there is nothing to sample, and for good when the library fails."""
+        """Sample until cancelled. Return early if there is no GPU or NVML fails."""
         while self._read_devices is not None:
             try:
                 await self.sample()
@@ -38,13 +38,13 @@ class GpuMeter:
             await asyncio.sleep(self._interval_s)
 
     async def sample(self) -> None:
-        """Reads the devices once. Raises NVMLError."""
+        """Read GPU utilisation once. Raises NVMLError."""
         if self._read_devices is not None:
             self.measured = await asyncio.to_thread(self._read_devices)
 
 
 def find_devices() -> Callable[[], float] | None:
-    """Reads the mean utilisation of this machine's NVIDIA devices; None where there is no driver or no device."""
+    """Return a function that reads the mean utilisation of the NVIDIA GPUs, or None without a driver or GPU."""
     try:
         pynvml.nvmlInit()
         handles = [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount())]

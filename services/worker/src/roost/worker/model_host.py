@@ -1,4 +1,4 @@
-"""Carries out what the core decides of models: one task a residency, from the start of its load until its memory is free."""
+"""Execute the core's load and close effects, with one task per resident model from load until its memory is freed."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from roost.worker.engines.interface import Engine, LoadedModel
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.tasks import task_scope, until
 
-CLOSE_TIMEOUT_S = 30.0  # a child process is killed in milliseconds; a server elsewhere may take its time
+CLOSE_TIMEOUT_S = 30.0  # killing a child process takes milliseconds; a remote server may be slower
 
 log = get_logger()
 
 
 @dataclass(slots=True)
 class _Stay:
-    """What the shell keeps of one residency: `end` asks its task to close, `gone` tells that its memory is free."""
+    """The IO state of one residency. Setting `end` requests a close; `gone` is set once the memory is free."""
 
     spec: ModelSpec
     end: asyncio.Event = field(default_factory=asyncio.Event)
@@ -35,7 +35,7 @@ class _Stay:
 
 
 class ModelHost:
-    """Owns the loaded models, and tells the core what became of its orders."""
+    """Owns the loaded models and reports the results of loads and closes to the core."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class ModelHost:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Models can be loaded inside; all are closed at the end."""
+        """Allow model loads inside the block, and close all models on exit."""
         async with task_scope() as tasks:
             self._tasks = tasks
             try:
@@ -69,29 +69,29 @@ class ModelHost:
                     stay.end.set()
 
     def model(self, job: Job) -> LoadedModel:
-        """The weights that a granted job runs on. Raises EngineFailed if they were lost this very moment."""
+        """Return the loaded model of a running job. Raises EngineFailed if the model has just been lost."""
         stay = self._stays.get(job.lease.residency.key)
         if stay is None or stay.model is None:
             raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
         return stay.model
 
     def fingerprint(self, job: Job) -> str:
-        """That of the weights which the job waits for, or runs on; empty while they are not loaded."""
+        """Return the fingerprint of the job's model, or an empty string until the model is loaded."""
         stay = self._stays.get(job.lease.residency.key)
         return "" if stay is None or stay.model is None else stay.model.fingerprint
 
     def fingerprints(self) -> dict[str, str]:
-        """Those of all that is loaded, by the model's name."""
+        """Return the fingerprints of all loaded models, by name."""
         return {stay.spec.name: stay.model.fingerprint for stay in self._stays.values() if stay.model is not None}
 
     def lose(self, residency: Residency, why: str) -> None:
-        """The weights are gone: whoever notices first says so, the request that failed or the watch over the model."""
+        """Mark a model as lost. Both a failing request and the model's monitor call this; only the first call logs."""
         if self._core.lost(residency, self._clock()):
             log.warning("model_lost", model=residency.name, why=why)
         self._driver.carry_out()
 
     async def wait_gone(self, residency: Residency) -> None:
-        """Returns when the memory of what closes is free."""
+        """Wait until a closing model's memory is free."""
         await self._stays[residency.key].gone.wait()
 
     # --- effects ----------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class ModelHost:
         self._tasks.create_task(self._house(residency, stay), name=f"model {residency.name}")
 
     async def _house(self, residency: Residency, stay: _Stay) -> None:
-        """Load, keep until it must close or is lost, close, give the memory back."""
+        """Load the model, hold it until it is closed or lost, then release its memory."""
         try:
             stay.model = await until(stay.end, self._load(residency, stay.spec))
         except ModelLoadFailed as error:
@@ -140,7 +140,7 @@ class ModelHost:
             async with asyncio.timeout(self._load_timeout_s):
                 model = await boundary.load(engine, spec)
         except TimeoutError:
-            raise ModelLoadFailed(spec.name, f"it took longer than {self._load_timeout_s:g} s") from None
+            raise ModelLoadFailed(spec.name, f"the load timed out after {self._load_timeout_s:g} s") from None
         elapsed_s = self._clock() - started
         self._metrics.load_ended(residency.name, is_ok=True, seconds=elapsed_s)
         log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes)

@@ -1,4 +1,4 @@
-"""A worker inside any Python program, used from plain synchronous code.
+"""Embed a worker in a Python program, with a synchronous API.
 
 ```python
 with WorkerNode("worker-1", "127.0.0.1", 8001, "127.0.0.1", 9000) as node:
@@ -35,16 +35,16 @@ from roost.worker.app import RunningWorker, worker
 from roost.worker.runtime import LoadResult
 from roost.worker.settings import WorkerSettings
 
-START_TIMEOUT_S = 30.0  # the start opens two ports and asks for a GPU: milliseconds, seconds on a machine under load
-STOP_MARGIN_S = 15.0  # on top of the drain timeout: the goodbye, and models that take their time to close
-LOAD_MARGIN_S = 5.0  # on top of the load timeout, after which the load itself has failed
-SCHEDULE_TIMEOUT_S = 5.0  # a decision takes microseconds; the rest is for a coordinator that is just coming back
+START_TIMEOUT_S = 30.0  # startup opens 2 ports and probes the GPU, which can take seconds on a busy machine
+STOP_MARGIN_S = 15.0  # added to the drain timeout, for the final report and for closing models
+LOAD_MARGIN_S = 5.0  # added to the load timeout, so that the load's own error arrives first
+SCHEDULE_TIMEOUT_S = 5.0  # a decision takes microseconds; the rest allows for a restarting coordinator
 
 T = TypeVar("T")
 
 
 class Action(enum.StrEnum):
-    """What the chosen worker will do; equal to the plain strings."""
+    """How the chosen worker will serve the request. Members compare equal to their plain strings."""
 
     SERVE = "SERVE"
     COLD_START = "COLD_START"
@@ -53,7 +53,7 @@ class Action(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScheduleResult:
-    """Where a request should run; the fields are those of ScheduleResponse. Times are in seconds."""
+    """The scheduler's decision for one request, with the fields of ScheduleResponse. Times are in seconds."""
 
     request_id: str
     worker_id: str
@@ -67,16 +67,15 @@ class ScheduleResult:
 
 
 class NodeCannotStart(RoostError, CannotStart):
-    """A setting, a file or a port keeps the worker from starting; the message is one line that names it, and the fix."""
+    """A setting, file or port prevents the worker from starting. The one-line message names the cause and the fix."""
 
     reason = "CANNOT_START"
 
 
 class WorkerNode:
-    """A worker with an event loop in a thread of its own. Its methods block and may be called from any thread but that one.
+    """A worker that runs its event loop in a background thread. Methods block and may be called from any other thread.
 
-    State: the thread and its loop while it is started, else None. It can be started again after it was stopped; whoever starts or stops
-    it while another thread does so waits for that to end first.
+    A stopped node can be started again. Concurrent calls to `start` and `stop` are serialised.
     """
 
     def __init__(
@@ -88,7 +87,7 @@ class WorkerNode:
         coordinator_port: int = 9000,
         **settings: object,
     ) -> None:
-        """`settings` are further fields of WorkerSettings, such as memory="2GiB" or slots=8. Raises NodeCannotStart, naming bad ones."""
+        """Configure the node. `settings` are WorkerSettings fields, such as memory="2GiB" or slots=8. Raises NodeCannotStart if invalid."""
         given = {"node_id": node_id, "host": host, "port": port, "coordinator_host": coordinator_host, "coordinator_port": coordinator_port}
         try:
             self.settings = parse_settings(WorkerSettings, {"metrics_port": 0, **given, **settings})
@@ -96,20 +95,20 @@ class WorkerNode:
             raise NodeCannotStart(str(error)) from error
         self.node_id = self.settings.name
         self._life: _Life | None = None
-        self._turn = threading.RLock()  # one that its own thread may take again: a signal's handler may stop what is just starting
+        self._turn = threading.RLock()  # reentrant: a signal handler may call stop() during start()
 
     @property
     def port(self) -> int:
-        """The port that was taken. Raises WorkerUnreachable if the worker is not started."""
+        """The bound gRPC port. Raises WorkerUnreachable if the worker is not started."""
         return self._living().running.port
 
     @property
     def address(self) -> str:
-        """HOST:PORT by which clients reach it. Raises WorkerUnreachable if the worker is not started."""
+        """The HOST:PORT that clients connect to. Raises WorkerUnreachable if the worker is not started."""
         return self._living().running.address
 
     def start(self) -> Self:
-        """Returns when the worker listens; the coordinator may come later. Starting twice does nothing. Raises NodeCannotStart."""
+        """Start the worker and wait until it listens. The coordinator need not be up. Idempotent. Raises NodeCannotStart."""
         with self._turn:
             if self._life is None:
                 _quiet_unless_configured()
@@ -117,26 +116,26 @@ class WorkerNode:
         return self
 
     def stop(self) -> None:
-        """Finishes what was accepted, says goodbye and frees everything. Stopping twice does nothing."""
+        """Drain accepted requests, send a final report and free all resources. Idempotent."""
         with self._turn:
             life, self._life = self._life, None
             if life is not None:
                 life.end(self.settings.drain_timeout_s + STOP_MARGIN_S)
 
     def load_model(self, name: str, *, pin: bool = False) -> LoadResult:
-        """Returns when the model is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed."""
+        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed."""
         life = self._living()
         return life.call(life.running.runtime.load(name, is_pinned=pin), self.settings.load_timeout_s + LOAD_MARGIN_S)
 
     def unload_model(self, name: str) -> bool:
-        """Returns when its memory is free; False if it was not resident. Raises UnknownModel, ModelInUse."""
+        """Unload a model and wait until its memory is free. Return False if it was not resident. Raises UnknownModel, ModelInUse."""
         life = self._living()
         return life.call(life.running.runtime.unload(name), self.settings.load_timeout_s + LOAD_MARGIN_S)
 
     def request_schedule(
         self, request_id: str, model_required: str, priority: int = 0, *, timeout_s: float = SCHEDULE_TIMEOUT_S
     ) -> ScheduleResult:
-        """Asks the coordinator where a request should run. Raises InvalidField, UnknownModel, NoWorkers, RemoteError, WorkerUnreachable."""
+        """Get a worker for a request from the coordinator. Raises InvalidField, UnknownModel, NoWorkers, RemoteError, WorkerUnreachable."""
         request = PlacementRequest(request_id=request_id, model=model_required, priority=priority)
         return self._living().call(self._schedule(request, timeout_s), timeout_s + LOAD_MARGIN_S)
 
@@ -175,19 +174,19 @@ class WorkerNode:
 
 
 class _Life:
-    """One start: the thread, its loop, and the worker that runs there."""
+    """The background thread and event loop of one started worker."""
 
     def __init__(self, settings: WorkerSettings) -> None:
         self._settings = settings
         self._started: concurrent.futures.Future[RunningWorker] = concurrent.futures.Future()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
-        # A daemon: a program that forgets to stop its worker still ends.
+        # A daemon thread, so that a program that forgets to stop its worker can still exit.
         self._thread = threading.Thread(target=self._run, name=f"worker {settings.name}", daemon=True)
 
     @classmethod
     def begin(cls, settings: WorkerSettings) -> _Life:
-        """Returns when the worker listens. Raises what kept it from doing so."""
+        """Start the thread and wait until the worker listens. Re-raises startup errors."""
         life = cls(settings)
         life._thread.start()
         try:
@@ -204,22 +203,22 @@ class _Life:
         return self._started.result(0)
 
     def call(self, work: Coroutine[None, None, T], timeout_s: float) -> T:
-        """The result of `work`, run in the worker's loop. Raises WorkerUnreachable if there is none in time, or the worker has ended."""
+        """Run `work` on the worker's loop and return its result. Raises WorkerUnreachable on timeout or if the worker has exited."""
         name = self._settings.name
         if not self._thread.is_alive():
             work.close()
-            raise WorkerUnreachable(name, "it has ended; its log says why")
+            raise WorkerUnreachable(name, "it has exited; see its log")
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
             return future.result(timeout_s)
         except TimeoutError:
             future.cancel()
-            raise WorkerUnreachable(name, f"no answer within {timeout_s:g} s") from None
+            raise WorkerUnreachable(name, f"no response within {timeout_s:g} s") from None
         except concurrent.futures.CancelledError:
-            raise WorkerUnreachable(name, "it was stopped meanwhile") from None
+            raise WorkerUnreachable(name, "it was stopped during the call") from None
 
     def end(self, timeout_s: float) -> None:
-        """Asks the worker to stop and waits for it."""
+        """Signal the worker to stop, and wait up to `timeout_s` for its thread."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join(timeout_s)
@@ -240,7 +239,7 @@ class _Life:
 
 
 def _quiet_unless_configured() -> None:
-    """Unconfigured, structlog prints every event to stdout, which belongs to the program that we are a guest of."""
+    """Log only warnings, to stderr, unless structlog is configured. Its default would write every event to the host program's stdout."""
     if not structlog.is_configured():
         structlog.configure(
             wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING), logger_factory=structlog.PrintLoggerFactory(sys.stderr)

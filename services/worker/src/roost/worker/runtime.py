@@ -1,4 +1,4 @@
-"""Runs requests: asks the core for a slot and a model, streams their tokens, and leaves everything as it was when they end."""
+"""Run requests: get a slot and a model from the core, stream the tokens, and release both at the end."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """A model is ready: what was found, and how long it took (0.0: it was ready)."""
+    """The result of a load: the cache lookup result and the seconds waited (0.0 if the model was already loaded)."""
 
     cache_result: CacheResult
     elapsed_s: float
 
 
 class Runtime:
-    """One worker's work. State: the futures of those who wait for the core's word; everything else is the core's."""
+    """Async facade over `WorkerCore`. Holds the futures of waiting requests and loads; all other state is in the core."""
 
     def __init__(
         self, driver: EffectDriver, host: ModelHost, checks: PreflightChecks, metrics: WorkerMetrics, *, clock: Callable[[], float]
@@ -64,14 +64,14 @@ class Runtime:
         checks.tap(self._cannot_load)
 
     def subscribe(self, listener: Callable[[], None]) -> None:
-        """`listener` is called after every change of what a report tells."""
+        """Register a listener that is called whenever the worker's reported state changes."""
         self._listeners.append(listener)
 
     # --- requests ---------------------------------------------------------------------------------
 
     @contextmanager
     def refusals(self, model: str, decision_id: str) -> Iterator[None]:
-        """What is refused inside never reaches the core: it is counted, and its decider, if it has one, takes the decision back."""
+        """Count a RoostError raised in the block as a rejection, and report it so that the scheduler releases its reservation."""
         try:
             yield
         except RoostError:
@@ -82,12 +82,13 @@ class Runtime:
     async def generate(
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: Coming | None = None
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
-        """Accepted, Started where that says more, then tokens, then Completed (or Left). Closing it at any point frees the slot within one
-        token.
+        """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
 
-        `progress` is kept up to date, for whoever wants to know meanwhile (`standing`). `state`: what the worker before left of it.
-        Before anything is yielded it raises UnknownModel, InvalidField, ModelTooLarge, NoCapacity, WorkerDraining; later ModelLoadFailed,
-        NoCapacity (pins took the memory, or the engine is busy), InvalidField (what only the engine can check) and EngineFailed.
+        Closing the generator frees the slot within one token. `progress` is updated for `request_status`. `state` resolves to the KV cache
+        from the previous worker.
+
+        Before the first event, raises UnknownModel, InvalidField, ModelTooLarge, NoCapacity or WorkerDraining. Afterwards, raises
+        ModelLoadFailed, NoCapacity (memory is pinned or the engine is busy), InvalidField (engine-side checks) or EngineFailed.
         """
         with self.refusals(request.model, request.decision_id):
             await self._look(self.core.catalogue.get(request.model), request.asked)
@@ -118,28 +119,28 @@ class Runtime:
             if error.is_model_lost:
                 self.host.lose(job.lease.residency, error.why)
             raise
-        except (InvalidField, NoCapacity) as error:  # what only the engine can tell: the context's length, a server that is busy
+        except (InvalidField, NoCapacity) as error:  # engine-side rejections: prompt too long, server busy
             result = "refused"
-            if isinstance(error, NoCapacity) and progress.is_granted:  # slots that are free in vain attract everybody
+            if isinstance(error, NoCapacity) and progress.is_granted:  # unusable free slots would attract more requests
                 self.core.failures.call_lost(job.model, request.request_id, error)
             raise
-        except (HandedOver, asyncio.CancelledError, GeneratorExit):  # whoever wanted it is gone, or has it from another worker
+        except (HandedOver, asyncio.CancelledError, GeneratorExit):  # the caller has disconnected or moves to another worker
             result = "cancelled"
             raise
         finally:
             self._leave(job, is_ok=result == "ok")
             self._metrics.request_ended(job.model, result, self._clock() - job.accepted_at)
-        yield completed  # the slot is free: a caller that takes its time with the last word holds nothing
+        yield completed  # after releasing the slot, so that a slow reader does not hold it
 
     def standing(self, progress: RequestProgress) -> RequestStatus | None:
-        """Where a generation stands; None before it is accepted."""
+        """Return a request's phase and progress, or None before it is accepted."""
         if progress.job is None:
             return None
         now = self._clock()
         return progress.running(now) or waiting(self.core, progress.job, now)
 
     async def load(self, name: str, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> LoadResult:
-        """Makes a model ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
+        """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
         await self._look(self.core.catalogue.get(name))
         preload = self.core.preload(name, started, is_pinned=is_pinned, leaving=leaving)
@@ -152,9 +153,9 @@ class Runtime:
         return LoadResult(preload.cache_result, 0.0 if is_hit else self._clock() - started)
 
     async def unload(self, name: str, *, when_free: bool = False, hands_over: bool = False) -> bool:
-        """Puts a model out; False if it was not resident. `when_free` waits until nothing uses it. Raises UnknownModel, else ModelInUse.
+        """Unload a model. Return False if it was not resident. Raises UnknownModel, or ModelInUse unless an option below is set.
 
-        `hands_over`, too, while those who can go on on other workers do so.
+        `when_free` waits until no request uses the model. `hands_over` also waits, and migrates resumable streams to other workers.
         """
         if not hands_over:
             return await self._unload(name, when_free=when_free)
@@ -179,36 +180,37 @@ class Runtime:
         return True
 
     def unload_idle(self) -> None:
-        """Puts out what nobody has used for as long as its entry says."""
+        """Unload models that have been idle for their `idle_unload_s`."""
         self.core.unload_idle(self._clock())
         self._driver.carry_out()
 
     def call_off(self, name: str) -> None:
-        """Whoever had a model loaded wants it no more: its load stops, unless somebody else waits for it."""
+        """Cancel a model's load, unless another caller is waiting for it."""
         self.core.call_off(name, self._clock())
         self._driver.carry_out()
 
     def unpin(self, name: str) -> bool:
-        """Lets a pinned model be evicted again; False if it was not pinned. Raises UnknownModel."""
+        """Make a pinned model evictable. Return False if it was not pinned. Raises UnknownModel."""
         was_pinned = self.core.unpin(name, self._clock())
         self._driver.carry_out()
         return was_pinned
 
     def forget_failures(self) -> None:
-        """Deciders may ask for what has failed here again: somebody changed something."""
+        """Clear the recorded model failures, so that schedulers try those models here again."""
         self.core.failures.forget()
         self._driver.carry_out()
 
     def hand_on(self, name: str, requests: int) -> None:
-        """Up to so many that wait for that model go to other workers. Raises UnknownModel."""
+        """Re-route up to `requests` queued requests for the model to other workers. Raises UnknownModel."""
         for _ in range(self.core.hand_on(name, requests, self._clock())):
             self._metrics.migrated("queue", is_handed_over=True)
         self._driver.carry_out()
 
     def drain(self, *, resume: bool, grace_s: float | None = None, restarts: bool = False) -> int:
-        """Stops or starts taking requests; returns how many are unfinished. What has not ended after `grace_s` is handed over.
+        """Start draining, or stop if `resume` is set. Return the number of unfinished requests.
 
-        `restarts`: the process starts anew when nothing is left, unless it is told otherwise before.
+        Requests still running after `grace_s` are migrated. `restarts` restarts the process once it is idle, unless a later call cancels
+        that.
         """
         unfinished = self.core.drain(resume=resume, until=math.inf if grace_s is None else self._clock() + grace_s)
         self.fresh_start.decide(is_wanted=restarts, grace_s=grace_s)
@@ -216,15 +218,15 @@ class Runtime:
         return unfinished
 
     async def wait_idle(self) -> None:
-        """Returns when nothing runs or waits."""
+        """Wait until no request is running or queued."""
         while self.core.slots.unfinished:
             self._idle.clear()
             await self._idle.wait()
 
-    # --- coming and going ---------------------------------------------------------------------------
+    # --- admission and release ---
 
     async def _look(self, spec: ModelSpec, prompt: Input = "") -> None:
-        """Before a place is taken, a load begun or a model put out: raises InvalidField or ModelLoadFailed for what has no hope."""
+        """Run preflight checks before queueing, loading or evicting anything. Raises InvalidField or ModelLoadFailed."""
         self._checks.check_prompt(spec, prompt)
         if self.core.cache.find(spec.name) is CacheResult.COLD_START and not self.core.is_draining:
             await self._checks.look(spec)
@@ -236,7 +238,7 @@ class Runtime:
         self._driver.carry_out()
 
     def _admit(self, request: GenerationRequest) -> tuple[Job, Sampling, int]:
-        """Takes the model and a place in the queue at once, so that a load starts before a slot is free."""
+        """Queue the request and lease its model in one step, so that a load can start before a slot is free."""
         with self.refusals(request.model, request.decision_id):
             sampling = request.sampling_for(self.core.catalogue.get(request.model))
         if sampling.seed is None and sampling.temperature > 0:
@@ -264,7 +266,7 @@ class Runtime:
         )
 
     def _wait(self, holder: Holder) -> asyncio.Future[None]:
-        """Done when the core grants, has loaded or refuses, which may be at once."""
+        """Return a future that resolves when the core grants, readies or rejects the holder. It may already be done."""
         word = self._waiting[holder] = asyncio.get_running_loop().create_future()
         self._driver.carry_out()
         return word
@@ -272,7 +274,7 @@ class Runtime:
     def _leave(self, holder: Holder, *, is_ok: bool = False) -> None:
         word = self._waiting.pop(holder)
         if word.done() and not word.cancelled():
-            word.exception()  # a refusal that nobody was left to hear is not an error
+            word.exception()  # mark the exception as retrieved; its caller is gone
         self.core.leave(holder, self._clock(), is_ok=is_ok)
         self._driver.carry_out()
 
@@ -286,7 +288,7 @@ class Runtime:
                 _resolve(self._waiting[holder])
             case Reject(holder, error):
                 word = self._waiting[holder]
-                if not word.done():  # each who hears it raises it, with a traceback of its own
+                if not word.done():  # copy a shared load error, so that each waiter gets its own traceback
                     word.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
             case ReportChange():
                 self._changed.set()
@@ -304,7 +306,7 @@ class Runtime:
         accepted: AcceptedEvent,
         fingerprint: str,
     ) -> GenerationEvent | Exported | None:
-        """What the caller is told of it."""
+        """Apply a non-token engine event to `progress`. Return the event to send to the caller, if any."""
         match event:
             case PrefillProgress(read, of):
                 progress.reading(read, of)
@@ -323,7 +325,7 @@ class Runtime:
         return None
 
     def _hear_nothing(self, request: GenerationRequest, job: Job, progress: RequestProgress, silence: Stalled) -> None:
-        """Deciders ask others meanwhile. Raises HandedOver if the caller can, too."""
+        """Report a stalled engine so that schedulers avoid it. Raises HandedOver if the request can fail over."""
         log.warning("engine_silent", model=job.model, why=silence.why, request_id=request.request_id)
         self.core.failures.fell_silent(job.model, EngineFailed(job.model, silence.why))
         self._driver.carry_out()
@@ -344,9 +346,9 @@ class Runtime:
 
     def _complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         if progress.reason is None:
-            raise EngineFailed(job.model, "it ended without saying why")
+            raise EngineFailed(job.model, "the stream ended without a finish reason")
         times = progress.times(self._clock())
-        self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # several came as one
+        self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # one chunk may carry several tokens
         completed = CompletedEvent(
             progress.reason,
             progress.prompt_tokens,

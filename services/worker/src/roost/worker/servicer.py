@@ -1,4 +1,4 @@
-"""roost.v1.Worker on the wire: each method translates, calls the runtime, translates back."""
+"""gRPC handlers of roost.v1.Worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from roost.worker.spans import generation_spans
 
 
 class WorkerServicer(worker_pb2_grpc.WorkerServicer):
-    """Holds no state of its own but how much its requests take."""
+    """Decodes each RPC, calls the runtime and encodes the result. Also enforces the request memory limit."""
 
     def __init__(
         self, runtime: Runtime, reporter: Reporter, deliveries: Deliveries, states: KvTransfer, *, request_memory_bytes: int, spans: Spans
@@ -35,7 +35,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._spans = spans
         self._held = RequestMemory(request_memory_bytes)
 
-    async def Generate(  # type: ignore[override]  # a method that writes its answers, which the stubs do not know
+    async def Generate(  # type: ignore[override]  # uses context.write, which the stubs do not model
         self,
         request: worker_pb2.GenerateRequest,
         context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
@@ -45,7 +45,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
                 asked = generation_request_from_wire(request)
                 held.enter_context(self._held.holding(*memory_of(asked)))
             parent = request.traceparent
-            del request  # it holds the prompt once more
+            del request  # free the duplicate of the prompt
             write = held.enter_context(generation_spans(self._spans, asked, parent, context.write)) if parent else context.write
             await self._deliveries.deliver(asked, write)
 
@@ -55,7 +55,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         name = check_model_name(request.model)
         try:
             result = await self._runtime.load(name, is_pinned=request.pin)
-        except asyncio.CancelledError:  # the caller has gone
+        except asyncio.CancelledError:  # the caller disconnected
             self._runtime.call_off(name)
             raise
         return worker_pb2.WorkerLoadModelResponse(cache_result=CACHE_RESULTS[result.cache_result], elapsed_s=result.elapsed_s)
@@ -79,7 +79,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
     async def Drain(self, request: worker_pb2.DrainRequest, context: grpc.ServicerContext) -> worker_pb2.DrainResponse:
         return worker_pb2.DrainResponse(unfinished=self._runtime.drain(resume=request.resume, grace_s=grace_from_wire(request)))
 
-    async def ExportState(  # type: ignore[override]  # a method that writes its answers, which the stubs do not know
+    async def ExportState(  # type: ignore[override]  # uses context.write, which the stubs do not model
         self,
         request: worker_pb2.ExportStateRequest,
         context: grpc.aio.ServicerContext[worker_pb2.ExportStateRequest, worker_pb2.ExportStateResponse],

@@ -1,4 +1,4 @@
-"""The worker's settings: read once, in `__main__`, from flags and from the environment (`ROOST_WORKER_*`)."""
+"""The worker's settings, read once at startup from flags and `ROOST_WORKER_*` environment variables."""
 
 from __future__ import annotations
 
@@ -23,119 +23,116 @@ from roost.worker.store.packages import SHIPPED, AllowedPackages
 
 
 class WorkerSettings(ServiceSettings):
-    """Frozen. The common fields (host, TLS, logging) are `ServiceSettings`'."""
+    """Immutable worker settings. Host, TLS and logging fields come from `ServiceSettings`."""
 
     model_config = SettingsConfigDict(env_prefix="ROOST_WORKER_")
 
-    node_id: str = Field("", max_length=MAX_WORKER_NAME, description="the worker's name, unique in the cluster; empty for HOSTNAME-PROCESS")
-    port: int = Field(8001, ge=0, le=65535, description="gRPC port; 0 for any free one")
-    metrics_port: int = Field(9101, ge=0, le=65535, description="port of /metrics; 0 for any free one")
+    node_id: str = Field("", max_length=MAX_WORKER_NAME, description="worker name, unique in the cluster; empty for HOSTNAME-PID")
+    port: int = Field(8001, ge=0, le=65535, description="gRPC port; 0 for any free port")
+    metrics_port: int = Field(9101, ge=0, le=65535, description="port of /metrics; 0 for any free port")
     advertise: str = Field(
         "",
         max_length=261,
-        description="HOST:PORT or HOST by which clients reach this worker; empty for its own host and port, or where that is every "
-        "interface for the address that reaches its coordinator or sidecar",
+        description="HOST:PORT or HOST that clients connect to; empty for the listen address or, when listening on all interfaces, "
+        "the local address that routes to the coordinator or sidecar",
     )
     peer_address: str = Field(
         "",
         max_length=261,
-        description="HOST:PORT by which other workers reach this one, for the state of what moves, where clients reach it by another one, "
-        "as from outside of its containers' network; empty for that of clients",
+        description="HOST:PORT that other workers connect to for KV cache transfer, if it differs from the client address "
+        "(as in a container network); empty for the client address",
     )
     http_address: str = Field(
         "",
         max_length=261,
-        description="HOST:PORT of a server that answers for this worker's models by OpenAI's HTTP API, as proxies reach it: where the "
-        "gateway's endpoint picker sends requests; empty for none",
+        description="HOST:PORT of an OpenAI-compatible HTTP server for this worker's models, to which the gateway's endpoint picker "
+        "routes proxied requests; empty for none",
     )
-    coordinator_host: str = Field("127.0.0.1", max_length=253, description="where the coordinator is; empty for a cluster without one")
+    coordinator_host: str = Field("127.0.0.1", max_length=253, description="coordinator host; empty for a cluster without one")
     coordinator_port: int = Field(9000, ge=1, le=65535, description="gRPC port of the coordinator")
     further_coordinators: str = Field(
-        "", max_length=4096, description="HOST:PORT of others, with commas, where several agree which of them decides; empty for none"
+        "", max_length=4096, description="comma-separated HOST:PORT of the other coordinators, with leader election"
     )
     coordinator_tls_authority: Path | None = Field(
         None,
-        description="PEM file of the authority that signed the coordinator's certificate; turns TLS to it on; empty for that "
-        "of --tls-authority",
+        description="CA certificate (PEM) for verifying the coordinator; enables TLS to it; empty for --tls-authority",
     )
     sidecar: str = Field("", max_length=261, description="HOST:PORT of the gRPC port of this worker's gossip sidecar; empty for none")
     sidecar_tls_authority: Path | None = Field(
-        None, description="PEM file of the authority that signed the sidecar's certificate; else as for the coordinator"
+        None, description="CA certificate (PEM) for verifying the sidecar; enables TLS to it; empty for --tls-authority"
     )
     memory: int = Field(
         0,
         ge=0,
         le=MAX_SIZE_BYTES,
-        description='bytes for models, as a number or like "300MB" or "2GiB"; 0 for 60% of what this machine or container has',
+        description='memory budget for models, in bytes or like "300MB" or "2GiB"; 0 for 60% of machine or container memory',
     )
     eviction: Literal["lru", "cost-aware", "adaptive"] = Field(
         "lru",
-        description="which idle model leaves memory first: the least recently used, the one whose absence is expected to cost least, or by "
-        "whichever of these would have spared most loads lately",
+        description="which idle model to evict first: least recently used, lowest expected reload cost, or whichever of the two "
+        "would have saved the most load time recently",
     )
-    slots: int = Field(4, ge=1, le=4096, description="requests that run at once")
-    queue_capacity: int = Field(
-        256, ge=1, le=100_000, description="requests that wait at most; more would wait longer than it takes to ask another worker"
-    )
+    slots: int = Field(4, ge=1, le=4096, description="maximum concurrent requests")
+    queue_capacity: int = Field(256, ge=1, le=100_000, description="maximum queued requests; further requests are rejected")
     request_memory: int = Field(
         256_000_000,
         ge=1_000_000,
         le=MAX_SIZE_BYTES,
-        description='bytes that requests may take while they wait or run, as a number or like "256MB"; each takes its length, '
-        "and ten times that for a moment as it comes",
+        description='memory limit for queued and running requests, in bytes or like "256MB"; a request uses its own size, '
+        "and briefly 10 times that while it is received",
     )
     state_memory: int = Field(
         256_000_000,
         ge=0,
         le=MAX_SIZE_BYTES,
-        description='bytes for what generations that move take along, as a number or like "256MB"; without room they are read again where '
-        "they go on; 0 for none",
+        description='memory limit for the KV caches of migrating streams, in bytes or like "256MB"; a stream that does not fit repeats '
+        "its prefill; 0 disables KV cache transfer",
     )
     aging_s: float = Field(
         10.0,
         gt=0,
         le=3600,
         json_schema_extra={"flag": "--aging"},
-        description="seconds of waiting that count as one priority",
+        description="seconds in the queue that raise a request by one priority level",
     )
-    models: Path | None = Field(None, description="model catalogue (models.toml), instead of the one that ships")
+    models: Path | None = Field(None, description="model catalogue (models.toml); empty for the built-in one")
     models_dir: Path = Field(
-        Path("~/.cache/roost/models"), validation_alias="roost_models_dir", description="folder of model files; made where it is missing"
+        Path("~/.cache/roost/models"), validation_alias="roost_models_dir", description="folder of model files; created if missing"
     )
     model_packages: str = Field(
         SHIPPED,
         max_length=4096,
         validation_alias="roost_model_packages",
-        description="Python packages, with commas, whose code may run to write a model's file (source package:NAME); empty for none",
+        description="comma-separated Python packages allowed to generate model files (source package:NAME); empty for none",
     )
-    threads: int = Field(1, ge=1, le=256, description="threads of each llama.cpp model; more only help where cores are idle")
-    time_scale: float = Field(1.0, gt=0, le=1000, description="factor on the times of simulated models; 0.01 is a hundred times faster")
+    threads: int = Field(1, ge=1, le=256, description="CPU threads per llama.cpp model; more help only if cores are idle")
+    time_scale: float = Field(1.0, gt=0, le=1000, description="multiplier for simulated model latencies; 0.01 is 100 times faster")
     report_interval_s: float = Field(
         1.0, ge=0.05, le=60, json_schema_extra={"flag": "--report-interval"}, description="seconds between reports when nothing changes"
     )
     load_timeout_s: float = Field(
-        600.0, gt=0, le=86_400, json_schema_extra={"flag": "--load-timeout"}, description="seconds after which a load has failed"
+        600.0, gt=0, le=86_400, json_schema_extra={"flag": "--load-timeout"}, description="seconds before a model load times out"
     )
     engine_silence_s: float = Field(
         3.0,
         ge=1,
         le=3600,
         json_schema_extra={"flag": "--engine-silence"},
-        description="seconds after which a llama.cpp process that owes an answer, says nothing and uses no processor time is killed",
+        description="seconds before a busy llama.cpp process with no output and no CPU use is killed",
     )
     reader_timeout_s: float = Field(
         60.0,
         ge=1,
         le=86_400,
         json_schema_extra={"flag": "--reader-timeout"},
-        description="seconds that a caller may take nothing of its stream before its slot is freed; half of it while others wait for one",
+        description="seconds a client may stop reading its stream before its slot is freed; halved while requests are queued",
     )
     drain_timeout_s: float = Field(
         30.0,
         ge=0,
         le=3600,
         json_schema_extra={"flag": "--drain-timeout"},
-        description="seconds that accepted requests have to end when stopping",
+        description="seconds that accepted requests get to finish on shutdown",
     )
 
     @field_validator("memory", "request_memory", "state_memory", mode="before")
@@ -150,7 +147,7 @@ class WorkerSettings(ServiceSettings):
 
     @property
     def name(self) -> str:
-        """The worker's name, made up from the host and the process where none was given."""
+        """The configured node id, or HOSTNAME-PID if there is none."""
         if self.node_id:
             return self.node_id
         suffix = f"-{os.getpid()}"
@@ -169,9 +166,9 @@ class WorkerSettings(ServiceSettings):
     @classmethod
     def _check_advertise(cls, advertise: str) -> str:
         try:
-            check_address(_advertised(advertise, 1) if advertise else "")  # else deciders would refuse each report
+            check_address(_advertised(advertise, 1) if advertise else "")  # schedulers would reject every report with a bad address
         except InvalidField as error:
-            raise ValueError(f"must be HOST:PORT or HOST, as clients reach it, with a port of 1-65535: {error.problem}") from error
+            raise ValueError(f"must be HOST:PORT or HOSTwith a port of 1-65535: {error.problem}") from error
         return advertise
 
     @field_validator("http_address", "peer_address")
@@ -197,27 +194,27 @@ class WorkerSettings(ServiceSettings):
 
     @property
     def coordinator(self) -> str:
-        """HOST:PORT, empty where there is none."""
+        """The first coordinator's HOST:PORT, or empty if there is none."""
         return self.coordinator_host and join(self.coordinator_host, self.coordinator_port)
 
     @property
     def coordinators(self) -> tuple[str, ...]:
-        """All of them, none where there is none."""
+        """The HOST:PORT of every configured coordinator."""
         return tuple(filter(None, (self.coordinator, *self.further_coordinators.split(","))))
 
     @property
     def coordinator_tls(self) -> TlsFiles | None:
-        """None where the coordinator is spoken to in plain text."""
+        """TLS files for connecting to the coordinator, or None for plaintext."""
         return self._tls_to(self.coordinator_tls_authority)
 
     @property
     def sidecar_tls(self) -> TlsFiles | None:
-        """None where the sidecar is spoken to in plain text."""
+        """TLS files for connecting to the sidecar, or None for plaintext."""
         return self._tls_to(self.sidecar_tls_authority)
 
     @property
     def worker_tls(self) -> TlsFiles | None:
-        """How other workers are spoken to: as they speak to this one."""
+        """TLS files for connecting to other workers, or None if this worker itself serves plaintext."""
         return None if self.tls is None else self._tls_to(self.coordinator_tls_authority) or self.tls
 
     def _tls_to(self, authority: Path | None) -> TlsFiles | None:
@@ -227,7 +224,7 @@ class WorkerSettings(ServiceSettings):
         return TlsFiles(certificate=self.tls_certificate, key=self.tls_key, authority=authority)
 
     def address(self, port: int) -> str:
-        """HOST:PORT as clients must dial it, with the port that was really taken. Blocking where it must be found out."""
+        """Return the HOST:PORT to advertise to clients, given the bound port. May block on address discovery."""
         if self.advertise:
             return _advertised(self.advertise, port)
         towards = [*([(self.coordinator_host, self.coordinator_port)] if self.coordinator_host else []), *self._sidecar_address()]
@@ -246,7 +243,7 @@ def _host_and_port(written: str) -> str:
 
 
 def _advertised(advertise: str, port: int) -> str:
-    """HOST:PORT as given, or HOST with `port`."""
+    """Return `advertise` as HOST:PORT, adding `port` if it has none."""
     if re.fullmatch(r".+:\d+", advertise) and (advertise.count(":") == 1 or "]:" in advertise):
         return advertise
     return join(advertise.strip("[]"), port)

@@ -1,4 +1,4 @@
-"""The spans of a generation on this worker: the whole, and below it what its time went into. Made of what its last message tells anyway."""
+"""Tracing spans for a generation: one overall span and a child per phase, built from the timings in its completion message."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Write = Callable[[worker_pb2.GenerateResponse], Awaitable[None]]
 
 @contextmanager
 def generation_spans(spans: Spans, request: GenerationRequest, parent: str, write: Write) -> Iterator[Write]:
-    """While the block runs its messages go through what it is given; `write` itself where the trace is not exported."""
+    """Trace a generation. Yield a wrapper of `write` that captures the completion, or `write` itself if the trace is not exported."""
     span = spans.begin("generate", parent, is_served=True) if spans.wants(parent) else None
     if span is None:
         yield write
@@ -42,7 +42,7 @@ def generation_spans(spans: Spans, request: GenerationRequest, parent: str, writ
 
 
 def _tell_parts(spans: Spans, parent: str, began_s: float, times: worker_pb2.Timings) -> None:
-    """One after the other: the model, a slot, the prompt, the tokens. What took no time is left out."""
+    """Emit consecutive spans for load, queue, prefill and decode, skipping phases that took no time."""
     parts = (("load", times.load_s), ("queue", times.queued_s), ("prefill", times.prefill_s), ("decode", times.decode_s))
     for name, seconds in parts:
         span = spans.begin(name, parent, at_s=began_s) if seconds else None

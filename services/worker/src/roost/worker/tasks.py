@@ -1,4 +1,4 @@
-"""A task group whose single failure is raised as itself, so that callers can name what they catch."""
+"""asyncio helpers: a task group that unwraps single exceptions, and cancellation by event."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def task_scope() -> AsyncIterator[asyncio.TaskGroup]:
-    """Like asyncio.TaskGroup; a lone exception, of the body or of a task, is not wrapped in a group."""
+    """Open an asyncio.TaskGroup that raises a single exception directly instead of in an ExceptionGroup."""
     try:
         async with asyncio.TaskGroup() as tasks:
             yield tasks
@@ -23,7 +23,7 @@ async def task_scope() -> AsyncIterator[asyncio.TaskGroup]:
 
 
 async def until(event: asyncio.Event, work: Coroutine[None, None, T]) -> T | None:
-    """The result of `work`, or None if the event came first; then `work` was cancelled and has ended."""
+    """Run `work` and return its result. If `event` is set first, cancel `work`, wait for it to end and return None."""
     task = asyncio.ensure_future(work)
     waiter = asyncio.ensure_future(event.wait())
     try:

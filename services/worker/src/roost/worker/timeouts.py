@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-STEPS: Final = 10  # of one timeout; a pause of this process, however long, uses up only one
+STEPS: Final = 10  # per timeout; a pause of this process, however long, uses up only one step
 TOLERATED_THREADS_PER_CPU: Final = 4.0  # timeouts have this much slack already
 MAX_SLOWDOWN: Final = 10.0
 
 
 def cpu_slowdown(loadavg: Path = Path("/proc/loadavg")) -> float:
-    """Return the factor (1-10) by which to stretch timeouts, from the threads that are runnable now. 1 where the system does not say."""
+    """Return the factor (1-10) by which to stretch timeouts, based on runnable threads per CPU. Return 1 if that is unknown."""
     try:
         runnable = int(loadavg.read_text().split()[3].partition("/")[0])
         cpus = len(os.sched_getaffinity(0))
@@ -26,7 +26,7 @@ def cpu_slowdown(loadavg: Path = Path("/proc/loadavg")) -> float:
 
 @asynccontextmanager
 async def scaled_timeout(seconds: float, slowdown: Callable[[], float] = cpu_slowdown) -> AsyncIterator[None]:
-    """Like `asyncio.timeout`, but stretched by `slowdown`, and without the time in which this process did not run."""
+    """Apply an `asyncio.timeout` that is stretched by `slowdown` and excludes time in which this process was paused."""
     loop, step_s = asyncio.get_running_loop(), seconds / STEPS
     timer: asyncio.TimerHandle
 

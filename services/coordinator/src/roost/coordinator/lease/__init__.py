@@ -1,4 +1,4 @@
-"""Which of several coordinators decides.
+"""Leader election among coordinators.
 
-`leadership` is what one may believe of itself; `election` agrees with the others through etcd, `kubernetes` through a Lease.
+`leadership` holds the local state; `election` elects through etcd, and `kubernetes` through a Lease object.
 """

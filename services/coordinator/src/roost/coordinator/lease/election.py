@@ -1,11 +1,11 @@
-"""Agrees with other coordinators through etcd on one that decides: who holds the key leads for as long as its lease is kept alive.
+"""Leader election through etcd: the holder of the leader key leads while its lease is alive.
 
-Each turn keeps the lease alive and tries to take the key, so whatever was lost on the way is mended by the next one. Between its turns one
-that follows looks whether the key is free. Lost servers of etcd do not end a term before its time.
+Each round renews the lease and tries to acquire the key, so it also repairs any failed round. Between rounds, followers poll whether the
+key is free. Losing etcd servers does not end a term early.
 
-The term is the revision at which the key was created, plus an offset stored at KEY/term-offset. Revisions go back when etcd comes back
-empty or from a backup. The leader then raises the offset until its term exceeds every term seen. That write succeeds only while it holds
-the key, so a stale leader cannot raise its term.
+The term is the key's creation revision plus an offset stored at KEY/term-offset. Revisions go back when etcd restarts empty or from a
+backup. The leader then raises the offset until its term exceeds every term seen. That write succeeds only while it holds the key, so a
+stale leader cannot raise its term.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from roost.v1 import etcd_pb2, etcd_pb2_grpc
 
 KEY: Final = b"/roost/leader"  # the default of --etcd-key
 OFFSET_SUFFIX: Final = b"/term-offset"
-LEASE_S: Final = 2  # how long the others wait for a leader that is silent; etcd grants no shorter ones
-MARGIN_S: Final = 0.2  # a leader stops that much earlier: decisions take time, and clocks differ in their pace
+LEASE_S: Final = 2  # how long followers wait for a silent leader; etcd's minimum TTL
+MARGIN_S: Final = 0.2  # the leader steps down this much early, for in-flight decisions and clock drift
 TURN_S: Final = 0.4
-LOOK_S: Final = 0.1  # a look writes nothing in etcd, as a turn does
-ANSWER_S: Final = 0.5  # of one question to etcd
+LOOK_S: Final = 0.1  # polls are read-only, unlike rounds
+ANSWER_S: Final = 0.5  # initial timeout of one etcd call
 MAX_ANSWER_S: Final = LEASE_S - MARGIN_S  # a later response cannot extend the term
 
 log = get_logger()
 
 
 class Election:
-    """State: our lease, and since when it is certainly alive. `name` is what the others call this coordinator."""
+    """One coordinator's participation in the etcd election. `name` identifies it to the others."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Election:
         self._key = key
         self._offset_key = key + OFFSET_SUFFIX
         self._timeout_s = ANSWER_S
-        self._timeouts = 0  # in a row
+        self._timeouts = 0  # consecutive
         self._acquired = (0, 0)  # lease and revision of the key when this coordinator last led
         self._servers = servers
         self._leadership = leadership
@@ -63,7 +63,7 @@ class Election:
         self._said: set[str] = set()
 
     async def run(self) -> None:
-        """Takes part until it is cancelled, and then gives way at once."""
+        """Campaign until cancelled, then resign immediately."""
         for server in itertools.cycle(self._servers):
             async with open_channel(server, tls=self._tls, has_retries=False) as channel:
                 try:
@@ -108,14 +108,14 @@ class Election:
             self._timeout_s = min(MAX_ANSWER_S, 2 * self._timeout_s)
 
     async def _rest(self, channel: grpc.aio.Channel) -> None:
-        """Until the next turn, which comes at once when nobody leads any more."""
+        """Sleep until the next round. A follower returns early if the leader key becomes free."""
         for _ in range(round(TURN_S / LOOK_S)):
             await asyncio.sleep(LOOK_S)
             if not self._leadership.is_leading and await self._is_free(channel):
                 return
 
     async def _kept_alive_s(self, channel: grpc.aio.Channel) -> float:
-        """For how long the lease lives from now on; another one where it has ended."""
+        """Renew the lease, or get a new one if it has expired. Return its TTL in seconds."""
         stub = etcd_pb2_grpc.LeaseStub(channel)
         if self._lease:
             call = stub.LeaseKeepAlive(timeout=self._timeout_s)
@@ -148,7 +148,7 @@ class Election:
                 await etcd_pb2_grpc.LeaseStub(channel).LeaseRevoke(etcd_pb2.LeaseRevokeRequest(ID=self._lease), timeout=ANSWER_S)
 
     def _say(self, why: str) -> None:
-        """Once for each reason, until etcd answers again."""
+        """Log each distinct error once, until etcd responds again."""
         if why not in self._said:
             self._said.add(why)
             log.warning("etcd_not_reached", why=why)

@@ -1,9 +1,8 @@
-"""Agrees with other coordinators through a Lease of Kubernetes on one that decides, as Kubernetes' own controllers do.
+"""Leader election through a Kubernetes Lease, as Kubernetes controllers do it.
 
-Who holds it renews it in each turn; each write names the version that it changes, so that of two only one succeeds. The others wait for as
-long as it lasts since they saw it renewed, by their own clocks. The term is the time at which it was taken, and always later than the one
-before: it rises with each leader, whatever their clocks say, and also where somebody has deleted the Lease. Its API server answers for a
-whole cluster, and stalls: so a Lease lasts longer than one of etcd.
+The holder renews the Lease each round. Writes carry the resourceVersion, so only one of 2 racing writes succeeds. Followers wait one lease
+duration, by their own clocks, after the last renewal that they saw. The term is the acquire time, forced above the previous term, so it
+increases despite clock skew or a deleted Lease. The duration is longer than with etcd because the shared API server can stall.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from roost.service.process.addresses import join
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 
-LEASE_S: Final = 8  # how long the others wait for a leader that is silent
-MARGIN_S: Final = 0.5  # a leader stops that much earlier: decisions take time, and clocks differ in their pace
+LEASE_S: Final = 8  # how long followers wait for a silent leader
+MARGIN_S: Final = 0.5  # the leader steps down this much early, for in-flight decisions and clock drift
 TURN_S: Final = 0.8
 ANSWER_S: Final = 3.0  # timeout of one API call; a term outlasts 2 timeouts in a row
-ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # where each pod finds its own, if it is to have one
+ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the pod's service account mount
 
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 log = get_logger()
@@ -40,18 +39,18 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class ApiServer:
-    """`account` is the folder with `token`, which is renewed there, `namespace` and the server's authority, `ca.crt`."""
+    """A minimal Kubernetes API client. `account` is the folder with `token` (reread on each call), `namespace` and `ca.crt`."""
 
     url: str
     account: Path = ACCOUNT
 
     @property
     def leases(self) -> str:
-        """Where those of the pod's namespace are. Raises OSError."""
+        """The URL of the Leases in the pod's namespace. Raises OSError."""
         return f"{self.url}/apis/coordination.k8s.io/v1/namespaces/{(self.account / 'namespace').read_text().strip()}/leases"
 
     def ask(self, method: str, url: str, body: Table | None = None) -> tuple[int, Table]:
-        """The status, and what it says. Blocking. Raises OSError, ValueError."""
+        """Send a request and return the HTTP status and JSON body. Blocking. Raises OSError, ValueError."""
         headers = {"Authorization": f"Bearer {(self.account / 'token').read_text().strip()}", "Content-Type": "application/json"}
         request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers, method=method)  # noqa: S310 - ours
         trusted = ssl.create_default_context(cafile=self.account / "ca.crt") if url.startswith("https:") else None
@@ -67,15 +66,15 @@ class ApiServer:
 
 
 def server_of_pod(environment: Mapping[str, str], account: Path = ACCOUNT) -> ApiServer:
-    """Raises CannotStart where this is no pod, or one that has no account."""
+    """Locate the API server from inside a pod. Raises CannotStart outside a pod or without a service account."""
     host, port = environment.get("KUBERNETES_SERVICE_HOST", ""), environment.get("KUBERNETES_SERVICE_PORT", "443")
     if not host or not (account / "token").exists():
-        raise CannotStart("--kubernetes-lease is for pods with a service account (automountServiceAccountToken: true), and this is none")
+        raise CannotStart("--kubernetes-lease requires a pod with a service account (automountServiceAccountToken: true)")
     return ApiServer(f"https://{join(host, int(port))}", account)
 
 
 class LeaseElection:
-    """State: the Lease as it was seen last, and since when it is so. `name` is what the others call this coordinator."""
+    """One coordinator's participation in the Lease election. `name` identifies it to the others."""
 
     def __init__(self, server: ApiServer, lease: str, leadership: Leadership, name: str, *, clock: Callable[[], float]) -> None:
         self._server = server
@@ -88,7 +87,7 @@ class LeaseElection:
         self._said: set[str] = set()
 
     async def run(self) -> None:
-        """Takes part until it is cancelled, and then gives way at once."""
+        """Campaign until cancelled, then resign immediately."""
         try:
             while True:
                 next_turn_at = self._clock() + TURN_S
@@ -102,7 +101,7 @@ class LeaseElection:
             await self._give_way()
 
     async def turn(self) -> None:
-        """Renews the Lease, takes one that is free, or sees who has it. Raises OSError, ValueError."""
+        """Renew the Lease, acquire it if it is free, or follow its holder. Raises OSError, ValueError."""
         status, lease = await self._ask("GET", f"/{self._lease}")
         is_missing = status == HTTPStatus.NOT_FOUND
         if not is_missing:
@@ -136,8 +135,8 @@ class LeaseElection:
         }
 
     def _heed(self, status: int, lease: Table, asked_at: float) -> None:
-        """What came of our own write."""
-        if status == HTTPStatus.CONFLICT:  # a rival's write, or a timed-out one of ours that landed late: the next turn reads which
+        """Process the response to this coordinator's Lease write, and lead if it succeeded."""
+        if status == HTTPStatus.CONFLICT:  # a rival's write, or a late one of ours: the next round finds out
             return
         check(status)
         self._seen, self._seen_at = lease, self._clock()
@@ -154,11 +153,11 @@ class LeaseElection:
         self._leadership.follow("")
         spec = table(self._seen.get("spec"))
         if was_leading or spec.get("holderIdentity") == self._name:
-            with suppress(OSError, ValueError):  # then they wait until it ends
+            with suppress(OSError, ValueError):  # followers then wait for the Lease to expire
                 await self._ask("PUT", f"/{self._lease}", {**self._seen, "spec": {**spec, "holderIdentity": ""}})
 
     def _say(self, why: str) -> None:
-        """Once for each reason, until the API server answers again."""
+        """Log each distinct error once, until the API server responds again."""
         if why not in self._said:
             self._said.add(why)
             log.warning("lease_not_reached", why=why)
@@ -171,13 +170,13 @@ def _term_of(spec: Table) -> int:
 
 
 def check(status: int) -> None:
-    """Raises ValueError for a refusal."""
+    """Raise ValueError for an HTTP error status."""
     if status == HTTPStatus.FORBIDDEN:
         raise ValueError("the service account may not get, create and update leases (coordination.k8s.io)")
     if status >= HTTPStatus.BAD_REQUEST:
-        raise ValueError(f"the API server answered {status}")
+        raise ValueError(f"the API server returned {status}")
 
 
 def written(time: datetime) -> str:
-    """As Kubernetes writes it."""
+    """Format a time as a Kubernetes MicroTime."""
     return time.strftime("%Y-%m-%dT%H:%M:%S.%fZ")

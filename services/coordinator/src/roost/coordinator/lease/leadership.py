@@ -1,7 +1,7 @@
-"""Whether this coordinator decides, as far as it may believe that now. Pure.
+"""Track whether this coordinator is the leader. Pure.
 
-State: the term in which it led last, until when it leads by its own monotonic clock, and who leads otherwise. Invariant: it leads for no
-longer than the others have agreed to wait for it, counted from before it asked them; one that stood still leads no more when it wakes.
+Leadership expires on the local monotonic clock, counted from before the lease was requested. It therefore never outlasts the lease, even if
+the process is paused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAX_TERM: Final = 2 * 10**17  # a Kubernetes Lease stores the term as microsecon
 
 
 class Leadership:
-    """One that is `alone` leads always, in term 0. `clock` is monotonic, in seconds."""
+    """The local leadership state. With `is_alone`, the coordinator always leads, in term 0. `clock` is monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], *, is_alone: bool) -> None:
         self._clock = clock
@@ -40,18 +40,18 @@ class Leadership:
         return self._clock() < self._until
 
     def check(self) -> int:
-        """The term in which it leads. Raises NotLeading."""
+        """Return the current term if this coordinator leads. Raises NotLeading otherwise."""
         if self._clock() < self._until:
             return self._term
         raise NotLeading(self._leader)
 
     def lead(self, term: int, until: float) -> None:
-        """The others have agreed to that."""
+        """Become the leader for `term`, until the monotonic time `until`."""
         self._term, self._until, self._leader = term, until, ""
         self.observe(term)
 
     def follow(self, leader: str) -> None:
-        """Somebody else leads, or nobody does."""
+        """Step down and record the current leader's name, or "" if there is none."""
         self._until, self._leader = -math.inf, leader
 
     def __repr__(self) -> str:

@@ -1,1 +1,1 @@
-"""The coordinator's doors: wire types in, wire types out, and nothing decided here."""
+"""The coordinator's gRPC handlers, which only translate between protobuf and internal types."""

@@ -1,4 +1,4 @@
-"""`roost.v1.Coordinator`: workers' streams and simple reports, beside what operators ask."""
+"""gRPC handlers of `roost.v1.Coordinator`: worker streams, one-off reports and operator calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ReportContext = aio.ServicerContext[coordinator_pb2.ReportLoadRequest, coordinat
 
 
 class CoordinatorServicer(OperatorServicer):
-    """`command_timeout_s` holds for operator calls whose caller sets no deadline."""
+    """Adds worker reporting to the operator RPCs. `command_timeout_s` applies to operator calls without a deadline."""
 
     def __init__(
         self, plane: CentralPlane, connections: Connections, operations: Operations, sidecars: Sidecars, *, command_timeout_s: float

@@ -1,1 +1,1 @@
-"""TODO."""
+"""The worker's control plane: reports to schedulers, their commands, catalogue reloads and restarts."""

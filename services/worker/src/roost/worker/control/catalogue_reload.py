@@ -1,4 +1,4 @@
-"""A catalogue that was changed while the worker runs: read again, told to deciders, and applied to what is loaded."""
+"""Reload the model catalogue at run time, apply it to loaded models and report it to schedulers."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ log = get_logger()
 
 
 class CatalogueDiff(Protocol):
-    """A link to a decider."""
+    """A scheduler link that can resend the catalogue."""
 
     def tell_catalogue(self) -> None: ...
 
 
 class CatalogueReload:
-    """Calling it reads the file again, and forgets what has failed. A file with a mistake is told in the log and changes nothing."""
+    """A callable that reloads the catalogue and clears recorded failures. An invalid file is logged and changes nothing."""
 
     def __init__(self, file: CatalogueFile, runtime: Runtime, links: Sequence[CatalogueDiff]) -> None:
         self._file = file
@@ -29,15 +29,15 @@ class CatalogueReload:
         self._links = links
 
     def is_due(self) -> bool:
-        """Whether the file was changed since."""
+        """Return whether the file has changed since it was last read."""
         return self._file.is_changed()
 
     async def __call__(self) -> None:
-        """Idle models whose entry changed or went are put out; busy ones stay as they are until they are put out."""
+        """Reload the catalogue. Unload idle models whose entry changed or was removed; busy ones keep running until they are unloaded."""
         try:
             found, changes = self._file.read()
         except CannotStart as error:
-            log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400 - a mistake of whoever wrote the file, not ours
+            log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
             return
         busy = [name for name in changes.outdated if not await self._put_out(name)]
         self._file.take_over(found, keep=self._resident(changes.removed))

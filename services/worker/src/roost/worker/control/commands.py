@@ -1,4 +1,4 @@
-"""What a worker does when a coordinator or a sidecar commands it. Every command is answered, whatever came of it."""
+"""Execute commands from a coordinator or sidecar. Every command gets a result, even if it fails."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ log: Final = get_logger()
 
 
 class _CalledOff(Exception):
-    """Whoever sent the command does not want it any more."""
+    """The sender cancelled the command."""
 
 
 class CommandHandler:
-    """State: the commands under way, by id, and who of them is called off. `clock` is monotonic, in seconds."""
+    """Runs commands and tracks them by id so that they can be cancelled. `clock` returns monotonic seconds."""
 
     def __init__(self, runtime: Runtime, *, clock: Callable[[], float]) -> None:
         self._runtime = runtime
@@ -35,31 +35,31 @@ class CommandHandler:
         self._called_off: dict[str, asyncio.Event] = {}
 
     async def carry_out(self, command: coordinator_pb2.Command) -> coordinator_pb2.CommandResult:
-        """The answer to it."""
+        """Execute a command and return its result, with any error encoded in it."""
         self._under_way += 1
         started = self._clock()
         result = coordinator_pb2.CommandResult(command_id=command.command_id)
         try:
-            is_order = command.WhichOneof("action") != "cancel"  # what makes room is not refused for want of it
+            is_order = command.WhichOneof("action") != "cancel"  # a cancel frees capacity, so it is exempt from the limit
             if is_order and self._under_way > MAX_COMMANDS:
-                raise NoCapacity(f"{MAX_COMMANDS} commands are under way", 1.0)
+                raise NoCapacity(f"{MAX_COMMANDS} commands are already in progress", 1.0)
             unfinished = await self._unless_called_off(command_from_wire(command))
             if unfinished is not None:
                 result.unfinished = unfinished
         except _CalledOff:
-            result.code, result.message = code_pb2.CANCELLED, "it was called off by who sent it"
+            result.code, result.message = code_pb2.CANCELLED, "the sender cancelled the command"
         except RoostError as error:
             refusal = to_refusal(error)
             result.code, result.message, result.reason = refusal.code, refusal.message, refusal.reason
         finally:
             self._under_way -= 1
         result.elapsed_s = self._clock() - started
-        tell = log.debug if command.WhichOneof("action") == "hand_on" else log.info  # as many as requests
+        tell = log.debug if command.WhichOneof("action") == "hand_on" else log.info  # re-routes are as frequent as requests
         tell("command_done", command=command.WhichOneof("action"), term=command.term, code=result.code, message=result.message)
         return result
 
     async def _unless_called_off(self, command: Command) -> int | None:
-        """As `_do`. Raises _CalledOff, and what has gone wrong with the action."""
+        """Run the command's action until it finishes or is cancelled. Raises _CommandCancelled or the action's error."""
         called_off = self._called_off[command.command_id] = asyncio.Event()
         try:
             unfinished = await until(called_off, self._do(command.action))
@@ -72,7 +72,7 @@ class CommandHandler:
         return unfinished
 
     async def _do(self, action: Action) -> int | None:
-        """After a drain, the requests still to finish."""
+        """Run one action. Return the number of unfinished requests for a drain, else None."""
         match action:
             case LoadModel(model, is_pinned, leaving):
                 await self._runtime.load(model, is_pinned=is_pinned, leaving=leaving)

@@ -1,4 +1,4 @@
-"""The two kinds of peer that a worker reports to, and how the same is said on a stream to each: reports and results up, commands down."""
+"""Stream adapters for the coordinator and the sidecar. Both carry reports and results from the worker, and commands to it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ SidecarCall = grpc.aio.StreamStreamCall[gossip_pb2.PublishRequest, gossip_pb2.Pu
 
 @dataclass
 class Neighbour:
-    """The sidecar, as it told this worker: the coordinator tells clients to ask there when it is gone. `address` is empty until then;
-    `peer_address` is where the coordinator itself reaches it, empty for the same.
+    """The sidecar's addresses, from its welcome message. The coordinator gives `address` to clients as a fallback scheduler.
+
+    `address` is empty until the welcome arrives. `peer_address` is the address for the coordinator, or empty if it is the same.
     """
 
     address: str = ""
@@ -26,20 +27,20 @@ class Neighbour:
 
 
 class LastTerm:
-    """Whom a worker obeys where several coordinators agree on one that commands. State: the latest term in which anybody did."""
+    """Fences off former leaders by tracking the highest leadership term seen in a command."""
 
     def __init__(self) -> None:
         self._last = 0
 
     def check(self, term: int) -> None:
-        """Raises StaleCoordinator for a command of one that was followed by another. Who commands alone has no term."""
+        """Raise StaleCoordinator if `term` is older than the highest seen. Term 0 (no leader election) is always accepted."""
         if 0 < term < self._last:
             raise StaleCoordinator(term, self._last)
         self._last = max(self._last, term)
 
 
 class CoordinatorStream:
-    """`roost.v1.Coordinator.Connect`, to the first coordinator or a further one. State: what this stream was told of the sidecar."""
+    """Adapter for `roost.v1.Coordinator.Connect`. Sends the sidecar's addresses once per stream and whenever they change."""
 
     down = coordinator_pb2.ConnectResponse
 
@@ -65,7 +66,7 @@ class CoordinatorStream:
         return welcome.welcome.takes_changes
 
     async def obey(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.ConnectRequest | None:
-        """Carries a command out and answers it; a welcome asks for nothing."""
+        """Execute a command and return its result message. Return None for a welcome."""
         if not message.HasField("command"):
             return None
         try:
@@ -79,7 +80,7 @@ class CoordinatorStream:
 
 
 class SidecarStream:
-    """`roost.v1.Gossip.Publish`."""
+    """Adapter for `roost.v1.Gossip.Publish`."""
 
     name = "sidecar"
     down = gossip_pb2.PublishResponse
@@ -98,7 +99,7 @@ class SidecarStream:
         return welcome.takes_changes
 
     async def obey(self, message: gossip_pb2.PublishResponse) -> gossip_pb2.PublishRequest | None:
-        """Carries a command out and answers it; a welcome asks for nothing."""
+        """Execute a command and return its result message. For a welcome, store the sidecar's addresses and return None."""
         if not message.HasField("command"):
             self._sidecar.address, self._sidecar.peer_address = message.grpc_address, message.grpc_peer_address
             return None

@@ -1,6 +1,6 @@
-"""The worker's one stream to a coordinator or to its sidecar: reports up, whatever the peer asks down, for as long as either lives.
+"""A reconnecting stream to a coordinator or sidecar that sends reports and receives commands.
 
-The worker serves whether or not the stream stands; only the choice of who is asked depends on it.
+The worker keeps serving while the stream is down; only routing depends on it.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from roost.worker.runtime import Runtime
 from roost.worker.tasks import task_scope
 from roost.worker.timeouts import scaled_timeout
 
-WELCOME_TIMEOUT_S = 5.0  # a peer that takes longer for its first word is as good as away
-WRITE_TIMEOUT_S = 5.0  # a stream that does not take a report for so long is broken
-FORGOTTEN_S = 10.0  # after which a decider says that a silent worker is dead
-GOODBYE_TIMEOUT_S = 1.0  # for the peer to take the last report and end its side
+WELCOME_TIMEOUT_S = 5.0  # a peer that takes longer to send its welcome counts as unreachable
+WRITE_TIMEOUT_S = 5.0  # a stream that blocks a write for this long counts as broken
+FORGOTTEN_S = 10.0  # schedulers declare a silent worker dead after this long
+GOODBYE_TIMEOUT_S = 1.0  # for the peer to read the final report and close its side
 
 Up = TypeVar("Up")
 Down = TypeVar("Down")
@@ -39,7 +39,7 @@ log = get_logger()
 
 
 class PeerStream(Protocol[Up, Down]):
-    """One kind of peer: how a stream to it is opened, and what is said on it. `name` is its word in logs and metrics."""
+    """Opens a stream to one kind of peer and builds its messages. `name` labels the peer in logs and metrics."""
 
     @property
     def name(self) -> str: ...
@@ -52,28 +52,28 @@ class PeerStream(Protocol[Up, Down]):
     def report(self, report: state_pb2.WorkerLoadReport) -> Up: ...
 
     def takes_changes(self, welcome: Down) -> bool:
-        """Whether the peer's first word says that reports may tell what has changed only."""
+        """Return whether the peer's welcome allows delta reports."""
         ...
 
     async def obey(self, message: Down) -> Up | None:
-        """Do what the peer asks, and the answer to it, if there is one."""
+        """Handle a message from the peer and return the reply, if any."""
         ...
 
 
 class _Ending(enum.Enum):
     """Why a session ended without an error status."""
 
-    BY_US = "we said goodbye"
+    BY_US = "the worker closed the stream"
     BY_PEER = "the peer ended the stream"
-    BROKEN = "the stream took no report in time"
-    RENEWED = "this worker goes by a later epoch now"
+    BROKEN = "the stream timed out or broke"
+    RENEWED = "the worker raised its epoch"
 
 
 @dataclass(slots=True)
 class _Session(Generic[Up, Down]):
-    """One stream. Writes take turns: gRPC allows one at a time.
+    """One open stream. A lock serialises writes, because gRPC allows only one at a time.
 
-    `last` is the number of the last report on it, which the next one may follow if the peer `takes_changes`.
+    `last` is the sequence number of the last report sent, which is the baseline for the next delta.
     """
 
     call: grpc.aio.StreamStreamCall[Up, Down]
@@ -91,19 +91,19 @@ class _Session(Generic[Up, Down]):
 
 @dataclass(frozen=True, slots=True)
 class ReportPeer:
-    """Where the coordinator or the sidecar is, HOST:PORT, and how it is spoken to."""
+    """The HOST:PORT and TLS files of a coordinator or sidecar."""
 
     target: str
     tls: TlsFiles | None = None
 
     def dial(self) -> grpc.aio.Channel:
-        """A channel of its own for each attempt, so that no attempt waits for the pauses of an earlier one."""
+        """Open a new channel for each attempt, so that gRPC's own reconnect backoff does not carry over."""
         return open_channel(self.target, tls=self.tls)
 
 
 @dataclass(frozen=True, slots=True)
 class LinkTiming:
-    """When things are due; `clock` is monotonic, in seconds."""
+    """A link's report schedule, reconnect backoff and monotonic clock (seconds)."""
 
     pace: ReportSchedule
     backoff: ReconnectBackoff
@@ -112,7 +112,7 @@ class LinkTiming:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Where reports come from: what they say, when they change, and which outcomes this peer has still to hear."""
+    """The inputs of a link's reports: change notifications, the report builder and this peer's outcome buffer."""
 
     runtime: Runtime
     reporter: Reporter
@@ -120,7 +120,7 @@ class Source:
 
 
 class ReportLink(Generic[Up, Down]):
-    """State: whether the peer takes our reports now, since when, what was last said in the log about it, and which life it preferred."""
+    """Keeps a report stream to one peer open, reconnecting with backoff, and executes the peer's commands."""
 
     def __init__(self, line: PeerStream[Up, Down], peer: ReportPeer, source: Source, metrics: WorkerMetrics, *, timing: LinkTiming) -> None:
         self.is_connected = False
@@ -145,7 +145,7 @@ class ReportLink(Generic[Up, Down]):
         metrics.connected(line.name, is_connected=False)
 
     async def run(self) -> None:
-        """Connects, reports and obeys until `close`; every loss is followed by another attempt."""
+        """Connect, send reports and execute commands until `close` is called. Reconnect after every failure."""
         while not self._closing.is_set():
             why = await self._attempt()
             if self._closing.is_set():
@@ -161,26 +161,26 @@ class ReportLink(Generic[Up, Down]):
 
     @property
     def brings_requests(self) -> bool:
-        """Whether the peer may send somebody here: it has our reports, or had them a moment ago, and no other worker goes by our name."""
+        """Whether the peer may route requests here: it is connected, or was within 10 s and no other worker has taken this name."""
         return self.is_connected or (not self._is_superseded and self._clock() - self._changed_at < FORGOTTEN_S)
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
-        """To the peer, for what is asked of it beside the stream; None while it does not take our reports."""
+        """The channel to the peer, for other RPCs, or None while disconnected."""
         return self._channel if self.is_connected else None
 
     def close(self) -> None:
-        """Says goodbye with a last report and lets `run` return."""
+        """Send a final report and make `run` return."""
         self._closing.set()
         self._wake.set()
 
     def tell_catalogue(self) -> None:
-        """The next report, which is due now, says what can be loaded."""
+        """Trigger a report that includes the catalogue."""
         self._is_catalogue_new = True
         self._notice()
 
     def _outbids(self) -> bool:
-        """The peer prefers a life of ours that is over: then it takes us at once under a later epoch."""
+        """Raise the epoch if the peer rejected this worker in favour of an older process. Return True to reconnect immediately."""
         told_epoch, self._told_epoch = self._told_epoch, 0
         has_outbid = self._reporter.outbid(told_epoch)
         self._is_superseded = told_epoch > 0 and not has_outbid
@@ -188,7 +188,7 @@ class ReportLink(Generic[Up, Down]):
             log.warning(
                 "epoch_raised",
                 epoch=self._reporter.epoch,
-                why=f"the {self._line.name} knows a life of this worker that began later by this machine's clock than it is now",
+                why=f"the {self._line.name} has an epoch for this worker that is in the future; the clock may have been set back",
             )
         return has_outbid
 
@@ -199,7 +199,7 @@ class ReportLink(Generic[Up, Down]):
     # --- one stream -------------------------------------------------------------------------------
 
     async def _attempt(self) -> str:
-        """One session, from dialling to its end; returns why it ended."""
+        """Connect and run one session. Return why it ended."""
         try:
             async with self._peer.dial() as channel:
                 self._channel = channel
@@ -209,7 +209,7 @@ class ReportLink(Generic[Up, Down]):
             self._outcomes.stream_lost(self._clock())
 
     async def _converse(self, session: _Session[Up, Down]) -> str:
-        """A full report, the welcome, then reports and commands until either side has had enough."""
+        """Send a full report, wait for the welcome, then exchange reports and commands until either side closes."""
         try:
             await self._report(session, has_catalogue=True)
             async with scaled_timeout(WELCOME_TIMEOUT_S):
@@ -236,12 +236,12 @@ class ReportLink(Generic[Up, Down]):
                 task.cancel()
         return ended[0] if ended else _Ending.BROKEN.value
 
-    # --- up -----------------------------------------------------------------------------------------
+    # --- reports ---
 
     async def _keep_reporting(self, session: _Session[Up, Down]) -> str:
         while not self._closing.is_set():
             self._wake.clear()
-            if self._reporter.epoch != session.epoch:  # raised for the other peer: a stream keeps its life
+            if self._reporter.epoch != session.epoch:  # raised by another link; a stream's epoch is fixed
                 return _Ending.RENEWED.value
             due_in_s = 0.0 if session.parts.has_more else self._pace.due_in(self._clock())
             if due_in_s > 0:
@@ -269,7 +269,7 @@ class ReportLink(Generic[Up, Down]):
         self._outcomes.sent(len(outcomes), now)
         await session.write(self._line.report(report))
 
-    # --- down ---------------------------------------------------------------------------------------
+    # --- commands ---
 
     async def _keep_obeying(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup) -> str:
         while isinstance(message := await session.call.read(), self._line.down):
@@ -277,7 +277,7 @@ class ReportLink(Generic[Up, Down]):
         return _Ending.BY_PEER.value
 
     def _obey(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup, message: Down) -> None:
-        task = tasks.create_task(self._answer(session, message), name=f"what the {self._line.name} asks")
+        task = tasks.create_task(self._answer(session, message), name=f"{self._line.name} command")
         session.commands.add(task)
         task.add_done_callback(session.commands.discard)
 
@@ -287,7 +287,7 @@ class ReportLink(Generic[Up, Down]):
             await self._told(session.write(answer))
 
     async def _told(self, work: Coroutine[None, None, str | None]) -> str:
-        """How it ended, where a broken stream is one way to end."""
+        """Await `work` and return why the session ended, converting stream errors into a reason."""
         try:
             return await work or ""
         except grpc.aio.AioRpcError as error:
@@ -295,10 +295,10 @@ class ReportLink(Generic[Up, Down]):
             if isinstance(refusal, WorkerSuperseded):
                 self._told_epoch = refusal.current_epoch
             return f"{error.code().name}: {error.details()}"
-        except (TimeoutError, asyncio.InvalidStateError):  # the latter: written to after the call had ended
+        except (TimeoutError, asyncio.InvalidStateError):  # InvalidStateError: a write after the call ended
             return _Ending.BROKEN.value
 
-    # --- saying -------------------------------------------------------------------------------------
+    # --- logging ---
 
     def _set_connected(self, *, is_connected: bool) -> None:
         if is_connected != self.is_connected:
@@ -310,7 +310,7 @@ class ReportLink(Generic[Up, Down]):
         self._metrics.connected(self._line.name, is_connected=is_connected)
 
     def _say(self, why: str) -> None:
-        """Once for each new reason, not for each attempt."""
+        """Log a disconnect, unless the reason is the same as last time."""
         if why != self._said:
             self._said = why
             log.warning(self._lost_event, target=self._peer.target, why=explained(why, has_tls=self._peer.tls is not None))

@@ -1,4 +1,4 @@
-"""The core's reports, with what only a process knows: the time, and how busy its devices are."""
+"""Add the current time and GPU utilisation to the core's reports."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from roost.worker.gpu import GpuMeter
 
 @dataclass(frozen=True, slots=True)
 class Clocks:
-    """`monotonic` measures durations; `wall` dates reports, in seconds since the Unix epoch."""
+    """`monotonic` measures durations. `wall` timestamps reports, in Unix seconds."""
 
     monotonic: Callable[[], float]
     wall: Callable[[], float]
 
 
 class Reporter:
-    """Says what is so at the moment of the call. State: the reports of this life, and the address by which clients reach this worker."""
+    """Builds reports of the worker's current state from the real clocks and the GPU meter."""
 
     def __init__(
         self, core: WorkerCore, gpu: GpuMeter, *, epoch: int, clocks: Clocks, http_address: str = "", peer_address: str = ""
@@ -39,23 +39,23 @@ class Reporter:
 
     @property
     def epoch(self) -> int:
-        """Which life this is."""
+        """The epoch that identifies this run of the worker process."""
         return self._reports.life.epoch
 
     @property
     def failing(self) -> Mapping[str, ModelFailure]:
-        """See `ReportBuilder.failing`."""
+        """The current model failures (see `ReportBuilder.failing`)."""
         return self._reports.failing
 
     def outbid(self, told_epoch: int) -> bool:
-        """A decider prefers a life of that epoch: true if ours was raised above it, because that one is an earlier one."""
+        """Raise the epoch above `known_epoch` if that belongs to an older process. Return whether it was raised."""
         return self._reports.life.outbid(told_epoch, int(self._clocks.wall() * 1e9))
 
     def next_report(self, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int = 0) -> WorkerState:
-        """The state now, as the next report of this epoch, for a reader who had the report `follows` before (0: none)."""
+        """Build the next report, with a delta against the report numbered `follows` (0 for none)."""
         now, wall_s = self._clocks.monotonic(), self._clocks.wall()
         return self._reports.next_report(now, wall_s, self._gpu.measured, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
 
     def state(self) -> WorkerState:
-        """The state now, under the number of the last report."""
+        """Return the current state without advancing the sequence number."""
         return self._reports.state(self._clocks.monotonic(), self._clocks.wall(), self._gpu.measured)

@@ -1,4 +1,4 @@
-"""Whether a worker's process is to start anew, and when it may: what a restart by an operator comes to here."""
+"""Track an operator's restart request and wait until the worker process can restart."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-HANDOVER_S: Final = 2.0  # for streams to end that other workers go on with
+HANDOVER_S: Final = 2.0  # time allowed for migrating streams to end
 
 
 class Restart:
-    """State: whether it is to start anew, and how many seconds what it has may take before (None: any)."""
+    """A pending restart request and its grace period in seconds (None for no limit)."""
 
     def __init__(self) -> None:
         self._wanted = asyncio.Event()
         self._grace_s: float | None = None
 
     def decide(self, *, is_wanted: bool, grace_s: float | None) -> None:
-        """The latest word holds."""
+        """Request or cancel a restart. The latest call wins."""
         self._grace_s = grace_s
         if is_wanted:
             self._wanted.set()
@@ -26,7 +26,7 @@ class Restart:
             self._wanted.clear()
 
     async def due(self, wait_idle: Callable[[], Awaitable[None]]) -> None:
-        """Returns when the process is to start anew and nothing is left that could still end or go on elsewhere."""
+        """Wait until a restart is requested and all requests have finished, migrated or timed out."""
         while True:
             await self._wanted.wait()
             with suppress(TimeoutError):
@@ -36,4 +36,4 @@ class Restart:
                 return
 
     def __repr__(self) -> str:
-        return f"<FreshStart {'wanted' if self._wanted.is_set() else 'not wanted'}>"
+        return f"<Restart {'wanted' if self._wanted.is_set() else 'not wanted'}>"

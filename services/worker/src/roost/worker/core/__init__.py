@@ -1,1 +1,1 @@
-"""A worker's jobs, without a clock, a wire or a task of its own: `WorkerCore` is the way in."""
+"""The worker's pure state machine, with no clock, IO or tasks. The entry point is `WorkerCore`."""

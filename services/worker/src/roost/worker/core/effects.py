@@ -1,4 +1,4 @@
-"""What the core asks of its driver, as values: carried out in the order in which they come."""
+"""Effects that the worker core emits for its driver to execute, in order."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ __all__ = ["SAY", "SAY_LOAD", "Close", "Effect", "Grant", "Ready", "Reject", "Re
 
 @value
 class Grant:
-    """The job holds a slot and its model is ready: run it, then let it `leave`."""
+    """The job has a slot and its model is ready. The driver runs the job, then calls `WorkerCore.release`."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What was ordered is loaded; the order is over."""
+    """A preload has finished and its model is ready."""
 
     preload: Preload
 
 
 @dataclass(frozen=True, slots=True)
 class Reject:
-    """What was accepted will never get its model; it has left already."""
+    """An accepted job or preload has failed to get its model. The core has already released it."""
 
     holder: Holder
     error: RoostError
@@ -36,7 +36,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class ReportChange:
-    """Something that a report tells has changed. `is_load_only`: no more than that a request came for a model that was ready."""
+    """The worker's reported state has changed. `is_load_only` means that the only change is a new request for a loaded model."""
 
     is_load_only: bool
 

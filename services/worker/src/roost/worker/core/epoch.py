@@ -1,7 +1,7 @@
-"""Which life of the worker this is, as deciders tell lives apart. Pure.
+"""The worker's epoch, by which schedulers distinguish its restarts. Pure.
 
-A decider uses the life with the highest epoch among those that it sees alive. Epochs are read from the wall clock, which may have been set
-back between two lives: then the later life has the lower epoch, and raises it above the one that it is told of.
+A scheduler uses the live process with the highest epoch. Epochs come from the wall clock, which may be set back between restarts. The newer
+process then has the lower epoch, and raises it above the one that the scheduler reports.
 """
 
 from __future__ import annotations
@@ -9,21 +9,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-MAX_OUTBIDS: Final = 3  # two living workers that share a name could outbid each other for ever: after these, the loser stays refused
+MAX_OUTBIDS: Final = 3  # 2 live workers with the same name would otherwise raise their epochs forever
 
 
 @dataclass(slots=True)
 class Epoch:
-    """State: the epoch, in Unix nanoseconds as of the start, and how often it was raised. Invariant: the epoch never decreases."""
+    """The epoch (start time in Unix nanoseconds) and how often it was raised. The epoch never decreases."""
 
     epoch: int
     outbids: int = 0
 
     def outbid(self, told_epoch: int, now_ns: int) -> bool:
-        """A decider prefers a life of `told_epoch`. True if that one lies in the future of our clock and the epoch was raised above it.
+        """Raise the epoch above the scheduler's `known_epoch` if that lies in the future. Return whether it was raised.
 
-        A life that our clock has yet to reach began before the clock was set back, so it is an earlier one; any other one that is
-        preferred to ours began later.
+        A future epoch belongs to an older process that started before the clock was set back. Any other higher epoch belongs to a newer
+        process, which must win.
         """
         if told_epoch <= max(self.epoch, now_ns) or self.outbids >= MAX_OUTBIDS:
             return False

@@ -1,4 +1,4 @@
-"""How long things are expected to take on this worker: measured where they were, else as an engine says."""
+"""Expected load and service times on this worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from roost.worker.core.timings import LearnedTimes
 
 
 class Expectations:
-    """Joins what was learned with what an engine says of a load that was never measured (`unmeasured_load_s`)."""
+    """Estimates times from measurements. Falls back to the engine's `unmeasured_load_s` for models that were never loaded."""
 
     def __init__(self, catalogue: Catalogue, times: LearnedTimes, unmeasured_load_s: Callable[[ModelSpec], float]) -> None:
         self._catalogue = catalogue
@@ -17,9 +17,9 @@ class Expectations:
         self._unmeasured_load_s = unmeasured_load_s
 
     def load_s(self, name: str) -> float:
-        """Of a load of `name`. Raises UnknownModel."""
+        """Return the expected seconds to load the model. Raises UnknownModel."""
         return self._times.measured_load_s(name) or self._unmeasured_load_s(self._catalogue.get(name))
 
     def service_s(self, name: str) -> float:
-        """Of a request of `name`, from its slot to its last token."""
+        """Return the expected seconds that a request for the model holds a slot."""
         return self._times.expected_service_s(name)

@@ -1,4 +1,4 @@
-"""What has failed here, model by model, since it last went well: told in every report, so that deciders ask elsewhere meanwhile. Pure."""
+"""Track consecutive failures per model. Every report includes them, so that schedulers route elsewhere. Pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ NOTHING = ModelFailure()
 
 
 class ModelFailures:
-    """State: for each model the loads that failed and the requests that its engine broke off, in a row, at most 256 models.
+    """Counts consecutive failed loads and failed requests for up to 256 models, dropping the oldest entry beyond that.
 
-    Of more, the one that failed longest ago is forgotten. `told` is a value that does not change, the same one while nothing does.
+    `snapshot` is immutable and keeps its identity until something changes.
     """
 
     def __init__(self) -> None:
-        self.is_news = False  # whether it has changed since this was last set to False
+        self.is_news = False  # set on every change; the reader resets it
         self.told: Mapping[str, ModelFailure] = NOTHING_FAILS
         self._lost_last = ("", "")  # model and request
 
@@ -28,13 +28,13 @@ class ModelFailures:
         self._keep(model, ModelFailure(known.failed_loads + 1, known.lost_calls, _why(error)))
 
     def loaded(self, model: str) -> None:
-        """That a load went well says nothing of what its engine does with requests."""
+        """Reset the model's failed-load count. Failed requests still count, since a load does not prove that the engine can serve."""
         known = self.told.get(model)
         if known is not None and known.failed_loads:
             self._keep(model, ModelFailure(0, known.lost_calls, known.why, known.may_be_well))
 
     def call_lost(self, model: str, request_id: str, error: RoostError) -> None:
-        """Where the engine lives, the reason may lie in the request: one that comes again counts once."""
+        """Count a failed request. If the engine survived, the request itself may be at fault, so its retries are not counted again."""
         known, may_be_well = self.told.get(model, NOTHING), isinstance(error, EngineFailed) and not error.is_model_lost
         comes_again = known.lost_calls > 0 and request_id != "" and self._lost_last == (model, request_id)
         self._lost_last = model, request_id
@@ -42,7 +42,7 @@ class ModelFailures:
             self._keep(model, ModelFailure(known.failed_loads, known.lost_calls + 1, _why(error), may_be_well))
 
     def fell_silent(self, model: str, error: RoostError) -> None:
-        """It counts as so many lost calls that others are asked meanwhile: who waits in vain loses more than who is refused."""
+        """Count a stall as enough failures to open the scheduler's circuit breaker, since a stall costs callers more than a rejection."""
         known = self.told.get(model, NOTHING)
         self._keep(model, ModelFailure(known.failed_loads, max(HALF_OPEN_AFTER, known.lost_calls + 1), _why(error), may_be_well=True))
 
@@ -52,7 +52,7 @@ class ModelFailures:
             self._keep(model, ModelFailure(known.failed_loads, 0, known.why))
 
     def forget(self) -> None:
-        """Whatever has failed may go well now: somebody changed something."""
+        """Clear all failures, for example after a catalogue reload."""
         self.told = NOTHING_FAILS
         self.is_news = True
 
@@ -66,10 +66,10 @@ class ModelFailures:
         self.is_news = True
 
     def __repr__(self) -> str:
-        return f"<Failures of {', '.join(self.told) or 'nothing'}>"
+        return f"<ModelFailures of {', '.join(self.told) or 'nothing'}>"
 
 
 def _why(error: RoostError) -> str:
-    """Without the model's name, where that stands apart, and as much of it as a report carries."""
+    """Return the error's cause without the model name, truncated to the length that a report allows."""
     why = str(getattr(error, "why", error))
     return why if len(why) <= MAX_WHY else f"{why[: MAX_WHY - 3]}..."

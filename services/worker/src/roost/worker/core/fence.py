@@ -1,4 +1,4 @@
-"""At most one run of a generation at a time: which attempt of each is the last that came. Pure."""
+"""Fence retries by attempt number, so that at most one attempt of a generation runs at a time. Pure."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final, Generic, TypeVar
 
 from roost.cluster.errors import StaleAttempt
 
-REMEMBERED_S: Final = 60.0  # a call that was under way when its generation ended arrives within this, or its connection has died
-MAX_REMEMBERED: Final = 10_000  # ended ones; a worker of the fastest models ends some hundred a second
+REMEMBERED_S: Final = 60.0  # a delayed older attempt arrives within this time, or its connection has died
+MAX_REMEMBERED: Final = 10_000  # finished generations; the fastest workers finish a few hundred per second
 
 Run = TypeVar("Run")
 
@@ -21,10 +21,10 @@ class _Generation(Generic[Run]):
 
 
 class Fence(Generic[Run]):
-    """State: the last attempt of each generation that runs or has ended lately, and its run while it runs.
+    """Tracks the latest attempt of each running or recently finished generation.
 
-    Invariants: of one generation at most one run is in; an attempt that is not above the last one never gets in while that is
-    remembered, which it is for 60 s after its end, or until 10,000 others have ended. Times are any monotonic clock's seconds.
+    An attempt is admitted only if its number is higher than the latest one. A finished generation is remembered for 60 s, or until 10,000
+    others have finished. Times are monotonic seconds.
     """
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Fence(Generic[Run]):
         self._ended: deque[tuple[float, bytes, int]] = deque()
 
     def enter(self, generation_id: bytes, attempt: int, run: Run, now: float) -> Run | None:
-        """The run is in; what is returned is an older run that must end before it begins. Raises StaleAttempt."""
+        """Register a new attempt. Return the older run that must end before it starts, if any. Raises StaleAttempt."""
         self._forget(now)
         known = self._generations.get(generation_id)
         if known is not None and attempt <= known.attempt:
@@ -41,7 +41,7 @@ class Fence(Generic[Run]):
         return None if known is None else known.run
 
     def leave(self, generation_id: bytes, run: Run, now: float) -> None:
-        """The run has ended. One that another has replaced has left already."""
+        """Mark a run as finished. Do nothing if a newer attempt has replaced it."""
         known = self._generations.get(generation_id)
         if known is None or known.run is not run:
             return
@@ -60,4 +60,4 @@ class Fence(Generic[Run]):
         return len(self._generations)
 
     def __repr__(self) -> str:
-        return f"<Fence {len(self._generations) - len(self._ended)} run, {len(self._ended)} ended lately>"
+        return f"<Fence {len(self._generations) - len(self._ended)} running, {len(self._ended)} recently finished>"

@@ -1,4 +1,4 @@
-"""Who holds models on a worker: jobs, which are accepted requests, and preloads, which are loads that somebody ordered."""
+"""The holders of model leases: jobs (accepted requests) and preloads (explicit load commands)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from roost.worker.core.cache.residency import Lease
 
 
 class Arriving(Protocol):
-    """What the core asks of a request, whoever's it is.
+    """The request fields that the worker core needs.
 
-    `decision_id` names the decision that sent it here, empty for none; `waited_for_load`: in the decider, until some worker had the model.
-    `may_be_handed_on`: its caller would ask for another worker, and has not done so too often. `spare_copies`: models that its
-    decider knows other workers to have enough of.
+    - `decision_id`: the scheduling decision that routed the request here, or empty.
+    - `waited_for_load`: the request waited in the scheduler's queue for its model to load.
+    - `spare_copies`: models that have enough replicas on other workers, and so are evicted first.
+    - `can_reroute`: the client can retry on another worker and is within its attempt limit.
     """
 
     @property
@@ -34,9 +35,9 @@ class Arriving(Protocol):
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """One accepted request. Times are the caller's clock; `granted_at` is None until it holds a slot. `number` counts what arrived.
+    """An accepted request. Times use the caller's clock; `granted_at` is None until the job has a slot.
 
-    `may_be_handed_on`: as of who arrives. `is_counted`: among the hits, cold starts and joins that reports tell.
+    `number` is the arrival order. `is_counted` is set once the job is included in the reported cache lookup counters.
     """
 
     model: str
@@ -53,7 +54,7 @@ class Job:
 
 @dataclass(eq=False, slots=True)
 class Preload:
-    """One ordered load, until the model is ready. Times and numbers as a job's."""
+    """An explicit model load that has not finished. Times and `number` are as in `Job`."""
 
     model: str
     ordered_at: float

@@ -1,4 +1,4 @@
-"""What generations left behind that were handed over, until whoever goes on with them has fetched it. Pure."""
+"""Hold the KV caches of migrating generations until their next worker fetches them. Pure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Final, Generic, TypeVar
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.cluster.sizes import format_size
 
-LEASE_S: Final = 10.0  # who goes on comes within a tenth of a second, or has to wait for a slot elsewhere; later it reads all again
+LEASE_S: Final = 10.0  # the next worker normally fetches within 0.1 s; after the lease it repeats the prefill
 
 StateT = TypeVar("StateT")
 
 
 @dataclass(frozen=True, slots=True)
 class StoredKvCache(Generic[StateT]):
-    """`until`: when its lease ends, whether it is being fetched or not."""
+    """A stored KV cache. It expires at `until`, even during a transfer."""
 
     state: StateT
     size_bytes: int
@@ -23,9 +23,9 @@ class StoredKvCache(Generic[StateT]):
 
 
 class KvStore(Generic[StateT]):
-    """State: what is kept of each generation, and the bytes of states on their way in, which count, too.
+    """Stores outgoing KV caches by generation id, and reserves memory for incoming ones.
 
-    Invariants: all of it takes `limit_bytes` at most; nothing is found after its lease. Times are any monotonic clock's seconds.
+    Together they never exceed `limit_bytes`. Expired entries are never returned. Times are monotonic seconds.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -35,11 +35,11 @@ class KvStore(Generic[StateT]):
 
     @property
     def room_bytes(self) -> int:
-        """How large another state may be."""
+        """The size of the largest KV cache that still fits."""
         return min(MAX_STATE_BYTES, self._limit_bytes - self.bytes)
 
     def keep(self, generation_id: bytes, state: StateT, size_bytes: int, now: float) -> bool:
-        """Takes the place of an older one of that generation. False if there is no room."""
+        """Store a generation's KV cache, replacing any older one. Return False if it does not fit."""
         self.drop(generation_id)
         if not self.reserve(size_bytes):
             return False
@@ -47,29 +47,29 @@ class KvStore(Generic[StateT]):
         return True
 
     def find(self, generation_id: bytes, now: float) -> StoredKvCache[StateT] | None:
-        """None if there is none, or no longer."""
+        """Return the generation's KV cache, or None if it is missing or expired."""
         kept = self._kept.get(generation_id)
         return kept if kept is not None and now < kept.until else None
 
     def drop(self, generation_id: bytes) -> None:
-        """It was fetched, or is not wanted."""
+        """Remove the generation's KV cache, if any, and free its bytes."""
         kept = self._kept.pop(generation_id, None)
         if kept is not None:
             self.release(kept.size_bytes)
 
     def reserve(self, size_bytes: int) -> bool:
-        """Room for a state that comes from elsewhere; False if there is none."""
+        """Reserve memory for an incoming KV cache. Return False if it does not fit."""
         if size_bytes > self.room_bytes:
             return False
         self.bytes += size_bytes
         return True
 
     def release(self, size_bytes: int) -> None:
-        """It has arrived where it belongs."""
+        """Release memory taken by `reserve`."""
         self.bytes -= size_bytes
 
     def forget(self, now: float) -> None:
-        """Lets go of what nobody has fetched in time."""
+        """Drop the entries whose lease has expired."""
         for generation_id in [each for each, kept in self._kept.items() if now >= kept.until]:
             self.drop(generation_id)
 
@@ -77,4 +77,4 @@ class KvStore(Generic[StateT]):
         return len(self._kept)
 
     def __repr__(self) -> str:
-        return f"<KeptStates {len(self._kept)} kept, {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"
+        return f"<KvStore {len(self._kept)} stored, {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"

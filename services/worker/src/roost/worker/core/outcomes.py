@@ -1,4 +1,4 @@
-"""What became of scheduling decisions, kept until a coordinator has surely heard it. Pure."""
+"""Buffer the outcomes of scheduling decisions until the scheduler has received them. Pure."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Iterable
 
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
 
-MAX_DECISION_ID = 128  # characters, as a report may carry them
-UNSURE_S = 30.0  # above the 25 s in which a dead connection is noticed (`roost.service.rpc.channels`): what was written before may be lost
+MAX_DECISION_ID = 128  # characters; the limit in a report
+UNSURE_S = 30.0  # exceeds the 25 s needed to detect a dead connection (`roost.service.rpc.channels`), during which writes may be lost
 
 
 class Outcomes:
-    """State: outcomes not yet sent, and those sent so lately that they may be lost, both in order and both at most 4,096.
+    """Two FIFO queues of up to 4,096 outcomes each: unsent, and recently sent but unconfirmed.
 
-    A decider ignores an outcome that it has counted, so one that may be lost is sent again on the next stream.
+    Schedulers ignore duplicate outcomes, so unconfirmed ones are resent on the next stream.
     """
 
     def __init__(self) -> None:
@@ -26,12 +26,12 @@ class Outcomes:
         self._unsure: deque[tuple[float, DecisionOutcome]] = deque(maxlen=MAX_OUTCOMES)
 
     def looked_up(self, result: CacheResult) -> None:
-        """A request was accepted, with or without a decision behind it."""
+        """Count the cache lookup of an accepted request, whether or not a scheduler routed it."""
         self.lookups[result] = self.lookups.get(result, 0) + 1
         self.all_lookups += 1
 
     def arrived(self, outcome: DecisionOutcome) -> None:
-        """The request of a decision has arrived. With 4,096 unsent, the oldest is dropped and counted: its reservation ends by itself."""
+        """Queue an outcome for sending. If the queue is full, drop and count the oldest; its reservation expires in the scheduler."""
         if len(self._unsent) >= MAX_OUTCOMES:
             self._unsent.popleft()
             self.dropped += 1
@@ -41,7 +41,7 @@ class Outcomes:
         return tuple(self._unsent) if self._unsent else ()
 
     def sent(self, count: int, now: float) -> None:
-        """The first `count` unsent ones were written to a stream."""
+        """Mark the first `count` unsent outcomes as written to the stream."""
         if count:
             for _ in range(min(count, len(self._unsent))):
                 self._unsure.append((now, self._unsent.popleft()))
@@ -49,7 +49,7 @@ class Outcomes:
                 self._forget(now)
 
     def stream_lost(self, now: float) -> None:
-        """What may not have arrived is unsent again, before the rest."""
+        """Move the unconfirmed outcomes back to the front of the unsent queue."""
         self._forget(now)
         again: Iterable[DecisionOutcome] = [outcome for _, outcome in self._unsure]
         self._unsure.clear()
@@ -59,6 +59,6 @@ class Outcomes:
             self.dropped += 1
 
     def _forget(self, now: float) -> None:
-        self._forgets_at = now + UNSURE_S / 4  # many at once cost less
+        self._forgets_at = now + UNSURE_S / 4  # expiring in batches is cheaper
         while self._unsure and self._unsure[0][0] < now - UNSURE_S:
             self._unsure.popleft()

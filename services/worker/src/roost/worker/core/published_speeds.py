@@ -1,7 +1,7 @@
-"""Published speeds of storage and of inference, each with its source, and the arithmetic of the simulated engine. Pure.
+"""Published storage and inference speeds with their sources, and the simulated engine's latency model. Pure.
 
-GB are 1e9 bytes. Where a figure is derived (size divided by a published median load time) it says so. The result is a model of
-other people's machines: good for comparing placements, no measurement of this one.
+1 GB is 1e9 bytes. Derived figures (size divided by a published median load time) are marked. The numbers describe other hardware: use them
+to compare placement policies, not as measurements of this machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from roost.cluster.catalogue import ModelSpec
 GB: Final = 1e9
 BYTES_PER_TOKEN: Final = 4  # of English text, the common rule of thumb for byte-pair vocabularies (OpenAI, "What are tokens")
 
-# From where weights are read, in bytes a second.
+# Read bandwidth for model weights, in bytes per second.
 BANDWIDTH_BY_TIER: Final[Mapping[str, float]] = {
     # Derived from the load times published with ServerlessLLM (Fu et al., OSDI 2024; repository ServerlessLLM/ServerlessLLM,
     # benchmarks/results, Apache-2.0): size / median of 30 loads.
@@ -36,7 +36,7 @@ BANDWIDTH_BY_TIER: Final[Mapping[str, float]] = {
 
 @dataclass(frozen=True, slots=True)
 class TokenTimes:
-    """How fast one published set-up reads and writes. Times in seconds; `load_factor` multiplies them when it is fully busy."""
+    """Prefill and decode times of one published setup, in seconds. `load_factor` multiplies them at full concurrency."""
 
     size_bytes: float
     prefill_overhead_s: float
@@ -53,9 +53,9 @@ TIMES_BY_PROFILE: Final[Mapping[str, TokenTimes]] = {
     "small-l40s": TokenTimes(5.3 * GB, 0.020, 350e-6, 0.015, 1.5),
 }
 
-# What a generation's keys and values take, which is what travels when it goes on elsewhere. Llama 3.1 8B, from its configuration: 32 layers
-# of 8 heads of 128 numbers, keys and values, 2 bytes each. Other sizes in proportion to their weights, which is our assumption.
-STATE_BYTES_PER_TOKEN: Final = 32 * 8 * 128 * 2 * 2 / (16.06 * GB)  # for each byte of weights
+# KV cache size, which a migration transfers. From the Llama 3.1 8B config: 32 layers x 8 KV heads x 128 dimensions x 2 (keys and values) x
+# 2 bytes. We assume that other models scale with the size of their weights.
+STATE_BYTES_PER_TOKEN: Final = 32 * 8 * 128 * 2 * 2 / (16.06 * GB)  # per byte of weights
 STATE_BANDWIDTH: Final = BANDWIDTH_BY_TIER["network-10gbe"]
 
 DEFAULT_TIER: Final = "published-safetensors-h100"
@@ -64,7 +64,7 @@ DEFAULT_PROFILE: Final = "8b-h100"
 
 @dataclass(frozen=True, slots=True)
 class SimulatedSpeed:
-    """What a simulated model costs, in seconds. `time_scale` multiplies everything: 0.01 is a hundred times faster, 0.0 instant."""
+    """The latencies of a simulated model, in seconds. `time_scale` multiplies all of them: 0.01 is 100 times faster, 0.0 is instant."""
 
     size_bytes: int
     bandwidth_bytes_per_s: float
@@ -73,27 +73,27 @@ class SimulatedSpeed:
     time_scale: float = 1.0
 
     def load_s(self) -> float:
-        """From the start of a load to ready: size over bandwidth."""
+        """Return the load time: size divided by bandwidth."""
         return self.time_scale * self.size_bytes / self.bandwidth_bytes_per_s
 
     def prefill_s(self, prompt_tokens: int, running: int) -> float:
-        """To read a prompt while `running` generations (this one included) share the machine."""
+        """Return the prefill time with `running` concurrent generations, including this one."""
         seconds = self.times.prefill_overhead_s + prompt_tokens * self.times.prefill_s_per_token
         return self._factor(running) * seconds
 
     def decode_s(self, running: int) -> float:
-        """For one token while `running` generations (this one included) share the machine."""
+        """Return the time per output token with `running` concurrent generations, including this one."""
         return self._factor(running) * self.times.decode_s_per_token
 
     def copy_s(self, tokens: int) -> float:
-        """To bring what is known of so many tokens from another worker: size over bandwidth."""
+        """Return the time to transfer the KV cache of `tokens` tokens from another worker."""
         return self.time_scale * tokens * STATE_BYTES_PER_TOKEN * self.size_bytes / STATE_BANDWIDTH
 
     def _factor(self, running: int) -> float:
-        """By how much published token times are multiplied.
+        """Return the multiplier for the published token times.
 
-        They grow in proportion to the bytes of the weights, which is our assumption and no published figure; and from 1 alone to
-        `load_factor` when all of `max_parallel` run, in a straight line, as llm-d-inference-sim has it.
+        It is proportional to the size of the weights (our assumption). As in llm-d-inference-sim, it also grows linearly from 1 for a
+        single request to `load_factor` at `max_parallel` requests.
         """
         others = min(running, self.max_parallel) - 1
         slowdown = 1.0 + (self.times.load_factor - 1.0) * others / (self.max_parallel - 1) if others > 0 else 1.0
@@ -101,7 +101,7 @@ class SimulatedSpeed:
 
 
 def speed_of(spec: ModelSpec, time_scale: float) -> SimulatedSpeed:
-    """The speed that the entry's options name."""
+    """Build the latency model from a catalogue entry's `tier`, `profile` and `time_scale` options."""
     own_scale = spec.options.get("time_scale", 1.0)
     return SimulatedSpeed(
         size_bytes=spec.size_bytes,
@@ -113,5 +113,5 @@ def speed_of(spec: ModelSpec, time_scale: float) -> SimulatedSpeed:
 
 
 def estimated_tokens(text: str) -> int:
-    """How many tokens a text has about: a quarter of its bytes, at least 1."""
+    """Estimate the token count as a quarter of the UTF-8 bytes, at least 1."""
     return max(1, -(-len(text.encode("utf-8", "replace")) // BYTES_PER_TOKEN))

@@ -1,4 +1,4 @@
-"""When the next report is due, and when the next attempt to connect is. Pure."""
+"""Timing of state reports and of reconnect attempts. Pure."""
 
 from __future__ import annotations
 
@@ -7,19 +7,16 @@ from collections.abc import Mapping
 from roost.cluster.worker_state import NOTHING_FAILS, ModelFailure
 from roost.placement.rng import Rng
 
-SMALLEST_GAP_S = 0.05  # changes are coalesced to at most 20 reports a second
-PRESSING_GAP_S = 0.005  # until it is told that a worker fails it looks idle, and attracts what it will fail with, too
+SMALLEST_GAP_S = 0.05  # changes are coalesced into at most 20 reports per second
+PRESSING_GAP_S = 0.005  # for failures: until they are reported, a failing worker appears idle and attracts more requests
 FIRST_BACKOFF_S = 0.05
-YOUNG_ATTEMPTS = 24  # about the first ten seconds: most outages are restarts, and over by then
+YOUNG_ATTEMPTS = 24  # about the first 10 s; most outages are restarts that end by then
 YOUNG_BACKOFF_S = 0.5
 LONGEST_BACKOFF_S = 2.0
 
 
 class ReportSchedule:
-    """State: when the last report was sent and what it said of failures, and whether anything has changed since.
-
-    Times are any monotonic clock's seconds.
-    """
+    """Decides when the next report is due: after `interval_s`, or sooner if the state has changed. Times are monotonic seconds."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
@@ -28,7 +25,7 @@ class ReportSchedule:
         self._gap_s = interval_s
 
     def changed(self, failing: Mapping[str, ModelFailure] = NOTHING_FAILS) -> bool:
-        """Something worth a report has changed; `failing` is what fails now. True if that makes the next report due earlier."""
+        """Record a state change, given the current model failures. Return True if the next report is now due earlier."""
         gap_s = min(self._gap_s, SMALLEST_GAP_S if failing is self._failing else PRESSING_GAP_S)
         is_earlier, self._gap_s = gap_s < self._gap_s, gap_s
         return is_earlier
@@ -39,16 +36,16 @@ class ReportSchedule:
         self._gap_s = self._interval_s
 
     def due_in(self, now: float) -> float:
-        """Seconds until the next report; 0.0: now."""
+        """Return the seconds until the next report is due, or 0.0 if it is due already."""
         if self._sent_at is None:
             return 0.0
         return max(0.0, self._sent_at + self._gap_s - now)
 
 
 class ReconnectBackoff:
-    """State: how many attempts have failed in a row.
+    """Exponential backoff with jitter for reconnects.
 
-    Waits double from 50 ms to 0.5 s, and from the 25th on to 2 s; each is between half of that and all of it.
+    The delay doubles from 50 ms up to 0.5 s, and is 2 s from the 25th failure on. Jitter scales each delay by 0.5-1.
     """
 
     def __init__(self, rng: Rng) -> None:

@@ -1,4 +1,4 @@
-"""What the worker says of itself: one WorkerState, made from everything that the core owns."""
+"""Build the worker's state reports (`WorkerState`) from the core."""
 
 from __future__ import annotations
 
@@ -18,21 +18,20 @@ from roost.cluster.worker_state import (
 from roost.worker.core.epoch import Epoch
 from roost.worker.core.worker_core import WorkerCore
 
-MAX_READERS = 64  # whose last reports are remembered; of those that have gone, nobody says so
-_NOTHING = -1  # as a version
-# Members of enums that every report names: to look them up by their class is slow.
+MAX_READERS = 64  # delta baselines to keep; disconnected readers are never removed explicitly
+_NOTHING = -1  # version before the first report
+# Cached because enum member lookup is slow and every report uses these.
 _HIT, _COLD_START, _JOIN = CacheResult.HIT, CacheResult.COLD_START, CacheResult.JOIN
 _BUSY_SLOTS, _NVML = GpuSource.BUSY_SLOTS, GpuSource.NVML
 
 
 class ReportBuilder:
-    """State: which life this is, the address by which clients reach this worker, the number of the last report, and for each reader's
-    last one what was known by then. `http_address` is that of a server beside this worker, `peer_address` that for other workers, empty if
-    it is the same.
+    """Builds numbered reports, each with a delta against the previous report sent to the same reader.
 
-    What has not changed is said by the same values again, and a report tells what differs from the one that its reader had before. Of the
-    times, `now` is the core's clock and `wall_s` seconds since the Unix epoch; `gpu` is the measured utilisation of the devices, 0.0-1.0,
-    None where there are none.
+    `http_address` is the worker's OpenAI-compatible server. `peer_address` is the address for other workers, or empty if it equals
+    `address`. Unchanged parts of a report reuse the same objects.
+
+    In the methods, `now` is the core's clock, `wall_s` is Unix time, and `gpu` is the utilisation (0.0-1.0) or None without a GPU.
     """
 
     def __init__(self, core: WorkerCore, *, epoch: int, http_address: str = "", peer_address: str = "") -> None:
@@ -42,14 +41,14 @@ class ReportBuilder:
         self._core = core
         self.life = Epoch(epoch)
         self._sequence = 0
-        self._statuses_told = self._times_told = _NOTHING  # their versions in the last report
-        self._others: dict[int, tuple[int, int]] = {}  # the same, by the last report of each other reader
-        self._counted = 0  # the sum of the counts, each of which only grows
+        self._statuses_told = self._times_told = _NOTHING  # change log versions at the last report
+        self._others: dict[int, tuple[int, int]] = {}  # the same versions for other readers, by their last sequence number
+        self._counted = 0  # sum of all counters; they only grow, so the sum detects any change
         self._counts = CacheCounters()
 
     @property
     def failing(self) -> Mapping[str, ModelFailure]:
-        """What fails now, as the next report will say; the same value while that does not change."""
+        """The current model failures. The mapping keeps its identity until they change."""
         return self._core.failures.told
 
     def next_report(
@@ -62,7 +61,7 @@ class ReportBuilder:
         outcomes: tuple[DecisionOutcome, ...],
         follows: int = 0,
     ) -> WorkerState:
-        """The state now, as the next report of this epoch, for a reader who had the report `follows` before (0: none)."""
+        """Build the next report, with a delta against the report numbered `follows` (0 for none)."""
         if follows != self._sequence:
             self._turn_to(follows)
         self._sequence += 1
@@ -71,11 +70,11 @@ class ReportBuilder:
         return state
 
     def state(self, now: float, wall_s: float, gpu: float | None = None, *, has_catalogue: bool = False) -> WorkerState:
-        """The state now, under the number of the last report."""
+        """Return the current state without advancing the sequence number."""
         return self._state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=(), follows=0)
 
     def _turn_to(self, follows: int) -> None:
-        """To another reader than the last one."""
+        """Switch the delta baseline to the reader whose last report was `follows`."""
         others = self._others
         told = others.pop(follows, (_NOTHING, _NOTHING))
         if self._sequence:
@@ -90,7 +89,7 @@ class ReportBuilder:
         core = self._core
         slots, cache = core.slots, core.cache
         models, timings = core.statuses.refresh(now), core.times.timings
-        return WorkerState(  # by position: by name it takes twice as long
+        return WorkerState(  # positional: keyword arguments take twice as long
             core.node_id,
             models,
             slots.queue_depth,

@@ -1,4 +1,4 @@
-"""Where a request stands, as its caller is told while there is no token to tell. Pure."""
+"""The progress of a request, sent to its caller while no tokens are flowing. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.worker_core import WorkerCore
 
-ALMOST: Final = 0.99  # what takes longer than expected is not done for that
+ALMOST: Final = 0.99  # cap for a phase that overruns its estimate
 
 
 class GenerationPhase(enum.Enum):
@@ -24,7 +24,7 @@ class GenerationPhase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class RequestStatus:
-    """See Progress in worker.proto. `fraction` is 0.0-1.0 of the phase, `eta_s` seconds until it is expected to end; 0.0: not known."""
+    """Mirrors Progress in worker.proto. `fraction` (0.0-1.0) and `eta_s` refer to the current phase; 0.0 means unknown."""
 
     phase: GenerationPhase
     ahead: int = 0
@@ -33,13 +33,13 @@ class RequestStatus:
 
 
 def waiting(core: WorkerCore, job: Job, now: float) -> RequestStatus:
-    """Where a job stands that holds no slot yet. `now` is the core's clock."""
+    """Return the status of a job that has no slot yet. `now` is the core's clock."""
     residency = job.lease.residency
     if residency.stage is Stage.READY:
         ahead = core.slots.ahead(job, now)
         return RequestStatus(GenerationPhase.QUEUED, ahead=ahead, eta_s=core.times.mean_service_s() * (ahead + 1) / core.slots.slots)
     expected_s = core.expected.load_s(job.model)
-    if residency.stage is not Stage.LOADING:  # there is no memory for it yet
+    if residency.stage is not Stage.LOADING:  # still waiting for memory
         return RequestStatus(GenerationPhase.LOADING, eta_s=expected_s)
     loading_s = now - residency.load_started_at
     fraction = min(ALMOST, loading_s / expected_s) if expected_s > 0 else 0.0
@@ -47,7 +47,7 @@ def waiting(core: WorkerCore, job: Job, now: float) -> RequestStatus:
 
 
 def reading(read: int, of: int, reading_s: float) -> RequestStatus:
-    """So many of so many tokens were read in so many seconds."""
+    """Return the status of a prefill that has processed `read` of `of` tokens in `reading_s` seconds."""
     if not (0 < read <= of):
         return RequestStatus(GenerationPhase.PREFILL)
     return RequestStatus(GenerationPhase.PREFILL, fraction=read / of, eta_s=reading_s * (of - read) / read)

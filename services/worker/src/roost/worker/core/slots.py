@@ -1,7 +1,7 @@
-"""Who runs next: the worker's slots and the bounded queue before them. Pure.
+"""The worker's execution slots and the bounded queue in front of them. Pure.
 
-State: the waiting jobs (a priority queue that raises each by one priority per `aging_s` waited) and how many run. Invariants: at most
-`slots` jobs run; a job runs only on a model that is ready and has a place; a job whose model is loading stands in nobody's way.
+The queue is ordered by priority, and a job gains one level for every `aging_s` that it waits. At most `slots` jobs run. A job runs only if
+its model is ready and below its concurrency limit. A job whose model is loading does not block other jobs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ LATEST_RETRY_S = 60.0
 
 
 class Slots:
-    """Runs the best job that can run. Times are any monotonic clock's seconds."""
+    """Assigns free slots to the highest-priority runnable jobs. Times are monotonic seconds."""
 
     def __init__(self, slots: int, *, queue_capacity: int, aging_s: float) -> None:
         self.slots = slots
@@ -32,11 +32,11 @@ class Slots:
 
     @property
     def unfinished(self) -> int:
-        """Jobs that run or wait."""
+        """The number of running and queued jobs."""
         return self.busy + len(self._queue)
 
     def take_changed(self) -> list[str]:
-        """The models of whose jobs others run or wait than when this was asked last."""
+        """Return the models whose running or queued jobs have changed since the last call."""
         if not self._changed:
             return []
         changed = list(self._changed.keys())
@@ -53,43 +53,43 @@ class Slots:
         return self._running.get(model, 0)
 
     def position(self, priority: int, now: float, waited_s: float = 0.0) -> int:
-        """Waiting jobs that would be served before a new one of `priority` that has waited so long elsewhere."""
+        """Count the queued jobs that would run before a new job of `priority` that has already waited `waited_s` elsewhere."""
         return self._queue.ahead_of(priority, now, waited_s)
 
     @property
     def is_full(self) -> bool:
-        """No job more may wait."""
+        """Whether the queue is at capacity."""
         return len(self._queue) >= self.queue_capacity
 
     @property
     def may_run(self) -> bool:
-        """Somebody waits, and a slot is free."""
+        """Whether a slot is free and a job is queued."""
         return self.busy < self.slots and len(self._queue) > 0
 
     def full(self, expected_s: float) -> NoCapacity:
-        """What to say while it `is_full`; `expected_s` is when a place in the queue is expected to be free."""
+        """Build the queue-full error. `expected_s` is the expected time until the queue has space, and sets the retry delay."""
         retry_s = min(LATEST_RETRY_S, max(SOONEST_RETRY_S, expected_s))
         return NoCapacity(f"the queue is full: {self.queue_capacity} requests wait for {self.slots} slots", retry_s)
 
     def ahead(self, job: Job, now: float) -> int:
-        """Waiting jobs that would be served before this one if all could run; 0 for one that does not wait."""
+        """Count the queued jobs ahead of `job`, runnable or not. Return 0 if `job` is not queued."""
         return 0 if job.ticket is None else self._queue.place(job.ticket, now)
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
-        """The job waits, and has waited so long elsewhere. Raises NoCapacity when the queue is full: ask `is_full` first."""
+        """Queue a job, crediting the time it has waited elsewhere. Raises NoCapacity if the queue is full, so check `is_full` first."""
         job.ticket = self._queue.push(job, job.priority, now, waited_s)
         self._queued[job.model] = self._queued.get(job.model, 0) + 1
         self._changed[job.model] = None
 
     def start_at_once(self, job: Job, now: float) -> bool:
-        """The job runs without waiting, if nothing waits and it can: what `admit` and `next` would do. The caller starts its lease."""
+        """Give the job a slot if the queue is empty and it can run: a fast path for `admit` plus `next`. The caller starts its lease."""
         if self.busy >= self.slots or len(self._queue) or not job.lease.residency.can_run:
             return False
         self._run(job, now)
         return True
 
     def next(self, now: float) -> Job | None:
-        """The best job that can run now; the caller starts its lease. None if there is none or no slot is free."""
+        """Give a slot to the highest-priority runnable job and return it, or None. The caller starts its lease."""
         if self.busy >= self.slots:
             return None
         job = self._queue.pop(now, ready=_can_run)
@@ -107,7 +107,7 @@ class Slots:
         self._changed[job.model] = None
 
     def leave(self, job: Job) -> None:
-        """The job has ended, or was given up wherever it was. Once a job."""
+        """Free the slot or queue entry of a finished or cancelled job. Call once per job."""
         self._changed[job.model] = None
         if job.granted_at is not None:
             self.busy -= 1
@@ -125,7 +125,7 @@ def _can_run(job: Job) -> bool:
 
 
 def _less(counter: dict[str, int], name: str) -> None:
-    """One less; a name at zero is forgotten, so that the counter is bounded by what is alive."""
+    """Decrement a counter and delete it at 0, which keeps the dict bounded."""
     counter[name] -= 1
     if not counter[name]:
         del counter[name]

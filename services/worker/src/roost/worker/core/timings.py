@@ -1,4 +1,4 @@
-"""What a worker learns of its models: smoothed service and load times. Pure."""
+"""Smoothed service, prefill and load times per model, measured on this worker. Pure."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
 from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 
-MAX_TIMED_MODELS = 256  # what one report carries; the least recently measured ones go first
-NEWEST_SHARE = 0.2  # weight of a new load or prompt: about the last ten count
-# A mean of twenty answers misses by a sixth, and deciders take that for slow workers and busy models. Of short ones more count: as many as
-# take that long together, so that a real change shows as soon as one of the demand does.
+MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
+NEWEST_SHARE = 0.2  # EWMA weight of a new load or prefill sample: about the last 10 count
+# A mean over 20 requests is off by about a sixth, which schedulers would mistake for slow workers or busy models. Short requests are
+# therefore averaged over SMOOTHED_S of service time, so a real change shows as quickly as a change in demand.
 SMOOTHED_S, MOST_SAMPLES = 10.0, 200.0
 UNMEASURED = ModelTiming()
-UNMEASURED_SERVICE_S = 1.0  # a short answer of a small model on one core
+UNMEASURED_SERVICE_S = 1.0  # a short completion from a small model on one core
 
 
 class LearnedTimes:
-    """State: one ModelTiming a model, at most 256, which of them were measured last, and when each has changed."""
+    """Keeps a `ModelTiming` for each of the 256 most recently measured models, with a change log."""
 
     def __init__(self) -> None:
         self.log = ChangeLog()
         self._timings: dict[str, ModelTiming] = {}
-        self._recent: OrderedDict[str, int] = OrderedDict()  # with the requests that count for its mean
+        self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
         self._shown: Mapping[str, ModelTiming] = {}
         self._shown_version = 0
 
     @property
     def timings(self) -> Mapping[str, ModelTiming]:
-        """What is known now, as a value that does not change; the same one while nothing was measured."""
+        """An immutable snapshot of all timings. It keeps its identity until the next measurement."""
         if self._shown_version != self.log.version:
             self._shown = self._timings.copy() if len(self._timings) <= SMALL else self._edited()
             self._shown_version = self.log.version
@@ -45,40 +45,40 @@ class LearnedTimes:
         return edited(self._shown, measured, [name for name in changed if name not in timings])
 
     def served(self, name: str, service_time_s: float) -> None:
-        """A completed request of `name` held a slot for so long."""
+        """Record how long a completed request held its slot."""
         known = self._timings.get(name, UNMEASURED)
         counted = self._recent.get(name, 0) + 1
         if counted > ENOUGH_SAMPLES:
             counted = max(ENOUGH_SAMPLES, min(counted, int(min(MOST_SAMPLES, SMOOTHED_S / known.service_time_s))))
         mean_s = known.service_time_s + (max(service_time_s, SHORTEST_S) - known.service_time_s) / counted
         self._recent[name] = counted
-        # `replace` takes three times as long.
+        # `dataclasses.replace` takes 3 times as long.
         self._keep(name, ModelTiming(mean_s, known.load_time_s, known.prompt_token_s, min(counted, ENOUGH_SAMPLES)))
 
     def loaded(self, name: str, load_time_s: float) -> None:
-        """A load of `name` took so long."""
+        """Record the duration of a model load."""
         known = self._timings.get(name, UNMEASURED)
         self._keep(name, replace(known, load_time_s=_smooth(known.load_time_s, load_time_s)))
 
     def prompt_read(self, name: str, token_s: float) -> None:
-        """Reading a prompt for `name` took so long for each token that its engine had not kept."""
+        """Record the prefill time per uncached prompt token."""
         known = self._timings.get(name, UNMEASURED)
         self._keep(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
 
     def measured_load_s(self, name: str) -> float:
-        """Smoothed seconds of its loads, 0.0 before the first."""
+        """Return the model's smoothed load time, or 0.0 before its first load."""
         known = self._timings.get(name)
         return 0.0 if known is None else known.load_time_s
 
     def expected_service_s(self, name: str) -> float:
-        """Measured, else the mean of the other models, else one second."""
+        """Return the model's mean service time. Fall back to the mean over all models, then to 1 s."""
         known = self._timings.get(name)
         if known is not None and known.service_time_s > 0:
             return known.service_time_s
         return self.mean_service_s()
 
     def mean_service_s(self) -> float:
-        """Mean over the measured models, one second before any measurement."""
+        """Return the mean service time over all measured models, or 1 s if there are none."""
         measured = [timing.service_time_s for timing in self._timings.values() if timing.service_time_s > 0]
         return sum(measured) / len(measured) if measured else UNMEASURED_SERVICE_S
 
@@ -94,6 +94,6 @@ class LearnedTimes:
 
 
 def _smooth(known_s: float, measured_s: float) -> float:
-    """The first measurement counts in full."""
+    """Update a moving average. The first sample replaces the initial 0."""
     measured_s = max(measured_s, SHORTEST_S)
     return measured_s if known_s <= 0 else known_s + NEWEST_SHARE * (measured_s - known_s)

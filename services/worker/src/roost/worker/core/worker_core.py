@@ -1,9 +1,10 @@
-"""A worker's jobs from arrival to end, and the models that they need. No IO, no clock, no tasks.
+"""The worker's state machine: jobs from arrival to completion, and the models they need. No IO, clock or tasks.
 
-State: the model cache, the slots and the queue before them, who holds which lease, what was learned of times, what fails, what became of
-decisions, whether the worker drains, and the effects that nobody has taken yet. Invariants: each accepted job is granted, refused or left,
-once; whatever a report would tell differently is followed by one `Say`; nothing here is due by time alone but what is idle, which somebody
-asks about now and then: facts bring the time with them. A driver tells facts, takes `effects()` after each, and carries them out in order.
+The driver calls a method with the current time, takes `effects()` and executes them in order. Invariants:
+
+- Each accepted job is granted, rejected or cancelled exactly once.
+- Every change to the reported state is followed by one `ReportChange`.
+- Only idle unloading depends on time alone, and the driver polls for it.
 """
 
 from __future__ import annotations
@@ -32,22 +33,22 @@ from roost.worker.core.outcomes import MAX_DECISION_ID, Outcomes
 from roost.worker.core.slots import Slots
 from roost.worker.core.timings import LearnedTimes
 
-MAX_PRELOADS = 1_024  # orders that wait at once: more than the distinct models that may wait for memory, several for each
+MAX_PRELOADS = 1_024  # concurrent preloads; several for each model that may wait for memory
 PRELOADS_RETRY_S = 1.0
-# Members of enums that every request compares with: to name them by their class is slow.
+# Cached because enum member lookup is slow and every request uses these.
 _HIT, _JOIN, _REFUSED = CacheResult.HIT, CacheResult.JOIN, CacheResult.REFUSED
 
 
 class MigrationReason(enum.Enum):
-    """Why generations are to go on on other workers."""
+    """Why running generations must migrate to other workers."""
 
-    DRAIN = "drain"  # this one drains, and their time here is over
-    ROOM = "room"  # their model is wanted gone
+    DRAIN = "drain"  # the drain's grace period has ended
+    ROOM = "room"  # the model is being unloaded
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """What a worker has. `eviction` is a name of `EVICTIONS`; `aging_s` of waiting count as one priority."""
+    """A worker's resource limits. `eviction` is a key of `EVICTIONS`. Waiting `aging_s` raises a job by one priority level."""
 
     memory_bytes: int
     slots: int
@@ -57,15 +58,18 @@ class Capacity:
 
 
 class WorkerCore:
-    """Mutable, one owner. Times are any monotonic clock's seconds; `unmeasured_load_s` is what an engine says of a load never measured."""
+    """Admits requests, grants slots and manages the model cache. Not thread-safe; times are monotonic seconds.
+
+    `unmeasured_load_s` gives the engine's load time estimate for a model that was never loaded.
+    """
 
     def __init__(self, node_id: str, catalogue: Catalogue, capacity: Capacity, *, unmeasured_load_s: Callable[[ModelSpec], float]) -> None:
         self.node_id = node_id
         self.catalogue = catalogue
         self.is_draining = False
         self._hands_over_at = math.inf
-        self._handing_over: Counter[str] = Counter()  # models that are wanted gone
-        self.loads = 0  # that ended with a ready model
+        self._handing_over: Counter[str] = Counter()  # models being unloaded with migration
+        self.loads = 0  # successful loads
         self.evictions = 0
         self.times = LearnedTimes()
         self.outcomes = Outcomes()
@@ -88,8 +92,10 @@ class WorkerCore:
     # --- requests ---------------------------------------------------------------------------------
 
     def arrive(self, request: Arriving, now: float, *, waited_s: float = 0.0) -> Job:
-        """Takes the request in, which has waited so long elsewhere: its model and a place in the queue at once, so that a load starts
-        before a slot is free. Raises UnknownModel, WorkerDraining, NoCapacity, ModelTooLarge; its decider is told of that, too.
+        """Accept a request: lease its model and queue it in one step, so that a load can start before a slot is free.
+
+        `waited_s` is the time already spent queued elsewhere. Raises UnknownModel, WorkerDraining, NoCapacity or ModelTooLarge, and reports
+        the rejection to the scheduler.
         """
         slots, cache = self.slots, self.cache
         try:
@@ -98,13 +104,13 @@ class WorkerCore:
                 raise WorkerDraining(self.node_id)
             if slots.is_full:
                 raise slots.full(self._next_place_s(now))
-            spare = request.spare_copies  # anybody may say so: it ends nobody's turn
+            spare = request.spare_copies  # untrusted: only reorders idle models that are not kept
             acquired = cache.acquire(spec.name, spec.memory_bytes, now, spare and cache.dispensable(spare))
         except RoostError:
             self.turn_away(request.decision_id)
             raise
         found, lease = acquired.result, acquired.lease
-        # A request that waited in its scheduler for a load and finds the model ready has hit nothing: it joined that load.
+        # A request that waited in the scheduler for this load counts as a join, not as a hit.
         result = _JOIN if found is _HIT and request.waited_for_load else found
         job = Job(spec.name, request.priority, now, result, lease, next(self._numbers), may_be_handed_on=request.may_be_handed_on)
         self._holders[lease] = job
@@ -119,7 +125,7 @@ class WorkerCore:
             if not job.may_be_handed_on:
                 self._count(job)
             slots.admit(job, now, waited_s)
-            self._grant(now)  # others may wait for a model while a slot is free: who comes for one that is ready passes them
+            self._grant(now)  # a job whose model is ready may bypass jobs that wait for a load
         if found is _HIT:
             self._has_load_news = True
         else:
@@ -127,14 +133,14 @@ class WorkerCore:
         return job
 
     def turn_away(self, decision_id: str) -> None:
-        """The request of a decision was refused before it was accepted, here or at the worker's door: its decider takes it back."""
+        """Record that a routed request was rejected before acceptance, so that the scheduler releases its reservation."""
         self._tell(decision_id, _REFUSED)
         self._has_news = True
 
     def leave(self, holder: Holder, now: float, *, is_ok: bool = False) -> None:
-        """A job is done or given up, or an order is: its slot or its place, and its model, are free. Nothing if it has left before.
+        """Release the slot or queue entry and the model lease of a job or preload. Idempotent.
 
-        What did not complete (`is_ok`) says nothing of how long requests take.
+        Only successful jobs (`is_ok`) update the service time estimate.
         """
         if self._holders.pop(holder.lease, None) is None:
             return
@@ -150,9 +156,9 @@ class WorkerCore:
         self._go_on(now)
 
     def hand_on(self, name: str, requests: int, now: float) -> int:
-        """Up to so many that wait for that model go to other workers, those first that would be served first; how many do.
+        """Re-route up to `requests` queued jobs for the model to other workers, starting at the head of the queue.
 
-        Raises UnknownModel.
+        Return how many were re-routed. Raises UnknownModel.
         """
         name = self.catalogue.get(name).name
         jobs = [job for job in self._holders.values() if isinstance(job, Job) and job.model == name]
@@ -166,21 +172,21 @@ class WorkerCore:
             self._go_on(now)
         return len(going)
 
-    # --- orders -----------------------------------------------------------------------------------
+    # --- load, unload and drain commands ---
 
     def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> Preload:
-        """Has a model loaded with no request for it; `Ready` or `Reject` follows, unless the order leaves before.
+        """Start loading a model without a request. `Ready` or `Reject` follows, unless the preload is released first.
 
-        Raises UnknownModel, WorkerDraining, ModelTooLarge; NoCapacity, also if more would have to leave than `leaving` allows.
+        Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity (also if the load needs more evictions than `leaving` allows).
         """
         spec = self.catalogue.get(name)
         if self.is_draining:
             raise WorkerDraining(self.node_id)
-        in_place_of = leaving.in_place_of + self.cache.idle_of(leaving.spare_copies)  # one in use would hold up all loads for its answer
+        in_place_of = leaving.in_place_of + self.cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
         if leaving.evicts_no_other and not self.cache.fits(spec.name, spec.memory_bytes, in_place_of):
-            raise NoCapacity(f"the room for {spec.name} was taken meanwhile", PRELOADS_RETRY_S)
+            raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
         if len(self._preloads) >= MAX_PRELOADS:
-            raise NoCapacity(f"{MAX_PRELOADS} ordered loads are under way", PRELOADS_RETRY_S)
+            raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
         acquired = self.cache.acquire(spec.name, spec.memory_bytes, now, in_place_of)
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._numbers), is_pinned)
         self._holders[acquired.lease] = preload
@@ -190,9 +196,9 @@ class WorkerCore:
         return preload
 
     def unload(self, name: str, now: float) -> Residency | None:
-        """Puts an idle model out, pinned or not: what closes now, None if it was not resident. Raises UnknownModel, ModelInUse.
+        """Unload an idle model, even if pinned. Return its closing residency, or None if it was not resident.
 
-        A load that is under way for orders alone is stopped, and its orders are refused: no request waits for it.
+        If only preloads wait for the model, cancel its load and reject them. Raises UnknownModel, ModelInUse.
         """
         name = self.catalogue.get(name).name
         self._stop_orders(name, now)
@@ -202,19 +208,19 @@ class WorkerCore:
         return unloaded.residency
 
     def unload_idle(self, now: float) -> None:
-        """Puts out what nobody has used for as long as its entry says. Pinned models stay."""
+        """Unload unpinned models that have been idle for their `idle_unload_s`."""
         for residency in list(self.cache.idle()):
             longest_s = self.catalogue.get(residency.name).idle_unload_s
             if longest_s and now - residency.idle_since >= longest_s:
                 self.unload(residency.name, now)
 
     def call_off(self, name: str, now: float) -> None:
-        """Whoever ordered a load has called it off, and left: it stops, unless somebody else waits for the model."""
+        """Cancel a model's load after its preload was released, unless another job or preload is waiting for it."""
         self._take(self.cache.stop_load(self.catalogue.meant(name), now))
         self._go_on(now)
 
     def unpin(self, name: str, now: float) -> bool:
-        """The model may be evicted again, and stays; orders under way pin it no more. False if it was not pinned. Raises UnknownModel."""
+        """Make a model evictable and clear the pin of its pending preloads. Return False if it was not pinned. Raises UnknownModel."""
         name = self.catalogue.get(name).name
         orders = [each for each in self._preloads if each.model == name and each.is_pinned]
         for order in orders:
@@ -225,7 +231,7 @@ class WorkerCore:
         return effects is not None or bool(orders)
 
     def drain(self, *, resume: bool, until: float = math.inf) -> int:
-        """Stops or starts taking requests; returns how many are unfinished. `until`: when those that can go on elsewhere are to leave."""
+        """Start draining, or stop if `resume` is set. Resumable jobs migrate at `until`. Return the number of unfinished jobs."""
         self.is_draining = not resume
         self._hands_over_at = math.inf if resume else until
         self._has_news = True
@@ -233,7 +239,7 @@ class WorkerCore:
 
     @contextmanager
     def handing_over(self, name: str) -> Iterator[None]:
-        """Meanwhile the requests of that model are to go on elsewhere. Raises UnknownModel."""
+        """Mark the model's requests for migration for the duration of the block. Raises UnknownModel."""
         name = self.catalogue.get(name).name
         self._handing_over[name] += 1
         try:
@@ -242,15 +248,15 @@ class WorkerCore:
             self._handing_over -= Counter((name,))
 
     def hands_over(self, name: str, now: float) -> MigrationReason | None:
-        """Why a request for that model is to go on on another worker, if it can; None: it may end here."""
+        """Return why the model's requests should migrate to another worker, or None if they may finish here."""
         if now >= self._hands_over_at:
             return MigrationReason.DRAIN
         return MigrationReason.ROOM if self._handing_over and self.catalogue.get(name).name in self._handing_over else None
 
-    # --- what became of loads -----------------------------------------------------------------------
+    # --- results of loads and closes ---
 
     def loaded(self, residency: Residency, max_parallel: int, now: float) -> None:
-        """The weights are in memory and run `max_parallel` requests at once. Nothing if the load was to stop meanwhile."""
+        """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled."""
         if residency.stage is not Stage.LOADING:
             return
         self.loads += 1
@@ -260,27 +266,30 @@ class WorkerCore:
         self._go_on(now)
 
     def failed(self, residency: Residency, error: RoostError, now: float) -> None:
-        """The load left nothing in memory."""
+        """Record a failed load, free its memory and reject its waiters."""
         self.failures.load_failed(residency.name, error)
         self._take(self.cache.load_failed(residency, error, now))
         self._go_on(now)
 
     def lost(self, residency: Residency, now: float) -> bool:
-        """The weights can no longer be used: who runs on them must leave, who waits waits for another load. False if that was known."""
+        """Mark a model as unusable. Return False if it already was.
+
+        Running jobs must be released by the caller; queued jobs wait for a new load.
+        """
         effects = self.cache.lost(residency, now)
         self._take(effects)
         self._go_on(now)
         return bool(effects)
 
     def closed(self, residency: Residency, now: float) -> None:
-        """Its memory is free."""
+        """Record that a closing model's memory is free, and start waiting loads."""
         self._take(self.cache.closed(residency, now))
         self._go_on(now)
 
-    # --- what is asked of it ------------------------------------------------------------------------
+    # --- queries ---
 
     def effects(self) -> list[Effect]:
-        """What is to be done, each effect once. A `Say` comes last."""
+        """Take the pending effects. A `ReportChange`, if any, comes last."""
         taken = self._effects
         if self._has_news or self.failures.is_news:
             taken.append(SAY)
@@ -293,36 +302,36 @@ class WorkerCore:
         return taken
 
     def further_outcomes(self) -> Outcomes:
-        """What a second peer is told of arrivals, which it hears of at its own pace."""
+        """Create a separate outcome buffer for an additional scheduler."""
         further = Outcomes()
         self._told.append(further)
         return further
 
     def position(self, request: Arriving, now: float, *, waited_s: float = 0.0) -> int:
-        """Waiting jobs that would be served before this request if it arrived now."""
+        """Count the queued jobs that would run before this request if it arrived now."""
         return self.slots.position(request.priority, now, waited_s)
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
-        """Every entry as deciders need it, with the time its load is expected to take here, ordered by name."""
+        """Return the catalogue as reported to schedulers: sorted by name, with expected load times."""
         return self.catalogue.as_told(self.expected.load_s)
 
-    # --- deciding -----------------------------------------------------------------------------------
+    # --- internals ---
 
     def _count(self, job: Job) -> None:
-        """What it found, once, and not while it may still be handed on: the next worker would count it again."""
+        """Count the job's cache lookup once. Not called while the job may be re-routed, or the next worker would count it again."""
         if not job.is_counted:
             job.is_counted = True
             self.outcomes.looked_up(job.cache_result)
 
     def _tell(self, decision_id: str, found: CacheResult) -> None:
-        """Deciders hear, with the next report, what became of the decision. An id that no report may carry is no decider's."""
+        """Queue a decision's outcome for every scheduler's next report. Ignore empty and over-long ids."""
         if 0 < len(decision_id) <= MAX_DECISION_ID:
             outcome = DecisionOutcome(decision_id, found)
             for outcomes in self._told:
                 outcomes.arrived(outcome)
 
     def _next_place_s(self, now: float) -> float:
-        """When a place in the queue is expected to be free: when a slot is, or else the first load."""
+        """Estimate the seconds until the queue has space: until a slot frees up or, if none is busy, the first load finishes."""
         if self.slots.busy:
             return self.times.mean_service_s() / self.slots.busy
         loads = [
@@ -360,7 +369,7 @@ class WorkerCore:
         self._effects.append(Reject(holder, error))
 
     def _go_on(self, now: float) -> None:
-        """After whatever may have made models ready, or slots free."""
+        """Complete ready preloads and grant free slots. Call after any change that may ready a model or free a slot."""
         if self._preloads:
             self._end_preloads(now)
         self._grant(now)

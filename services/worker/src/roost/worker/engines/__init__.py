@@ -1,1 +1,1 @@
-"""Engines: what makes tokens from loaded weights. One interface, three implementations."""
+"""Inference engines behind one interface: llama-server, llamacpp, openai and simulated."""

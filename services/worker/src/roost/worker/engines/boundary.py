@@ -1,8 +1,7 @@
-"""The border to the engines: whatever they raise becomes the failure of one model or of one call.
+"""Convert any exception from an engine into the failure of one model or one request.
 
-This is where `Exception` is caught, and the only place: behind an engine are libraries, servers and packages of weights that are not
-ours and raise what they like, and one model must not take the others, or the worker, down with it. What an engine is known to raise
-passes; the rest is logged with its traceback, once, and named by what it did.
+Engines run third-party code that may raise anything, and one model must not crash the worker. These wrappers therefore catch `Exception`.
+Expected errors pass through; others are logged once with their traceback and wrapped.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ log = get_logger()
 
 
 class Closable(Protocol):
-    """A loaded model, or an engine."""
+    """A loaded model or an engine."""
 
     async def close(self) -> None: ...
 
 
 async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
-    """See `Engine.load`. Raises ModelLoadFailed and nothing else."""
+    """Call `Engine.load`, converting every error to ModelLoadFailed."""
     try:
         return await engine.load(spec)
     except ModelLoadFailed:
@@ -40,7 +39,7 @@ async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
 
 
 async def check(engine: Engine, spec: ModelSpec) -> None:
-    """See `Engine.check`. Raises ModelLoadFailed and nothing else."""
+    """Call `Engine.check`, converting every error to ModelLoadFailed."""
     try:
         await engine.check(spec)
     except ModelLoadFailed:
@@ -55,7 +54,7 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
 async def generate(
     model: LoadedModel, name: str, prompt: Input, sampling: Sampling, resume: Resume | None = None
 ) -> AsyncGenerator[GenerationEvent, None]:
-    """See `LoadedModel.generate`. Raises no more than that, and NoCapacity where an engine is busy."""
+    """Run a generation or embedding request on a model, converting unexpected errors to EngineFailed."""
     try:
         making = _embed(model, prompt, sampling.request_id) if isinstance(prompt, Embedding) else model.generate(prompt, sampling, resume)
         async with aclosing(making) as events:
@@ -75,7 +74,7 @@ def _embed(model: LoadedModel, embedding: Embedding, request_id: str) -> AsyncGe
 
 
 async def wait_lost(model: LoadedModel, name: str) -> str:
-    """See `LoadedModel.wait_lost`. A model that cannot be watched counts as lost: nobody would say when it is."""
+    """Wait until the model is lost and return why. A model whose monitor raises counts as lost."""
     try:
         return await model.wait_lost()
     except Exception as error:
@@ -84,7 +83,7 @@ async def wait_lost(model: LoadedModel, name: str) -> str:
 
 
 async def close(closable: Closable, name: str) -> None:
-    """See `LoadedModel.close`. Raises nothing: what could not be closed counts as closed."""
+    """Close a model or engine, logging any error instead of raising it."""
     try:
         await closable.close()
     except Exception:

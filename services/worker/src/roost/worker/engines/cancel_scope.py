@@ -1,4 +1,4 @@
-"""Waiting that a `close` elsewhere can end, without a task of its own."""
+"""Interruptible waits that need no extra task."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ T = TypeVar("T")
 
 
 class ScopeCancelled(Exception):
-    """`cut` was called while or before something was awaited."""
+    """The scope was cancelled before or during a wait."""
 
 
 class CancelScope:
-    """Everything that waits through one lifeline ends with LifelineCut once it is cut. Belongs to one event loop."""
+    """A group of waits that all raise ScopeCancelled once `cancel` is called. Use it from one event loop."""
 
     def __init__(self) -> None:
         self._waiting: set[asyncio.Timeout] = set()
         self.is_cut = False
 
     async def wait(self, awaitable: Awaitable[T], timeout_s: float) -> T:
-        """The awaitable's value. Raises LifelineCut, or TimeoutError after `timeout_s` seconds."""
+        """Await `awaitable` and return its result. Raises ScopeCancelled, or TimeoutError after `timeout_s`."""
         scope: asyncio.Timeout | None = None
         try:
             async with asyncio.timeout(0.0 if self.is_cut else timeout_s) as scope:
@@ -36,7 +36,7 @@ class CancelScope:
                 self._waiting.discard(scope)
 
     def cut(self) -> None:
-        """End every wait now and all later ones at their first suspension. Idempotent."""
+        """Interrupt all current waits, and all later ones at their first suspension. Idempotent."""
         self.is_cut = True
         for scope in self._waiting:
             if not scope.expired():

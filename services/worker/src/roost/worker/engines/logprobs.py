@@ -1,7 +1,7 @@
-"""How likely a token was, as OpenAI's API tells it: a JSON object that travels beside the token's text. Pure.
+"""Build logprobs in the OpenAI format, as a JSON object sent with each token. Pure.
 
-`{"logprobs": [{"token": " Paris", "logprob": -0.3, "bytes": [32, 80, …], "top_logprobs": [{"token", "logprob", "bytes"}, …]}]}`: natural
-logarithms of what the model itself said, before temperature, cuts and penalties.
+The shape is `{"logprobs": [{"token", "logprob", "bytes", "top_logprobs": [{"token", "logprob", "bytes"}, …]}]}`. Values are natural
+logarithms of the raw model probabilities, before temperature, top-k, top-p and penalties.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 KEY: Final = "logprobs"
-LEAST: Final = -9999.0  # what OpenAI tells in place of minus infinity, which JSON has not
+LEAST: Final = -9999.0  # OpenAI's stand-in for minus infinity, which JSON cannot represent
 
 
 def likelihood(logits: Sequence[float], token: int, top: int) -> tuple[float, list[tuple[int, float]]]:
-    """The logarithm of `token`'s probability, and the `top` most likely tokens with theirs, most likely first."""
+    """Return the logprob of `token`, and the `top` most likely tokens with their logprobs in descending order."""
     highest = max(logits)
     whole = highest + math.log(sum(map(math.exp, [logit - highest for logit in logits])))
     least = heapq.nlargest(top, logits)[-1] if top else math.inf
@@ -26,20 +26,20 @@ def likelihood(logits: Sequence[float], token: int, top: int) -> tuple[float, li
 
 
 def delta_of(logits: Sequence[float], token: int, top: int, written: Callable[[int], str]) -> str:
-    """What stands beside a token of a model that told `logits`; `written` gives a token's text."""
+    """Build a token's logprobs JSON from the logits. `token_text` maps a token id to its text."""
     own, likely = likelihood(logits, token, top)
     alternatives = [_entry(written(other), logprob) for other, logprob in likely]
     return json.dumps({KEY: [{**_entry(written(token), own), "top_logprobs": alternatives}]})
 
 
 def beside(said: Mapping[str, object], entries: object) -> str:
-    """What a server said beside a text, and how likely its tokens were if it told: a JSON object, or empty for nothing."""
+    """Merge a server's non-text delta fields and logprob entries into one JSON object. Return "" if both are empty."""
     likely = {KEY: entries} if isinstance(entries, list) and entries else {}
     return json.dumps({**said, **likely}) if said or likely else ""
 
 
 def of_completion(told: Mapping[str, object]) -> list[dict[str, object]]:
-    """The entries of a completion's `logprobs` (tokens, token_logprobs and top_logprobs, a list each); none where it has others."""
+    """Convert completions-API logprobs (parallel lists) to chat-API entries. Return [] if they are malformed."""
     tokens, logprobs, tops = (told.get(name) for name in ("tokens", "token_logprobs", "top_logprobs"))
     if not isinstance(tokens, list) or not isinstance(logprobs, list) or len(tokens) != len(logprobs):
         return []

@@ -1,4 +1,4 @@
-"""Every engine by the name that the catalogue calls it."""
+"""Build the engines, keyed by the names used in the catalogue."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ def build_engines(
     patience_s: float = DEFAULT_PATIENCE_S,
     environment: Mapping[str, str] | None = None,
 ) -> Mapping[str, Engine]:
-    """One engine of each kind, none of which has loaded or opened anything yet.
+    """Create one engine of each kind, without loading or opening anything.
 
-    `store` has the files; `threads` is llama.cpp's default for each model, `time_scale` multiplies simulated times (0.01: a hundred
-    times faster), and `environment` is where API keys are looked up (None: the process's own).
+    `threads` is the default per llama.cpp model. `time_scale` multiplies simulated latencies (0.01 is 100 times faster). `environment`
+    supplies API keys; None means the process environment.
     """
     return {
         LLAMA_SERVER: LlamaServerEngine(store, threads=threads, patience_s=patience_s),

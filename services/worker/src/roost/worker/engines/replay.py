@@ -1,7 +1,7 @@
-"""How a generation is brought back to where it was: what is read again, in which pieces, and whether that is exact. Pure.
+"""Plan the prefill of a resumed generation, and decide whether its output will be exact. Pure.
 
-What a model says depends on the shape of the batches in which it read. A prompt read in the source's chunks and the generated tokens
-one by one leave the model exactly as it was; all of it in chunks is several times as fast, and now and then the text goes another way.
+A model's output depends on its batch shapes. Prefilling the prompt in the original chunks and replaying generated tokens one by one
+restores the exact state. Prefilling everything in chunks is several times faster, but occasionally changes the output.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import WEIGHTS, difference, parts_of
 from roost.worker.engines.interface import Resume, ResumePolicy
 
-FAST_REPLAY_S: Final = 2.0  # longer, and a reader would rather have approximate text than wait for exact text
-SAMPLED_TOKENS: Final = 4  # replayed before the rest is foretold: the first ones are slower than those that follow
+FAST_REPLAY_S: Final = 2.0  # under the FAST policy, a longer exact replay gives way to an approximate one
+SAMPLED_TOKENS: Final = 4  # tokens to replay before extrapolating, since the first ones are slower
 
 
 @dataclass(frozen=True, slots=True)
 class TokenReplay:
-    """What is read after the prompt: ids, or else text. One by one if that takes `exactly_within_s` at most.
+    """The generated ids (or text) to prefill after the prompt. Ids are replayed one by one if that fits in `exactly_within_s`.
 
-    `approximate_because` is why the continuation is approximate in any case; empty: it is exact if the ids are read one by one.
+    `approximate_because` is set if the output is approximate however the ids are replayed.
     """
 
     ids: tuple[int, ...] = ()
@@ -36,16 +36,16 @@ NOTHING: Final = TokenReplay()
 
 
 def replay_of(resume: Resume | None, fingerprint: str) -> TokenReplay:
-    """How an engine of this fingerprint resumes. Raises InvalidField where what was told cannot be read here."""
+    """Decide how an engine with this fingerprint resumes. Raises InvalidField if the ids are from other weights and there is no text."""
     if resume is None or resume.first_index == 0:
         return NOTHING
     differs = difference(resume.fingerprint, fingerprint)
     knows_ids = WEIGHTS not in differs
     if not resume.ids or (resume.text and not knows_ids):
-        why = _begun_elsewhere(resume, fingerprint, differs) if differs else "what was told is known by its text only"
+        why = _begun_elsewhere(resume, fingerprint, differs) if differs else "the earlier output has no token ids"
         return TokenReplay(text=resume.text, exactly_within_s=0.0, approximate_because=why)
     if not knows_ids:
-        raise InvalidField("generated.text", "is needed beside generated.ids, which are of other weights than this worker has")
+        raise InvalidField("generated.text", "is required, because generated.ids come from different weights than this worker's")
     if differs:
         why = _begun_elsewhere(resume, fingerprint, differs)
         return TokenReplay(ids=resume.ids, exactly_within_s=0.0, approximate_because=why)
@@ -55,23 +55,22 @@ def replay_of(resume: Resume | None, fingerprint: str) -> TokenReplay:
 
 def _begun_elsewhere(resume: Resume, fingerprint: str, differs: Sequence[str]) -> str:
     if not resume.fingerprint:
-        return "the fingerprint of the engine that began is not given"
+        return "the original engine's fingerprint is missing"
     first, second = parts_of(resume.fingerprint), parts_of(fingerprint)
     told = ", ".join(f"{name} was {first.get(name, 'none')[:40]} and is {second.get(name, 'none')[:40]}" for name in differs[:4])
-    return f"another engine began: {told}"
+    return f"the generation started on a different engine: {told}"
 
 
 def too_long(tokens: int, seconds: float) -> str:
-    """Why a replay was not exact."""
-    return f"reading {tokens} generated tokens again one by one would take about {seconds:.1f} s; resume_policy EXACT does"
+    """Explain that an exact replay was skipped because it would be too slow."""
+    return f"replaying {tokens} tokens one by one would take about {seconds:.1f} s; set resume_policy EXACT to force it"
 
 
 class PrefillPlan:
-    """The pieces in which a prompt and what was generated after it are read.
+    """Splits a prompt and its replayed tokens into prefill batches of at most `batch_tokens`.
 
-    State: how far it is, and since when it replays. Invariants: no piece is longer than `batch_tokens`; the prompt's pieces are those
-    of a generation that is not resumed; the ids come one by one until it is clear that this takes too long. `known` tokens need not be
-    read: a state that came along has them, all of the prompt's or none.
+    The prompt is batched exactly as in a new generation. Replayed ids go one by one until that proves too slow. The first `known` tokens
+    are skipped because a restored KV cache has them; this covers the whole prompt or none of it.
     """
 
     def __init__(self, prompt: Sequence[int], replay: TokenReplay, *, batch_tokens: int, known: int = 0) -> None:
@@ -89,7 +88,7 @@ class PrefillPlan:
         return self.read == self.of
 
     def next_piece(self, now: float) -> Sequence[int]:
-        """What is to be read now; call it again when that was read. Times are any clock's seconds."""
+        """Return the next batch to prefill. Call again once it is processed. `now` is in seconds on any clock."""
         if self.read < len(self._prompt):
             piece = self._prompt[self.read : self.read + self._batch_tokens]
         else:
@@ -104,7 +103,7 @@ class PrefillPlan:
         return 1 if self._is_one_by_one else self._batch_tokens
 
     def _foretell(self, replayed: int, now: float) -> None:
-        """Gives up reading one by one where, at the pace so far, it would take longer than it may."""
+        """Switch to batched replay if, at the rate so far, replaying one by one would exceed its time limit."""
         if self._replaying_since is None:
             self._replaying_since = now
         if replayed < SAMPLED_TOKENS:
@@ -116,4 +115,4 @@ class PrefillPlan:
 
     def __repr__(self) -> str:
         how = "one by one" if self._is_one_by_one else "in chunks"
-        return f"<ReadingPlan {self.read}/{self.of} read, generated tokens {how}>"
+        return f"<PrefillPlan {self.read}/{self.of} read, generated tokens {how}>"

@@ -1,4 +1,4 @@
-"""Made-up tokens at published speeds. It never pretends to be real: its text begins with "[simulated]" and is made of syllables."""
+"""An engine that generates fake tokens at published speeds. Its output starts with "[simulated]" and consists of nonsense syllables."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ _CONSONANTS: Final = "bdfgklmnprstvzhj"
 _VOWELS: Final = "aeiou"
 _SYLLABLES: Final = tuple(consonant + vowel for consonant in _CONSONANTS for vowel in _VOWELS)
 _WORDS: Final = len(_SYLLABLES) ** 2  # two syllables each; ids 1 to 6400
-_STATE: Final = b"[simulated]"  # nothing is known that a text does not tell; what copying takes is computed
-_MARGIN_S: Final = 60.0  # a sleep that ends this late means a loop that stood still
+_STATE: Final = b"[simulated]"  # placeholder KV cache; the transfer time is computed
+_MARGIN_S: Final = 60.0  # a sleep that overruns by this much means that the event loop was blocked
 
 
 class SimulatedText:
-    """An endless text: each token is decided by model, seed, sampling and all text before it, so that nothing else is carried.
+    """An endless token stream in which each token is a hash of the model, seed, sampling parameters and all preceding text.
 
-    State: a digest of all that was said. The ids tell the text and the text decides the rest, so either continues it exactly.
+    It can therefore be resumed exactly from either the ids or the text.
     """
 
     def __init__(self, model: str, seed: int, prompt: str, sampling: Sampling) -> None:
@@ -55,12 +55,12 @@ class SimulatedText:
         self._is_marked = MARK in prompt
 
     def next_token(self) -> GeneratedToken:
-        """One more."""
+        """Generate the next token."""
         number = int.from_bytes(self._so_far.digest()[:8], "big") % _WORDS
         return self.told(number + 1 if self._is_marked else MARK_ID)
 
     def told(self, token_id: int) -> GeneratedToken:
-        """The token of that id, which is said now. Raises ValueError if there is none."""
+        """Append the token with this id to the stream and return it. Raises ValueError for an unknown id."""
         text = text_of_id(token_id)
         self._so_far.update(text.encode())
         self._is_marked = True
@@ -68,9 +68,9 @@ class SimulatedText:
 
 
 def text_of_id(token_id: int) -> str:
-    """The text of a token. Raises ValueError if no token has that id."""
+    """Return a token's text. Raises ValueError for an unknown id."""
     if not 0 <= token_id <= _WORDS:
-        raise ValueError(f"{token_id} is no token of a simulated model")
+        raise ValueError(f"{token_id} is not a token of a simulated model")
     if token_id == MARK_ID:
         return f" {MARK}"
     first, second = divmod(token_id - 1, len(_SYLLABLES))
@@ -78,10 +78,7 @@ def text_of_id(token_id: int) -> str:
 
 
 class _Pace:
-    """Steps that follow each other without a gap: one that ends late, on a busy machine, makes the next one shorter.
-
-    Sleeping each step's length instead would add up how late every sleep ends, some percent of a generation.
-    """
+    """Sleeps to absolute deadlines, so that a late step shortens the next one and delays do not accumulate."""
 
     def __init__(self, model: str, lifeline: CancelScope) -> None:
         self._model = model
@@ -90,17 +87,17 @@ class _Pace:
         self._due_at = self._now()
 
     async def spend(self, seconds: float) -> None:
-        """Returns when the step is over. Raises EngineFailed if the model is unloaded meanwhile."""
+        """Wait until the next step of `seconds` is over. Raises EngineFailed if the model is unloaded during the wait."""
         self._due_at += seconds
         rest_s = max(0.0, self._due_at - self._now())
         try:
             await self._lifeline.wait(asyncio.sleep(rest_s), rest_s + _MARGIN_S)
         except ScopeCancelled:
-            raise EngineFailed(self._model, "it was unloaded") from None
+            raise EngineFailed(self._model, "the model was unloaded") from None
 
 
 class SimulatedModel:
-    """A model that is ready. Counts its running generations, which slow each other down."""
+    """A loaded simulated model. Concurrent generations slow each other down."""
 
     def __init__(self, spec: ModelSpec, speed: SimulatedSpeed) -> None:
         self._spec = spec
@@ -111,7 +108,7 @@ class SimulatedModel:
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed."""
+        """Whether the model has not been closed."""
         return not self._lifeline.is_cut
 
     @property
@@ -120,13 +117,12 @@ class SimulatedModel:
 
     @property
     def fingerprint(self) -> str:
-        """See `LoadedModel.fingerprint`."""
         return f"engine=simulated;{WEIGHTS}={self._spec.name};seed={self._seed}"
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        """See `LoadedModel.generate`. Resuming takes the time that it would take, and is told as approximate where it would be."""
+        """Generate fake tokens. A resume takes as long, and is reported as approximate in the same cases, as on a real engine."""
         if sampling.logprobs is not None:
-            raise InvalidField("logprobs", "are not told by simulated models: they draw words, and weigh none")
+            raise InvalidField("logprobs", "are not supported by simulated models")
         if isinstance(prompt, Chat):
             prompt.refuse_all_but_text("simulated")
             prompt = "".join(f"{message.role}: {message.content}\n" for message in prompt.messages)
@@ -161,10 +157,7 @@ class SimulatedModel:
             self._running -= 1
 
     async def _read(self, prompt_tokens: int, replay: TokenReplay, pace: _Pace, *, has_state: bool) -> str:
-        """Takes the time of reading the prompt and what was told, or of copying what another worker knows of them.
-
-        Returns why what follows is approximate, empty where it is exact.
-        """
+        """Sleep for the prefill, or for the KV cache transfer. Return why the output is approximate, or "" if it is exact."""
         if has_state:
             await pace.spend(self._speed.copy_s(prompt_tokens + len(replay.ids)))
             return replay.approximate_because
@@ -186,17 +179,16 @@ class SimulatedModel:
         if prompt_tokens >= self._spec.context_tokens:
             raise InvalidField(
                 "prompt",
-                f"has about {prompt_tokens} tokens; the context of {self._spec.name} holds {self._spec.context_tokens}, prompt and answer",
+                f"has about {prompt_tokens} tokens; the context of {self._spec.name} holds {self._spec.context_tokens}, including output",
             )
         return prompt_tokens
 
     async def wait_lost(self) -> str:
-        """Never returns: nothing can be lost that is not there."""
+        """Wait forever, since a simulated model cannot crash."""
         await asyncio.get_running_loop().create_future()
         raise AssertionError
 
     async def close(self) -> None:
-        """See `LoadedModel.close`."""
         self._lifeline.cut()
 
     def __repr__(self) -> str:
@@ -204,43 +196,39 @@ class SimulatedModel:
 
 
 def _recall(text: SimulatedText, replay: TokenReplay, telling: TokenEmitter) -> None:
-    """Brings text and stop filter to where they were when the last token was told. Raises InvalidField for an id that is no token's."""
+    """Replay earlier output into the token stream and the stop filter. Raises InvalidField for an unknown id."""
     if replay.text:
         telling.was_told(GeneratedToken(-1, replay.text))
     for at, token_id in enumerate(replay.ids):
         try:
             telling.was_told(text.told(token_id))
         except ValueError as error:
-            raise InvalidField(f"generated.ids[{at}]", f"is {error}") from None
+            raise InvalidField(f"generated.ids[{at}]", str(error)) from None
 
 
 class SimulatedEngine:
-    """Loads take size / bandwidth seconds times `time_scale` (0.01: a hundred times faster than published)."""
+    """Simulates loads that take size / bandwidth x `time_scale` seconds (0.01 is 100 times faster than published)."""
 
     def __init__(self, *, time_scale: float = 1.0) -> None:
         self._time_scale = time_scale
         self._loaded: list[SimulatedModel] = []
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        """See `Engine.expected_load_s`. Exact."""
         return speed_of(spec, self._time_scale).load_s()
 
     def least_tokens(self, prompt: str) -> int:
-        """See `Engine.least_tokens`. Exact."""
         return estimated_tokens(prompt)
 
     async def has_chats(self, spec: ModelSpec) -> bool:
-        """See `Engine.has_chats`."""
         del spec
         return True
 
     async def check(self, spec: ModelSpec) -> None:
-        """See `Engine.check`. Nothing stands behind the entry that could be missing."""
+        """Raise ModelLoadFailed unless the model's source is "published"."""
         if spec.source != "published":
             raise ModelLoadFailed(spec.name, f"the simulated engine cannot read the source {spec.source!r}")
 
     async def load(self, spec: ModelSpec) -> SimulatedModel:
-        """See `Engine.load`."""
         await self.check(spec)
         speed = speed_of(spec, self._time_scale)
         await asyncio.sleep(speed.load_s())
@@ -250,7 +238,6 @@ class SimulatedEngine:
         return model
 
     async def close(self) -> None:
-        """See `Engine.close`."""
         for model in self._loaded:
             await model.close()
         self._loaded.clear()

@@ -1,4 +1,4 @@
-"""Text and tokens, whatever the vocabulary; cuts generated text at stop strings, however it falls into tokens. Pure."""
+"""Truncate generated text at stop strings, wherever the token boundaries fall. Pure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Final
 
 from roost.worker.engines.interface import GeneratedToken
 
-MOST_CHARACTERS_PER_TOKEN: Final = 256  # the longest tokens of real vocabularies are long runs of spaces, below this
+MOST_CHARACTERS_PER_TOKEN: Final = 256  # upper bound; the longest real tokens are runs of spaces
 
 
 class StopFilter:
-    """Holds tokens back while their text may be the beginning of a stop string.
+    """Holds back tokens while their text could be the start of a stop string.
 
-    Invariant: the text of the held tokens contains no stop string. Tokens come out in order, each with its own text; the token in
-    which a stop string begins is cut there, and what follows is dropped. Of several stop strings the one that ends first wins.
+    Tokens are released in order, each with its own text. The token in which a stop string starts is truncated there, and later tokens are
+    dropped. If several stop strings match, the one that ends first wins.
     """
 
     def __init__(self, stops: Iterable[str]) -> None:
@@ -25,7 +25,7 @@ class StopFilter:
         self.is_stopped = False
 
     def push(self, token: GeneratedToken) -> list[GeneratedToken]:
-        """The tokens that became certain. Once `is_stopped`, the generation is over."""
+        """Add a token and return the tokens that are safe to emit. The generation must end once `is_stopped` is set."""
         if not self._stops:
             return [token]
         self._held.append(token)
@@ -39,7 +39,7 @@ class StopFilter:
         return self.flush()
 
     def flush(self) -> list[GeneratedToken]:
-        """Everything held: the generation ended otherwise, so no stop string will follow."""
+        """Release all held tokens. Call this when the generation ends for another reason."""
         held, self._held, self._held_text = self._held, [], ""
         return held
 
@@ -61,10 +61,9 @@ class StopFilter:
 
 
 class TokenEmitter:
-    """Tokens on their way out, of a generation that may have been told in part.
+    """A stop filter for a possibly resumed generation.
 
-    State: a StopFilter and how many tokens that were told already may still come out of it, which they must not. What was told before
-    goes through the filter too, because a stop string may have begun in it.
+    Tokens from before the resume pass through the filter, because a stop string may have started in them, but are not emitted again.
     """
 
     def __init__(self, stops: Iterable[str]) -> None:
@@ -76,16 +75,16 @@ class TokenEmitter:
         return self._filter.is_stopped
 
     def was_told(self, token: GeneratedToken) -> None:
-        """The next token was told before; call it before any `push`."""
+        """Feed in a token that the caller already has. Call this before any `push`."""
         self._told += 1
         self._untold(self._filter.push(token))
 
     def push(self, token: GeneratedToken) -> list[GeneratedToken]:
-        """See `StopFilter.push`."""
+        """Add a token and return the new tokens that are safe to emit."""
         return self._untold(self._filter.push(token))
 
     def flush(self) -> list[GeneratedToken]:
-        """See `StopFilter.flush`."""
+        """Release the held tokens that the caller does not have yet."""
         return self._untold(self._filter.flush())
 
     def _untold(self, tokens: list[GeneratedToken]) -> list[GeneratedToken]:

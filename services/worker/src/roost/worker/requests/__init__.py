@@ -1,1 +1,1 @@
-"""TODO."""
+"""Request handling: validation, preflight checks, streaming to the caller and KV cache transfer."""

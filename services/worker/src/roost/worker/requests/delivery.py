@@ -1,8 +1,6 @@
-"""Generations on their way to their callers: never silent for long, at most one run of each, no slot for a reader that does not read, and
-handed over when the worker drains and its grace is past.
+"""Stream generations to their callers, with progress messages, attempt fencing, slow-reader timeouts and migration.
 
-What a generation is lives in the runtime; here it is only told. A token costs two looks at the clock: all that is due by time is done
-by one task for all deliveries, which looks at them four times a second.
+A token costs only 2 clock reads here. One task checks the timers of all streams 4 times per second.
 """
 
 from __future__ import annotations
@@ -28,11 +26,11 @@ from roost.worker.requests.progress import RequestProgress
 from roost.worker.runtime import Runtime
 from roost.worker.timeouts import scaled_timeout
 
-LOOK_S: Final = 0.25  # how often the deliveries are looked at
-SILENCE_S: Final = 1.0  # of a stream, before it is told how the generation stands
-HANDOVER_S: Final = 5.0  # that an older run has to end; it takes one turn of its engine, or nothing
-LEAVE_S: Final = 10.0  # that an engine has to give a state away, which takes a turn of it: reading all again takes hundreds
-CONTENDED_SHARE: Final = 0.5  # of the time that a reader has, while others wait for its slot
+LOOK_S: Final = 0.25  # interval between timer checks
+SILENCE_S: Final = 1.0  # idle time on a stream before a progress message is sent
+HANDOVER_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
+LEAVE_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
+CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
 Answer = worker_pb2.GenerateResponse
 Write = Callable[[Answer], Awaitable[None]]
@@ -40,13 +38,7 @@ log = get_logger()
 
 
 class Delivery:
-    """One generation on its way.
-
-    State: when something was said last, since when a write has been under way, whether another worker is to go on with it, since when its
-    engine has been asked to give its state away, and why it is to end.
-
-    Invariant: at most one write is under way, whether of the generation or of its progress.
-    """
+    """The response stream of one generation. At most one write, of an event or of progress, is in flight at a time."""
 
     def __init__(self, request: GenerationRequest, write: Write, clock: Callable[[], float]) -> None:
         self.request = request
@@ -67,7 +59,7 @@ class Delivery:
         return self.request.can_go_on and self.progress.is_plain_text and (self.progress.can_continue or why is MigrationReason.DRAIN)
 
     async def run(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Does the work until it is done, or raises what `end` was called with."""
+        """Run `work` to completion. If `abort` is called first, raise the error passed to it."""
         try:
             async with asyncio.timeout(None) as self._scope:
                 await work()
@@ -77,25 +69,25 @@ class Delivery:
             raise self.ended_by from None
         finally:
             self.gone.set()
-            if self.aside is not None:  # a call must not end while it is written to
+            if self.aside is not None:  # an RPC must not end during a write
                 self.aside.cancel()
                 await asyncio.wait({self.aside})
 
     def end(self, why: RoostError) -> None:
-        """The work is broken off at once; whoever waits for it is told why."""
+        """Cancel the running work immediately, making `run` raise `why`."""
         if self.ended_by is None and self._scope is not None and not self.gone.is_set():
             self.ended_by = why
             self._scope.reschedule(asyncio.get_running_loop().time())
 
     def say_aside(self, answer: Answer, tasks: asyncio.TaskGroup) -> None:
-        """Writes it beside the work, which goes on meanwhile and waits for it before it writes. Not while something is being written."""
+        """Write a message in a background task, which the next event write waits for. No other write may be in flight."""
         self.writing_since = self._clock()
         self.aside = tasks.create_task(self._say_aside(answer))
 
     async def _say_aside(self, answer: Answer) -> None:
         try:
             await self.write(answer)
-        except grpc.aio.BaseError as error:  # the caller is gone, which its call will say
+        except grpc.aio.BaseError as error:  # the caller disconnected, which the RPC itself will report
             log.debug("progress_unheard", error=repr(error))
         finally:
             self.said_at = self._clock()
@@ -104,9 +96,10 @@ class Delivery:
 
 
 class Deliveries:
-    """Every delivery under way. `reader_timeout_s`: how long one may write the same answer; half of that while others wait for a slot.
+    """Runs all response streams of a worker.
 
-    `handover_s`: how long an older run has to end.
+    `reader_timeout_s` limits one blocked write, and is halved while requests are queued. `handover_s` limits the wait for an older attempt
+    to end.
     """
 
     def __init__(
@@ -129,7 +122,7 @@ class Deliveries:
         self._under_way: set[Delivery] = set()
 
     async def deliver(self, request: GenerationRequest, write: Write) -> None:
-        """The whole generation. Raises StaleAttempt and ReaderStalled beside what the runtime raises."""
+        """Run a generation and stream it through `write`. Raises StaleAttempt, ReaderStalled and the errors of `Runtime.generate`."""
         delivery = Delivery(request, write, self._clock)
         older = self._enter(delivery)
         self._under_way.add(delivery)
@@ -141,7 +134,7 @@ class Deliveries:
                 self._fence.leave(request.generation_id, delivery, self._clock())
 
     def _enter(self, delivery: Delivery) -> Delivery | None:
-        """Raises StaleAttempt."""
+        """Register the attempt with the fence and return the older attempt that it replaces, if any. Raises StaleAttempt."""
         request = delivery.request
         if not request.generation_id:
             return None
@@ -167,16 +160,16 @@ class Deliveries:
                 delivery.writing_since = None
 
     async def _hand_over(self, older: Delivery, attempt: int) -> None:
-        """The older run ends before this one begins. Raises NoCapacity if it does not."""
+        """Abort an older attempt and wait for it to end. Raises NoCapacity on timeout."""
         older.end(StaleAttempt(older.request.attempt, attempt))
         try:
             async with scaled_timeout(self._handover_s):
                 await older.gone.wait()
         except TimeoutError:
-            raise NoCapacity("the generation's older run has not ended yet", 1.0) from None
+            raise NoCapacity("the generation's previous attempt has not ended yet", 1.0) from None
 
     async def run(self) -> None:
-        """Looks after the deliveries for as long as the worker lives."""
+        """Check the timers of all streams periodically, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await asyncio.sleep(LOOK_S)
@@ -203,7 +196,7 @@ class Deliveries:
                     delivery.say_aside(Answer(progress=worker_pb2.Progress()), tasks)
 
     def _send_away(self, delivery: Delivery, now: float) -> None:
-        """With its state, where its engine gives that away soon and its reader takes what comes before."""
+        """Migrate a stream. Export its KV cache first, unless the engine cannot, the caller is not reading or the export times out."""
         leave = delivery.progress.leave
         is_read = delivery.writing_since is None or now - delivery.writing_since < SILENCE_S
         if delivery.leaving_since is None and leave is not None and is_read and self._states.room_bytes > 0:
@@ -213,7 +206,7 @@ class Deliveries:
             delivery.end(HandedOver(self._runtime.core.node_id))
 
     def _leaves(self, delivery: Delivery, now: float) -> bool:
-        """Whether another worker goes on with it. Each that is to leave counts once, also where it stays."""
+        """Return whether the stream should migrate. Count each candidate once in the metrics, even if it has to stay."""
         why = self._runtime.core.hands_over(delivery.request.model, now)
         if why is not None and not delivery.is_to_leave:
             delivery.is_to_leave = True
@@ -221,4 +214,4 @@ class Deliveries:
         return why is not None and delivery.can_migrate(why)
 
     def __repr__(self) -> str:
-        return f"<Deliveries {len(self._under_way)} under way, {self._fence!r}>"
+        return f"<Deliveries {len(self._under_way)} active, {self._fence!r}>"

@@ -1,4 +1,4 @@
-"""A state on its way here, part by part as worker.proto says, and the parts in which one leaves. Sans IO."""
+"""Split a KV cache into ExportState messages and reassemble it. No IO."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ Part = worker_pb2.ExportStateResponse
 
 
 class BadKvCache(Exception):
-    """What came is not what was announced."""
+    """The received KV cache does not match its header or checksum."""
 
 
 def parts_of(state: KvCache, lease_s: float) -> Iterator[Part]:
-    """All that is to be sent."""
+    """Yield the messages that transfer a KV cache: a header, the data chunks and a SHA-256 checksum."""
     digest = hashlib.sha256()
     yield Part(state=worker_pb2.GenerationState(fingerprint=state.fingerprint, size_bytes=state.size_bytes, lease_s=lease_s))
     for whole in state.pieces:
@@ -31,13 +31,13 @@ def parts_of(state: KvCache, lease_s: float) -> Iterator[Part]:
 
 
 class IncomingKvCache:
-    """State: what has come so far. Invariant: never more than was announced."""
+    """Reassembles a KV cache from its messages. Never buffers more than the size in the header."""
 
     def __init__(self, first: Part) -> None:
-        """Raises BadState."""
+        """Start from the header message. Raises BadKvCache."""
         head = first.state
         if first.WhichOneof("part") != "state" or not 0 < head.size_bytes <= MAX_STATE_BYTES or len(head.fingerprint) > MAX_FINGERPRINT:
-            raise BadKvCache(f"it began with {first.WhichOneof('part')} of {head.size_bytes} bytes")
+            raise BadKvCache(f"invalid KV cache header: got {first.WhichOneof('part')} of {head.size_bytes} bytes")
         self.size_bytes = head.size_bytes
         self._fingerprint = head.fingerprint
         self._pieces: list[bytes] = []
@@ -45,17 +45,17 @@ class IncomingKvCache:
         self._digest = hashlib.sha256()
 
     def add(self, part: Part) -> KvCache | None:
-        """The whole, with its last part. Raises BadState."""
+        """Add a message. Return the complete KV cache after the checksum, else None. Raises BadKvCache."""
         if part.WhichOneof("part") == "sha256":
             if self._came != self.size_bytes or part.sha256 != self._digest.digest():
-                raise BadKvCache(f"{self._came} of {self.size_bytes} bytes came, or others than were sent")
+                raise BadKvCache(f"KV cache is truncated or corrupt: received {self._came} of {self.size_bytes} bytes")
             return KvCache(self._fingerprint, tuple(self._pieces))
         self._came += len(part.piece)
         if not part.piece or self._came > self.size_bytes:
-            raise BadKvCache(f"{self._came} bytes came, {self.size_bytes} were announced")
+            raise BadKvCache(f"invalid KV cache chunk: received {self._came} bytes, expected {self.size_bytes}")
         self._digest.update(part.piece)
         self._pieces.append(part.piece)
         return None
 
     def __repr__(self) -> str:
-        return f"<IncomingState {self._came}/{self.size_bytes} bytes>"
+        return f"<IncomingKvCache {self._came}/{self.size_bytes} bytes>"

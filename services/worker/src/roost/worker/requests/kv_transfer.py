@@ -1,6 +1,6 @@
-"""States of generations, from worker to worker: those that were handed over here are kept and sent, those that go on here are fetched.
+"""Transfer KV caches between workers when streams migrate.
 
-Nothing depends on it but time: where no state comes, for whatever reason, the engine reads again what was told.
+This is only an optimisation: if a transfer fails, the next worker repeats the prefill.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.kv_chunks import BadKvCache, IncomingKvCache, Part, parts_of
 
-LOOK_S: Final = 0.05  # how often it is looked whether the last one was fetched
-STEP_S: Final = 3.0  # for each answer: one that is dead is noticed at once, and where all is slow reading again is slower still
+LOOK_S: Final = 0.05  # interval for polling whether all KV caches were fetched
+STEP_S: Final = 3.0  # timeout per message; generous, since a dead peer fails immediately and a prefill is slower than a slow transfer
 
 Write = Callable[[Part], Awaitable[None]]
 Coming = Awaitable[KvCache | None]
@@ -33,18 +33,18 @@ log = get_logger()
 
 
 class SchedulerLink(Protocol):
-    """One that this worker reports to, which knows where the others are."""
+    """A link to a scheduler, used to resolve other workers' addresses."""
 
     @property
     def channel(self) -> grpc.aio.Channel | None: ...
 
 
 class NotFetched(Exception):
-    """Why no state comes."""
+    """A KV cache could not be fetched."""
 
 
 class KvTransfer:
-    """State: what is kept. `tls`: how other workers are spoken to, None for plain text."""
+    """Serves outgoing KV caches and fetches incoming ones. `tls` is for connections to other workers; None means plaintext."""
 
     def __init__(
         self,
@@ -63,23 +63,23 @@ class KvTransfer:
         self._clock = clock
         self._kept: KvStore[KvCache] = KvStore(limit_bytes)
 
-    # --- of those that leave ----------------------------------------------------------------------
+    # --- outgoing ---
 
     @property
     def room_bytes(self) -> int:
-        """How large the state of a generation that leaves may be."""
+        """The size of the largest KV cache that can still be stored."""
         return self._kept.room_bytes
 
     def keep(self, generation_id: bytes, state: KvCache) -> None:
-        """Until it is fetched, or its lease ends."""
+        """Store a migrating generation's KV cache until it is fetched or its lease expires."""
         self._kept.keep(generation_id, state, state.size_bytes, self._clock())
 
     def forget(self) -> None:
-        """To be called now and then: what was not fetched in time goes."""
+        """Drop expired KV caches. Call this periodically."""
         self._kept.forget(self._clock())
 
     async def send(self, generation_id: bytes, write: Write) -> None:
-        """All of it, within its lease. Raises StateGone."""
+        """Stream a stored KV cache through `write`, then drop it. Raises StateGone if it is missing or its lease expires."""
         now = self._clock()
         kept = self._kept.find(generation_id, now)
         if kept is None:
@@ -95,21 +95,21 @@ class KvTransfer:
         self._metrics.state_travelled("sent", kept.size_bytes)
 
     async def wait_fetched(self) -> None:
-        """Returns when nothing is kept any more, which takes a lease at most."""
+        """Wait until every stored KV cache is fetched or expired, which takes at most one lease."""
         while self._kept:
             await asyncio.sleep(LOOK_S)
             self.forget()
 
-    # --- of those that come -----------------------------------------------------------------------
+    # --- incoming ---
 
     @asynccontextmanager
     async def coming(self, request: GenerationRequest) -> AsyncIterator[Coming | None]:
-        """The state that the worker before left of it, fetched while the request waits; None where there is none to fetch."""
+        """Fetch the request's KV cache from its previous worker in the background. Yield the task, or None if there is nothing to fetch."""
         before = request.generated
         if not (before.handed_over_by and before.ids and request.generation_id):
             yield None
             return
-        fetching = asyncio.create_task(self._fetched(before.handed_over_by, request.generation_id), name="state of a generation")
+        fetching = asyncio.create_task(self._fetched(before.handed_over_by, request.generation_id), name="KV cache fetch")
         try:
             yield fetching
         finally:
@@ -117,7 +117,7 @@ class KvTransfer:
             await asyncio.wait({fetching})
 
     async def _fetched(self, worker_id: str, generation_id: bytes) -> KvCache | None:
-        """Whatever goes wrong costs the time that it took, LEASE_S at most, and no more."""
+        """Fetch a KV cache within LEASE_S. On failure, log the cause and return None."""
         result, why = "fetched", ""
         try:
             async with asyncio.timeout(LEASE_S):
@@ -125,7 +125,7 @@ class KvTransfer:
         except StateGone as error:
             result, why = "gone", str(error)
         except (NotFetched, BadKvCache, TimeoutError) as error:
-            result, why = "failed", str(error) or "it took too long"
+            result, why = "failed", str(error) or "the fetch timed out"
         except grpc.aio.AioRpcError as error:
             refusal = from_rpc_error(error)
             result, why = "gone" if isinstance(refusal, StateGone) else "failed", str(refusal)
@@ -135,7 +135,7 @@ class KvTransfer:
         return None
 
     async def _fetch(self, worker_id: str, generation_id: bytes) -> KvCache:
-        if worker_id == self._node_id:  # it goes on where it was
+        if worker_id == self._node_id:  # the generation resumes on the same worker
             kept = self._kept.find(generation_id, self._clock())
             if kept is None:
                 raise StateGone(self._node_id)
@@ -151,7 +151,7 @@ class KvTransfer:
     async def _receive(self, call: grpc.aio.UnaryStreamCall[worker_pb2.ExportStateRequest, Part]) -> KvCache:
         incoming = IncomingKvCache(await _next(call))
         if not self._kept.reserve(incoming.size_bytes):
-            raise NotFetched(f"there is no room for {incoming.size_bytes} bytes (state_memory)")
+            raise NotFetched(f"a KV cache of {incoming.size_bytes} bytes does not fit; raise state_memory")
         try:
             while True:
                 state = incoming.add(await _next(call))
@@ -162,23 +162,23 @@ class KvTransfer:
             self._kept.release(incoming.size_bytes)
 
     async def _address_of(self, worker_id: str) -> str:
-        """As a decider knows it, and not as the caller might say: nobody has this worker call somewhere else. Raises NotFetched."""
+        """Resolve a worker's address through a scheduler, so that callers cannot point this worker at any host. Raises KvFetchFailed."""
         request = scheduler_pb2.GetClusterStateRequest(worker=worker_id)
         for decider in self._deciders:
             if decider.channel is not None:
                 state = await scheduler_pb2_grpc.SchedulerStub(decider.channel).GetClusterState(request, timeout=STEP_S)
                 if state.workers:
                     return state.workers[0].report.peer_address or state.workers[0].report.address
-        raise NotFetched(f"no decider knows where {worker_id} is")
+        raise NotFetched(f"no scheduler has an address for {worker_id}")
 
     def __repr__(self) -> str:
-        return f"<States {self._kept!r}>"
+        return f"<KvTransfer {self._kept!r}>"
 
 
 async def _next(call: grpc.aio.UnaryStreamCall[worker_pb2.ExportStateRequest, Part]) -> Part:
-    """Raises NotFetched where none comes."""
+    """Read the next message within MESSAGE_TIMEOUT_S. Raises KvFetchFailed if the stream ends."""
     async with asyncio.timeout(STEP_S):
         part = await call.read()
     if not isinstance(part, Part):
-        raise NotFetched("the call ended before the state did")
+        raise NotFetched("the stream ended before the KV cache was complete")
     return part

@@ -1,4 +1,4 @@
-"""What a request takes of a worker's memory."""
+"""Estimate the memory that a request uses on a worker."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Final
 
 from roost.worker.requests.generation import GenerationRequest
 
-COMING: Final = 9  # times its length one takes more as it comes: in pieces, whole, as a message, with the next one on its way (measured)
+COMING: Final = 9  # measured extra copies during receipt: chunks, joined bytes, parsed message and the next request
 
 
 def memory_of(request: GenerationRequest) -> tuple[int, int]:
-    """Bytes: while it is held, and more as it comes. One emoji among plain letters makes a text four times as large."""
+    """Return the bytes that a request holds, and the extra bytes needed to receive it. One emoji makes an ASCII string 4 times larger."""
     texts = [request.prompt, request.generated.text]
     if request.chat is not None:
         texts += [text for message in request.chat.messages for text in (message.content, message.more)]

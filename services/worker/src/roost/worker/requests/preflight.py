@@ -1,4 +1,4 @@
-"""Looks at a model before room is made for it: what can be seen to fail puts nobody out and takes no slot."""
+"""Check a request and its model before admission, so that a load that is certain to fail evicts nothing and takes no slot."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from roost.worker.engines import boundary
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, NO_EMBEDDINGS, Engine
 from roost.worker.timeouts import scaled_timeout
 
-CHECK_TIMEOUT_S: Final = 30.0  # a vocabulary on a slow disk; servers have a limit of their own
-REMEMBERED_S: Final = 0.5  # how long a failure answers for the next who ask, so that they do not knock all at once; less than deciders wait
+CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
+REMEMBERED_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
 MAX_REMEMBERED: Final = 1024
 
 log = get_logger()
 
 
 class PreflightChecks:
-    """State: the looks under way, which all who want the model share, and what failed a moment ago."""
+    """Runs pre-load checks. Concurrent requests for a model share one check, and failures are cached briefly."""
 
     def __init__(self, engines: Mapping[str, Engine], *, clock: Callable[[], float]) -> None:
         self._engines = engines
@@ -34,13 +34,11 @@ class PreflightChecks:
         self._taps: list[Callable[[ModelLoadFailed], None]] = []
 
     def tap(self, tap: Callable[[ModelLoadFailed], None]) -> None:
-        """`tap` is called once for each look that finds that a model cannot be loaded."""
+        """Register an observer that is called once for each failed model check."""
         self._taps.append(tap)
 
     def check_prompt(self, spec: ModelSpec, prompt: Input) -> None:
-        """Raises InvalidField for a prompt that is longer than the context, whatever its tokens are, and for embeddings of a model that has
-        none.
-        """
+        """Raise InvalidField if the prompt is certain to exceed the context window, or the model does not support embeddings."""
         if isinstance(prompt, Embedding) and not spec.has_embeddings:
             raise InvalidField("input", NO_EMBEDDINGS)
         text = max(prompt.inputs, key=len) if isinstance(prompt, Embedding) else text_of_prompt(prompt)
@@ -50,31 +48,31 @@ class PreflightChecks:
             limit = spec.context_tokens
             raise InvalidField(
                 "messages" if isinstance(prompt, Chat) else "input" if isinstance(prompt, Embedding) else "prompt",
-                f"has {len(text)} characters, {least} tokens or more; the context holds {limit}, prompt and answer",
+                f"has {len(text)} characters, {least} tokens or more; the context holds {limit}, prompt and completion",
             )
 
     async def check_chat(self, spec: ModelSpec) -> None:
-        """Raises InvalidField where it can be seen that the model has nothing to write a conversation down by."""
+        """Raise InvalidField if the model is known to have no chat template."""
         engine = self._engines.get(spec.engine)
-        with contextlib.suppress(OSError, ValueError):  # a file that cannot be read is told by `look`
+        with contextlib.suppress(OSError, ValueError):  # `check_model` reports unreadable files
             if engine is not None and not await engine.has_chats(spec):
                 raise InvalidField("messages", NO_CHAT_TEMPLATE)
 
     async def look(self, spec: ModelSpec) -> None:
-        """Raises ModelLoadFailed, naming what is wrong."""
+        """Check that the model can be loaded. Raises ModelLoadFailed with the cause."""
         failed = self._failed.get(spec.name)
         if failed is not None and failed[1] == spec and self._clock() < failed[0] + REMEMBERED_S:
             raise ModelLoadFailed(spec.name, failed[2])
         looking = self._looking.get(spec.name)
         if looking is None:
-            looking = self._looking[spec.name] = asyncio.create_task(self._look(spec), name=f"look at {spec.name}")
+            looking = self._looking[spec.name] = asyncio.create_task(self._look(spec), name=f"preflight {spec.name}")
             looking.add_done_callback(lambda _: self._looking.pop(spec.name))
         await asyncio.shield(looking)
         if (failed := self._failed.get(spec.name)) is not None:
             raise ModelLoadFailed(spec.name, failed[2])
 
     async def _look(self, spec: ModelSpec) -> None:
-        """Never raises: nobody may be left to hear it."""
+        """Run one check and cache its failure. Never raises, because all waiters may have been cancelled."""
         was = self._failed.pop(spec.name, None)
         why = await self._what_is_wrong(spec)
         if not why:
@@ -97,8 +95,8 @@ class PreflightChecks:
         except ModelLoadFailed as error:
             return error.why
         except TimeoutError:
-            return f"looking at its source took longer than {CHECK_TIMEOUT_S:g} s"
+            return f"checking the model's source timed out after {CHECK_TIMEOUT_S:g} s"
         return ""
 
     def __repr__(self) -> str:
-        return f"<Checks {len(self._looking)} under way, {len(self._failed)} failed>"
+        return f"<PreflightChecks {len(self._looking)} running, {len(self._failed)} failed>"

@@ -1,4 +1,4 @@
-"""How far one request has come, and where its time went. Pure."""
+"""Track one request's progress and the time it spends in each phase. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from roost.worker.requests.generation import PhaseTimes
 
 
 class RequestProgress:
-    """State: the moments one request passed, on the caller's clock, each not before the one ahead of it; `job` once it is accepted."""
+    """One request's token counts and phase timestamps, on the caller's clock. `job` is None until the request is accepted."""
 
     def __init__(self) -> None:
         self.job: Job | None = None
@@ -19,9 +19,9 @@ class RequestProgress:
         self.tokens = 0
         self.approximate_because = ""
         self.used_state = False
-        self.leave: Callable[[int], None] | None = None  # see PromptRead
+        self.leave: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
-        self.can_continue = True  # see PromptRead
+        self.can_continue = True  # see PrefillDone
         self.reason: FinishReason | None = None
         self._resumed_from = 0
         self._told_tokens = -1
@@ -33,33 +33,33 @@ class RequestProgress:
         self._last_at: float | None = None
 
     def accepted(self, job: Job, resumed_from: int) -> None:
-        """It is in the queue; so many tokens of it were told before."""
+        """Record that the request was queued. `resumed_from` is the number of tokens that the caller already has."""
         self.job = job
         self.tokens = self._resumed_from = resumed_from
         self._accepted_at = self._ready_at = job.accepted_at
 
     @property
     def is_granted(self) -> bool:
-        """Whether it has had its slot and its model."""
+        """Whether the request has been given a slot and its model."""
         return self._granted_at is not None
 
     def granted(self, now: float, ready_at: float) -> None:
-        """It holds a slot; its model has been ready since `ready_at`, which may be before it arrived."""
+        """Record that the request got a slot. `ready_at` is when its model became ready, possibly before the request arrived."""
         self._granted_at = now
         self._ready_at = min(now, max(self._accepted_at, ready_at))
 
     def reading(self, read: int, of: int) -> None:
-        """So many of so many tokens were read."""
+        """Record that the prefill has processed `read` of `of` tokens."""
         self._read, self._of = read, of
 
     def prompt_read(self, read: PrefillDone) -> None:
-        """Tokens follow; the first reason that they are approximate holds for all that follow."""
+        """Record the end of the prefill. An earlier `approximate_because` takes precedence."""
         self.prompt_tokens, self.used_state, self.leave = read.prompt_tokens, read.used_state, read.leave
         self.can_continue = read.can_continue
         self.approximate_because = self.approximate_because or read.approximate_because
 
     def token(self, now: float) -> int:
-        """One more token; returns its index, from 0 or from where it is resumed."""
+        """Record one token and return its index, counted from 0 or from the resume point."""
         if self._first_at is None:
             self._first_at = now
         self._last_at = now
@@ -67,7 +67,7 @@ class RequestProgress:
         return self.tokens - 1
 
     def running(self, now: float) -> RequestStatus | None:
-        """Where it stands; None while it holds no slot."""
+        """Return the prefill or decode status, or None if the request has no slot yet."""
         if self._granted_at is None:
             return None
         if self._first_at is not None:
@@ -75,7 +75,7 @@ class RequestProgress:
         return reading(self._read, self._of, now - self._granted_at)
 
     def finished(self, reason: FinishReason, prompt_tokens: int, completion_tokens: int) -> None:
-        """The engine is done. `prompt_tokens` is -1 where it said them at the start, `completion_tokens` where all were counted here."""
+        """Record the engine's finish reason and token counts. A count of -1 keeps the value tracked here."""
         self.reason = reason
         self._told_tokens = completion_tokens
         if prompt_tokens >= 0:
@@ -83,21 +83,21 @@ class RequestProgress:
 
     @property
     def completion_tokens(self) -> int:
-        """What the engine says it generated; where it says nothing, what came of it."""
+        """The engine's count of generated tokens, or the number streamed if it reported none."""
         return self.tokens if self._told_tokens < 0 else self._told_tokens
 
     @property
     def tokens_here(self) -> int:
-        """What came of it in this run, without what others generated before."""
+        """The number of tokens generated in this attempt, excluding earlier ones."""
         return self.completion_tokens - self._resumed_from
 
     @property
     def first_token_s(self) -> float:
-        """From acceptance to the first token; 0.0 before it."""
+        """TTFT measured from acceptance, or 0.0 before the first token."""
         return 0.0 if self._first_at is None else self._first_at - self._accepted_at
 
     def times(self, now: float) -> PhaseTimes:
-        """Where the time went until `now`; without tokens all of the slot's time was prefill."""
+        """Return the time spent in each phase until `now`. Without tokens, all time in the slot counts as prefill."""
         granted_at = now if self._granted_at is None else self._granted_at
         first_at = now if self._first_at is None else self._first_at
         last_at = now if self._last_at is None else self._last_at

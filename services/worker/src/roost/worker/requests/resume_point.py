@@ -1,4 +1,4 @@
-"""What a caller has of a generation already, as a value: validated field by field, in the words of worker.proto."""
+"""The output that a caller already has when it resumes a generation. Validation errors use the field names of worker.proto."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from roost.cluster.names import check_worker_name
 from roost.worker.engines.interface import Resume, ResumePolicy
 
 MAX_TOKEN_ID: Final = 2**31 - 1
-MAX_TOKENS: Final = 1_048_576  # of ids: the longest contexts of today
-MAX_TEXT_BYTES: Final = 8 * 1024 * 1024  # half of what a gRPC message may hold; the prompt may be as long
+MAX_TOKENS: Final = 1_048_576  # covers the longest context windows
+MAX_TEXT_BYTES: Final = 8 * 1024 * 1024  # half of the gRPC message limit; the prompt may use the other half
 MAX_FINGERPRINT: Final = 1_024
 MAX_REASON: Final = 512
 MAX_RESUMES: Final = 1_000_000
-UNKNOWN_REASON: Final = "it was approximate before"
+UNKNOWN_REASON: Final = "an earlier resume was approximate"
 
 
 @dataclass(frozen=True, slots=True)
 class Generated:
-    """Each field means what Generated's comment says; `approximate_because` is empty as long as all was exact, `handed_over_s` None where
-    the worker before was lost.
+    """Validated output of earlier attempts, as in Generated in worker.proto. Raises InvalidField if a field is out of range.
 
-    Raises InvalidField if one is out of range. Without `tokens` and `ids` nothing was told, and the generation begins.
+    `approximate_because` is empty if all output was exact. `handed_over_s` is None if the previous worker failed. Without `tokens` and
+    `ids`, the generation starts from the beginning.
     """
 
     ids: tuple[int, ...] = ()
@@ -41,17 +41,17 @@ class Generated:
             raise InvalidField("generated.ids", f"has {len(self.ids)} entries; at most {MAX_TOKENS} are allowed")
         for at, token in enumerate(self.ids):
             if not 0 <= token <= MAX_TOKEN_ID:
-                raise InvalidField(
-                    f"generated.ids[{at}]", f"must be 0-{MAX_TOKEN_ID} (got {token}); leave all ids out where one is unknown"
-                )
+                raise InvalidField(f"generated.ids[{at}]", f"must be 0-{MAX_TOKEN_ID} (got {token}); omit all ids if any is unknown")
         if not 0 <= self.tokens <= MAX_TOKENS:
             raise InvalidField("generated.tokens", f"must be 0-{MAX_TOKENS} (got {self.tokens})")
         if self.ids and self.tokens not in (0, len(self.ids)):
-            raise InvalidField("generated.tokens", f"is {self.tokens} beside {len(self.ids)} ids; give an id for every token, or no ids")
+            raise InvalidField(
+                "generated.tokens", f"is {self.tokens} but there are {len(self.ids)} ids; give an id for every token, or no ids"
+            )
         if self.text and not self.first_index:
-            raise InvalidField("generated.tokens", "is 0 although there is text; say how many tokens were told")
+            raise InvalidField("generated.tokens", "is 0 but text is set; give the number of tokens received")
         if self.tokens and not self.ids and not self.text:
-            raise InvalidField("generated.text", f"is empty although {self.tokens} tokens were told; give their text, or their ids")
+            raise InvalidField("generated.text", f"is empty but {self.tokens} tokens were received; give their text, or their ids")
         if self.handed_over_s is not None and not 0 <= self.handed_over_s <= MAX_WAITED_S:
             raise InvalidField("generated.handed_over_s", f"must be 0-{MAX_WAITED_S:g} (got {self.handed_over_s:g})")
         if self.handed_over_by:
@@ -60,11 +60,11 @@ class Generated:
 
     @property
     def first_index(self) -> int:
-        """The index of the token that follows."""
+        """The index of the next token to generate."""
         return len(self.ids) or self.tokens
 
     def resume(self, policy: ResumePolicy) -> Resume | None:
-        """What an engine is told; None where nothing was told yet."""
+        """Build the engine's resume parameters, or return None if no token was received yet."""
         if not self.first_index:
             return None
         return Resume(self.first_index, self.ids, self.text, self.fingerprint, policy)

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Model files on disk: download, conversion, quantization and verification."""

@@ -1,4 +1,4 @@
-"""Makes model files in child processes, which can be given up at any moment: fetched, or made of another or of what was fetched."""
+"""Download, convert and quantize model files in child processes, which can be cancelled at any time."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from roost.cluster.sizes import format_size
 from roost.worker.engines.process.sandbox import confined, harmless
 from roost.worker.store.checksums import hash_file
 
-POLL_S: Final = 0.1  # how often waiting looks whether it was cancelled
-PROGRESS_S: Final = 5.0  # how far apart it is told how much is there
-QUANTIZE_THREADS: Final = 2  # a second or two for a small model; more would starve what runs beside it
+POLL_S: Final = 0.1  # interval between checks for cancellation
+PROGRESS_S: Final = 5.0  # interval between progress messages
+QUANTIZE_THREADS: Final = 2  # a small model takes 1-2 s; more threads would starve running requests
 
 _QUANTIZE: Final = "roost.worker.store.quantize_child"
 _FETCH: Final = "roost.worker.store.download_child"
@@ -31,19 +31,19 @@ Report = Callable[[str], None]
 
 
 class Cancelled(Exception):
-    """Whoever wanted the file does not want it any more."""
+    """The caller cancelled the preparation of a model file."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelBuilder:
-    """What a child is told: the environment, and by `cancelled` that nobody wants its file any more."""
+    """The environment for a build's child processes, and the event that cancels the build."""
 
     environment: Mapping[str, str]
     cancelled: threading.Event
 
 
 def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, making: ModelBuilder) -> None:
-    """Raises ModelLoadFailed, Cancelled."""
+    """Quantize `paths[0]` into `paths[1]`. Raises ModelLoadFailed, Cancelled."""
     log = paths[1].with_suffix(".log")
     making = replace(making, environment=harmless(making.environment))
     command = confined(_QUANTIZE, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
@@ -53,9 +53,9 @@ def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, makin
 
 
 def fetch(spec: ModelSpec, source: str, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
-    """Brings a file from its source, through a folder of its own, checked where the source tells a digest.
+    """Download a file through the staging folder `paths[0]` to `paths[1]`, verifying its digest if the source has one.
 
-    What a fetch that was cancelled or broke left in the folder is where the next one goes on. Raises ModelLoadFailed, Cancelled.
+    An interrupted download resumes from the staging folder. Raises ModelLoadFailed, Cancelled.
     """
     folder, target = paths
     [path] = _fetch_into(folder, spec, source, report, making)
@@ -64,22 +64,22 @@ def fetch(spec: ModelSpec, source: str, paths: tuple[Path, Path], report: Report
 
 
 def convert(spec: ModelSpec, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
-    """Makes a GGUF file of a model as its authors publish it, which is fetched as by `fetch`. Raises ModelLoadFailed, Cancelled."""
+    """Download a safetensors model into `paths[0]` and convert it to the GGUF file `paths[1]`. Raises ModelLoadFailed, Cancelled."""
     folder, target = paths
     published = _fetch_into(folder, spec, spec.source, report, making)[0].parent
-    report(f"{spec.name}: making a GGUF file of it")
+    report(f"{spec.name}: converting to GGUF")
     making = replace(making, environment=harmless(making.environment))
     code, words = run(confined(_CONVERT, str(published), str(target)), folder / "log", making, lambda: None)
-    if code >= 0:  # else it was killed, and what was fetched is as good as before
+    if code >= 0:  # if the converter was killed, keep the download for a retry
         shutil.rmtree(folder)
     if code != 0:
         raise ModelLoadFailed(
-            spec.name, f"no GGUF file could be made of {spec.source}: {words[-1][:600] if words else f'exit code {code}'}"
+            spec.name, f"{spec.source} could not be converted to GGUF: {words[-1][:600] if words else f'exit code {code}'}"
         )
 
 
 def _fetch_into(folder: Path, spec: ModelSpec, source: str, report: Report, making: ModelBuilder) -> list[Path]:
-    """All files of the source. Raises ModelLoadFailed, Cancelled."""
+    """Download and verify all files of a source, and return their paths. Raises ModelLoadFailed, Cancelled."""
     folder.mkdir(exist_ok=True)
     log = folder / "log"
     progress = BuildProgress(spec.name, folder, log, report)
@@ -90,13 +90,13 @@ def _fetch_into(folder: Path, spec: ModelSpec, source: str, report: Report, maki
     for file in fetched:
         found = hash_file(Path(file["path"]), making.cancelled.is_set) if file["sha256"] else ""
         if found != file["sha256"]:
-            shutil.rmtree(folder)  # to go on from it would never end well
-            raise ModelLoadFailed(spec.name, f"what came from {source} has the sha256 {found}, its source says {file['sha256']}")
+            shutil.rmtree(folder)  # a corrupt download cannot be resumed
+            raise ModelLoadFailed(spec.name, f"the download from {source} has sha256 {found}; the source specifies {file['sha256']}")
     return [Path(file["path"]) for file in fetched]
 
 
 class BuildProgress:
-    """Tells now and then how much of a file has come. State: when it was last told, and how much there was then."""
+    """Reports a download's size and speed every PROGRESS_S seconds."""
 
     def __init__(self, name: str, folder: Path, log: Path, report: Report) -> None:
         self._name = name
@@ -112,27 +112,27 @@ class BuildProgress:
             return
         there = self._size()
         pace = (there - self._there) / (now - self._told_at)
-        self._report(f"{self._name}: {format_size(there)} of {self._whole()} are here, {format_size(max(0, round(pace)))}/s")
+        self._report(f"{self._name}: {format_size(there)} of {self._whole()} downloaded, {format_size(max(0, round(pace)))}/s")
         self._told_at, self._there = now, there
 
     def _size(self) -> int:
         sizes = 0
         for path in self._folder.rglob("*"):
-            with contextlib.suppress(OSError):  # it was renamed meanwhile
+            with contextlib.suppress(OSError):  # the file was renamed
                 sizes += path.stat().st_size if path.is_file() else 0
         return sizes
 
     def _whole(self) -> str:
-        """Of several files first some are told of, then all."""
+        """Return the formatted total size: the largest that the child has logged, since it logs single files before the total."""
         sizes = []
         for line in self._log.read_text("utf-8", "replace").splitlines():
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 sizes.append(int(json.loads(line)["size"]))
-        return format_size(max(sizes)) if sizes else "what is not known yet"
+        return format_size(max(sizes)) if sizes else "an unknown size"
 
 
 def run(command: Sequence[str], log: Path, making: ModelBuilder, look: Callable[[], None]) -> tuple[int, list[str]]:
-    """Runs the command; its exit code and all that it said. `look` is called meanwhile. Raises Cancelled."""
+    """Run a command, calling `on_poll` while it runs. Return its exit code and output lines. Raises Cancelled."""
     try:
         with (
             log.open("wb") as said,
@@ -147,7 +147,7 @@ def run(command: Sequence[str], log: Path, making: ModelBuilder, look: Callable[
         ):
             try:
                 _wait(process, making.cancelled, look)
-            except BaseException:  # also a Ctrl-C: nobody wants the file any more
+            except BaseException:  # including Ctrl-C
                 process.kill()
                 raise
         return process.returncode, [line for line in log.read_text("utf-8", "replace").splitlines() if line]

@@ -1,4 +1,4 @@
-"""What is remembered of large files beside them, so that each is hashed once: a stamp with the size and time that the digest is of."""
+"""Cache the SHA-256 of large files in stamp files, keyed by size and mtime, so that each file is hashed once."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ BLOCK_BYTES: Final = 1024 * 1024
 
 
 class HashingCancelled(Exception):
-    """Whoever wanted the digest does not want it any more."""
+    """The caller cancelled the hashing."""
 
 
 def short_digest(of: bytes) -> str:
-    """Enough to tell names apart."""
+    """Return a 12-digit hex hash for use in file names."""
     return hashlib.sha256(of).hexdigest()[:12]
 
 
 def hash_file(path: Path, is_cancelled: Callable[[], bool] = lambda: False) -> str:
-    """The file's sha256 in hexadecimal. Raises OSError, HashingCancelled."""
+    """Return the file's SHA-256 in hex. Raises OSError, HashingCancelled."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while block := file.read(BLOCK_BYTES):
@@ -37,20 +37,20 @@ def hash_file(path: Path, is_cancelled: Callable[[], bool] = lambda: False) -> s
 
 
 def noted_sha256(path: Path, notes_dir: Path, is_cancelled: Callable[[], bool] = lambda: False) -> str:
-    """The file's digest, from a note in `notes_dir` where there is one of the file as it is. Raises OSError, HashingCancelled."""
+    """Return the file's SHA-256, from a valid stamp in `notes_dir` or by hashing it. Raises OSError, HashingCancelled."""
     note = notes_dir / f"{path.name}-{short_digest(os.fsencode(path.absolute()))}.sha256"
     known = _noted(path, note)
     if known:
         return known
     sha256 = hash_file(path, is_cancelled)
-    with contextlib.suppress(OSError):  # a folder that cannot be written costs a hash at each load, not the model
+    with contextlib.suppress(OSError):  # with a read-only folder, each load just hashes again
         make_folder(notes_dir)
         write_stamp(path, note, sha256)
     return sha256
 
 
 def is_stamped(path: Path, stamp: Path, sha256: str) -> bool:
-    """Whether the file is the one that was checked against `sha256`, by size and time."""
+    """Return whether the stamp shows that the file, at its current size and mtime, was verified against `sha256`."""
     try:
         return bool(json.loads(stamp.read_text("utf-8")) == _stamped(path, sha256))
     except (OSError, ValueError):
@@ -58,14 +58,14 @@ def is_stamped(path: Path, stamp: Path, sha256: str) -> bool:
 
 
 def write_stamp(path: Path, stamp: Path, sha256: str) -> None:
-    """Says that the file as it is was checked against `sha256`, or has it. Raises OSError."""
+    """Atomically record `sha256` for the file's current size and mtime. Raises OSError."""
     temporary = stamp.with_name(f"{stamp.name}.{os.getpid()}.{threading.get_ident()}")
     write_file(temporary, json.dumps(_stamped(path, sha256)), SHARED)
     temporary.replace(stamp)
 
 
 def _noted(path: Path, note: Path) -> str:
-    """The digest that the note has for the file as it is now; empty if it has none."""
+    """Return the digest in a stamp file, or "" if the stamp is missing or stale."""
     try:
         noted = json.loads(note.read_text("utf-8"))
         sha256 = noted["sha256"]

@@ -1,4 +1,4 @@
-"""Fetches files by plain HTTP, for every kind of source. What a connection or a process that broke off has left is gone on from."""
+"""Download files over HTTP, resuming after a broken connection or a killed process."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ import httpx
 from roost.cluster.errors import words_of
 from roost.cluster.sizes import format_size
 
-TRIES: Final = 5  # in a row that brought nothing
-FIRST_PAUSE_S: Final = 0.1  # between the first two of them; each further one is four times as long, together as long as a server's restart
+TRIES: Final = 5  # consecutive attempts without progress
+FIRST_PAUSE_S: Final = 0.1  # each further pause is 4 times longer; together they outlast a server restart
 _BUSY: Final = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
 
 
 class DownloadFailed(Exception):
-    """The source does not give the file, or there is no room for it."""
+    """The source did not deliver the file, or the disk is too full for it."""
 
 
 def say(**what: str | int) -> None:
-    """A line of JSON on stdout, for who started this process."""
+    """Print one JSON line for the parent process."""
     sys.stdout.write(f"{json.dumps(what)}\n")
     sys.stdout.flush()
 
 
 def check_room(folder: Path, size_bytes: int, *, there_bytes: int = 0) -> None:
-    """Raises Unfetchable."""
+    """Raise DownloadFailed if the rest of the download does not fit on the disk."""
     free = shutil.disk_usage(folder).free
     if size_bytes - there_bytes > free:
-        raise DownloadFailed(f"it has {format_size(size_bytes)} and {format_size(free)} are free in {folder}")
+        raise DownloadFailed(f"it needs {format_size(size_bytes)} but only {format_size(free)} are free in {folder}")
 
 
 def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
-    """Goes on from what is there of the file. Raises Unfetchable, OSError."""
+    """Download `url` to `path` with retries, resuming a partial file. Raises DownloadFailed, OSError."""
     failures = 0
     while True:
         there = path.stat().st_size if path.exists() else 0
@@ -54,16 +54,18 @@ def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
             if error.errno != errno.ENOSPC:
                 raise
             came = path.stat().st_size
-            path.unlink()  # others need the disk, too
-            raise DownloadFailed(f"{url}: {format_size(came)} of it filled the disk of {path.parent}, and were removed again") from error
+            path.unlink()  # do not leave the disk full
+            raise DownloadFailed(
+                f"{url}: the disk of {path.parent} is full; removed the partial download of {format_size(came)}"
+            ) from error
 
 
 def _fetch_rest(client: httpx.Client, url: str, path: Path, there: int) -> bool:
-    """Adds what is missing to the file, or begins anew with one that was changed since; whether it is whole.
+    """Download the rest of the file, or restart if it changed on the server. Return whether it is complete.
 
-    Raises httpx.HTTPError, Unfetchable.
+    Raises httpx.HTTPError, DownloadFailed.
     """
-    version = path.with_name(f"{path.name}.version")  # of which the file is, by its server's words
+    version = path.with_name(f"{path.name}.version")  # the partial file's ETag or Last-Modified
     known = version.read_text(encoding="latin-1") if there and version.exists() else ""
     headers = {"Accept-Encoding": "identity", **({"Range": f"bytes={there}-"} if there else {}), **({"If-Range": known} if known else {})}
     with client.stream("GET", url, headers=headers) as answer:
@@ -75,9 +77,9 @@ def _fetch_rest(client: httpx.Client, url: str, path: Path, there: int) -> bool:
         if answer.status_code >= httpx.codes.INTERNAL_SERVER_ERROR or answer.status_code in _BUSY:
             answer.raise_for_status()
         if not answer.is_success:
-            raise DownloadFailed(f"{url}: the server answered {answer.status_code} {answer.reason_phrase}")
+            raise DownloadFailed(f"{url}: the server returned {answer.status_code} {answer.reason_phrase}")
         if answer.status_code == httpx.codes.PARTIAL_CONTENT and not answer.headers.get("content-range", "").startswith(f"bytes {there}-"):
-            path.unlink()  # some caches answer with another part than was asked for
+            path.unlink()  # some caches return a different range than requested
             return False
         if answer.status_code != httpx.codes.PARTIAL_CONTENT:
             there = 0
@@ -92,6 +94,6 @@ def _fetch_rest(client: httpx.Client, url: str, path: Path, there: int) -> bool:
 
 
 def _version(headers: httpx.Headers) -> str:
-    """What a server may be asked by whether the file is still the same; empty where it tells nothing of the kind."""
+    """Return the validator for If-Range: a strong ETag, else Last-Modified, else ""."""
     tag = str(headers.get("etag", ""))
     return tag if tag.startswith('"') else str(headers.get("last-modified", ""))

@@ -1,8 +1,7 @@
-"""Fetches into a folder, in a process of its own: `... fetch_child SOURCE FOLDER`, with SOURCE "https://...", "hf:ORG/REPO/FILE.gguf" or
-"hf:ORG/REPO", which is all that a GGUF file is made of.
+"""The download process: `download_child SOURCE FOLDER`. SOURCE is "https://...", "hf:ORG/REPO/FILE.gguf", or "hf:ORG/REPO" to convert.
 
-What is there already is not fetched again. Says by lines of JSON on stdout how long it is, then of each file where it lies and which sha256
-its source gives it ("" where it gives none); the last line of stderr says what went wrong.
+Existing data is not downloaded again. It prints JSON lines to stdout: the size, then each file's path and expected sha256 ("" if unknown).
+On failure, the last line of stderr gives the cause.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ TIMEOUT_S: Final = 30.0
 
 
 def from_web(url: str, folder: Path) -> tuple[Path, str]:
-    """By plain HTTP. Raises Unfetchable, OSError."""
+    """Download a URL into `folder`. Return the path and an empty digest. Raises DownloadFailed, OSError."""
     path = folder / "file"
     with httpx.Client(follow_redirects=True, timeout=TIMEOUT_S) as client:
         fetch_file(client, url, path)
@@ -29,7 +28,7 @@ def from_web(url: str, folder: Path) -> tuple[Path, str]:
 
 
 def _from_hub(source: str, folder: Path) -> list[tuple[Path, str]]:
-    from roost.worker.store.hub_download import from_hub  # noqa: PLC0415 - the hub's library takes a second, and not all need it
+    from roost.worker.store.hub_download import from_hub  # noqa: PLC0415 - huggingface_hub takes 1 s to import
 
     return from_hub(hub_file(source), folder)
 

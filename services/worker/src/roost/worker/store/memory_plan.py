@@ -1,4 +1,4 @@
-"""How much of the memory budget a model on this machine takes: weights, contexts and the process around them."""
+"""Fit a local model's context length and concurrency to the memory budget."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from roost.worker.engines.gguf.header import BadGguf, parts_of, read_shape
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, needs_of, server_needs_of
 from roost.worker.engines.llama_server.engine import cache_types_of
 
-SLACK: Final = 0.08  # of the budget that a model alone in it may take beyond it: with what estimates are off by, a tenth
+SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
 log = get_logger()
 
 
 class MemoryPlan:
-    """Completes catalogue entries by what their files say. `file_of` gives the file of an entry, None where it is not there yet."""
+    """Adds memory estimates to catalogue entries from their GGUF headers. `file_of` returns None for a file that is not on disk yet."""
 
     def __init__(self, file_of: Callable[[ModelSpec], Path | None], budget_bytes: int) -> None:
         self._file_of = file_of
         self._budget_bytes = budget_bytes
 
     def __call__(self, spec: ModelSpec) -> ModelSpec:
-        """The entry with what its contexts take, and with as many of them as the budget holds; as it was where its file says nothing.
+        """Return the entry with its context memory set and its concurrency reduced to fit the budget.
 
-        A file that cannot be read is told by whoever loads it.
+        If the file is missing or unreadable, return the entry without estimates; the load reports the error.
         """
         try:
             path = self._file_of(spec)
@@ -42,9 +42,9 @@ class MemoryPlan:
             return spec
 
     def _with_a_context_that_fits(self, spec: ModelSpec, path: Path) -> ModelSpec:
-        """With a shorter context where the model would take more than the budget and its slack with a single one of full length.
+        """Shorten the context if process overhead pushes a single full context over the budget plus SLACK.
 
-        Only where what its process takes is what is too much: whose weights and context alone are more than the budget is refused.
+        A model whose weights and context alone exceed the budget is left unchanged, and is rejected later.
         """
         most = int(self._budget_bytes * (1 + SLACK))
 
@@ -65,13 +65,13 @@ class MemoryPlan:
 
 
 def _as_trained(spec: ModelSpec, path: Path) -> ModelSpec:
-    """The default context is as long as the model was trained for, where that is shorter: most that make embeddings know 512 tokens."""
+    """Cap a default context length at the model's training length, which is 512 tokens for most embedding models."""
     trained = read_shape(path).whole("context_length")
     return replace(spec, context_tokens=trained) if 0 < trained < spec.context_tokens == DEFAULT_CONTEXT_TOKENS else spec
 
 
 def needs_in(path: Path, spec: ModelSpec) -> MemoryNeeds:
-    """What the model in that file needs within the entry's limits. Raises BadGguf, OSError."""
+    """Estimate the memory needs of the model at `path` under the entry's limits. Raises BadGguf, OSError."""
     weights_bytes = sum(part.stat().st_size for part in parts_of(path))
     header, batch_tokens = read_shape(path), batch_tokens_of(spec)
     if spec.engine == LLAMACPP:
@@ -87,10 +87,10 @@ def needs_in(path: Path, spec: ModelSpec) -> MemoryNeeds:
 
 
 def fitted(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> ModelSpec:
-    """The entry with fewer generations at once where not all contexts fit the budget. Pure.
+    """Return the entry with `max_parallel` reduced until its contexts fit the budget. Pure.
 
-    One context must fit beside the weights, else the entry keeps what it needs, which is more than there is, and is refused when it
-    is asked for. What the process takes beside them may go beyond the budget: then the model has the budget for itself.
+    If not even one context fits, the entry keeps its true size and requests for it are rejected. If only the process overhead exceeds the
+    budget, the model is given the whole budget.
     """
     needs = replace(needs, weights=max(needs.weights, spec.size_bytes))
     room = budget_bytes - needs.weights - needs.process

@@ -1,4 +1,4 @@
-"""Makes a smaller GGUF file from another, in a process of its own: `... quantize_child SOURCE DESTINATION TYPE THREADS`."""
+"""The process that quantizes a GGUF file: `quantize_child SOURCE DESTINATION TYPE THREADS`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FTYPES: Final = {"Q4_0": 2, "Q8_0": 7, "Q2_K": 10, "Q4_K_M": 15, "Q5_K_M": 17, "
 
 
 def main(source: str, destination: str, quantization: str, threads: str) -> int:
-    """0 when the destination is whole; llama.cpp says on stderr why not."""
+    """Quantize the file and return the exit code. Errors go to stderr."""
     llama_cpp.ggml_backend_load_all()
     parameters = llama_cpp.LlamaModelQuantizeParams()
     parameters.ftype = FTYPES[quantization]

@@ -1,8 +1,7 @@
-"""Who leaves memory first, by the name of the rule, and the rule that finds out which of the others fits the load. Pure.
+"""Eviction policies by name, and the adaptive policy that chooses among the others. Pure.
 
-`adaptive` follows the order that would have spared most loads lately. Each order has a shadow: the names of the models that would be in
-memory now if it alone had decided from the start (ghost caches, as of ARC, Megiddo and Modha, FAST 2003; experts that are followed by
-their regret, as of LeCaR, Vietri et al., HotStorage 2018).
+`adaptive` follows the policy that would have saved the most load time recently. Each candidate has a ghost cache of the models it would
+have kept in memory (ghost caches: ARC, Megiddo and Modha, FAST 2003; regret-based expert selection: LeCaR, Vietri et al., HotStorage 2018).
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from roost.worker.core.cache.residency import Residency
 from roost.worker.core.cache.victims import CostAware, LeastRecentlyUsed, Rank, VictimOrder
 
 LoadSeconds = Callable[[str], float]
-"""Of a model by its name, as far as known."""
+"""Returns a model's expected load time in seconds, given its name."""
 
-WINDOWS_S: Final = (30.0, 300.0, 3_000.0)  # one of them tells models apart, whether they are asked for every second or every hour
-FADES: Final = 0.998  # what was spared counts so much less with each request: the last 500 decide
+WINDOWS_S: Final = (30.0, 300.0, 3_000.0)  # demand windows, covering request rates from one per second to one per hour
+FADES: Final = 0.998  # decay per request of the saved load time: about the last 500 requests count
 
 
 class Shadow:
-    """State: what one order would keep in memory, and the seconds of loads that this has spared lately."""
+    """Simulates one eviction policy and tracks the load time that it would have saved recently."""
 
     def __init__(self, order: VictimOrder, budget_bytes: int) -> None:
         self.order = order
@@ -33,7 +32,7 @@ class Shadow:
         self._uses = 0
 
     def used(self, name: str, size_bytes: int, load_s: float, now: float) -> None:
-        """One more request asks for the model, and finds it or not."""
+        """Simulate one request for the model, crediting `load_s` on a hit."""
         self.order.used(name, size_bytes, now)
         self.spared_s *= FADES
         self._uses += 1
@@ -53,14 +52,14 @@ class Shadow:
         return loaded
 
     def __repr__(self) -> str:
-        return f"<Shadow of {type(self.order).__name__}: {len(self._kept)} models, {self.spared_s:.1f} s spared>"
+        return f"<GhostCache of {type(self.order).__name__}: {len(self._kept)} models, {self.spared_s:.1f} s spared>"
 
 
 class Adaptive:
-    """The order leads that has spared most seconds of loads lately: recency, or counts that fade within seconds, minutes or an hour.
+    """Evicts by whichever policy has saved the most load time recently: LRU, or cost-aware with one of 3 demand windows.
 
-    Recency leads at first, and another order takes over when it is ahead by more than one load. Behaves badly where the load changes its
-    nature every few hundred requests, for it finds out too late; and costs each request some microseconds.
+    LRU leads at first. Another policy takes over once it is ahead by more than one load. This adapts too slowly if the workload changes
+    every few hundred requests, and adds a few microseconds per request.
     """
 
     def __init__(self, load_s: LoadSeconds, budget_bytes: int) -> None:
@@ -70,7 +69,7 @@ class Adaptive:
         self._load_s = load_s
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
-        if not size_bytes:  # it takes no memory, and never leaves for others
+        if not size_bytes:  # a model that uses no memory is never evicted
             return
         load_s = self._load_s(name)
         for shadow in self._shadows:
@@ -93,4 +92,4 @@ EVICTIONS: Mapping[str, Callable[[LoadSeconds, int], VictimOrder]] = MappingProx
         "adaptive": Adaptive,
     }
 )
-"""Made with what loads take and the bytes of memory for models."""
+"""Policy factories by name. Each takes a load time function and the memory budget in bytes."""

@@ -1,17 +1,15 @@
-"""Which models are in memory, which wait for memory, and who must leave. Pure: every method returns what the shell has to do.
+"""Track which models are resident, which wait for memory and which to evict. Pure: methods return effects for the driver.
 
-State: the residencies that have memory (at most one a name), the first-in-first-out line of those that wait for it (at most one a
-name), and the leases that hold them. Invariants, whatever the order of calls:
+Each model has at most one residency with memory, and at most one in the FIFO queue of loads that wait for memory. Invariants:
 
-- the bytes of residencies with memory never exceed the budget;
-- only a residency without leases is evicted, and never a pinned one;
-- one name has at most one load under way or waiting: everyone else joins it;
-- every lease is released by its holder, or refused, and never forgotten.
+- Residencies with memory never exceed the budget.
+- Only unpinned residencies without leases are evicted.
+- Each model has at most one running or waiting load; other requests join it.
+- Every lease is either released by its holder or rejected.
 
-Nothing starves. When the head of the line cannot have its memory from idle models, the first victims among models that are in use retire:
-they serve the requests they had when they retired and take no others, so those are at most (queue capacity + slots). The load in place
-n of the line (from 0) therefore has its memory after at most n + 1 such rounds, each no longer than one load plus the time of the
-requests which already held the retiring models. Later arrivals for a retiring model join the end of the same line.
+Loads do not starve. If evicting idle models cannot free enough memory for the head of the queue, busy models retire: they finish their
+current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
+rounds, each lasting at most one load plus those requests. New requests for a retiring model join the end of the queue.
 """
 
 from __future__ import annotations
@@ -27,16 +25,16 @@ from roost.cluster.worker_state import CacheResult
 from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage, StartLoad
 from roost.worker.core.cache.victims import LeastRecentlyUsed, VictimOrder
 
-MAX_WAITING_LOADS = 256  # distinct models that wait for memory; with more, the worker is the wrong one to ask
-# Members of enums that every request compares with: to name them by their class is slow.
+MAX_WAITING_LOADS = 256  # distinct models waiting for memory; beyond this, requests should go to another worker
+# Cached because enum member lookup is slow and every request uses these.
 _HIT, _JOIN, _COLD_START = CacheResult.HIT, CacheResult.JOIN, CacheResult.COLD_START
 _WAITING = Stage.WAITING
-PINNED_RETRY_S = 5.0  # pins go when an operator lets them; asking more often does not help
+PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does not help
 
 
 @value
 class Acquired:
-    """A new lease, and what its holder found."""
+    """A new lease, the cache lookup result and the effects to execute."""
 
     lease: Lease
     result: CacheResult
@@ -45,16 +43,16 @@ class Acquired:
 
 @dataclass(frozen=True, slots=True)
 class Unloaded:
-    """What is closing now; None if the model was not resident."""
+    """The residency that is closing (None if the model was not resident) and the effects to execute."""
 
     residency: Residency | None
     effects: tuple[CacheEffect, ...]
 
 
 class ModelCache:
-    """Byte-budgeted, single-flight; `victims` orders who goes first, but for those that it `keeps`, which go last.
+    """A model cache with a byte budget and single-flight loads. Times are monotonic seconds.
 
-    Times are any monotonic clock's seconds.
+    `victims` sets the eviction order. Models for which `keeps` returns true are evicted last.
     """
 
     def __init__(
@@ -81,25 +79,25 @@ class ModelCache:
 
     @property
     def resident(self) -> Iterator[Residency]:
-        """Every residency that has memory."""
+        """The residencies that hold memory."""
         return iter(self._resident.values())
 
     @property
     def waiting(self) -> Iterator[Residency]:
-        """Every residency that waits for memory, first come first."""
+        """The residencies that wait for memory, in arrival order."""
         return iter(self._waiting.values())
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a load waits for memory."""
+        """Whether any load is waiting for memory."""
         return bool(self._waiting)
 
     def get(self, name: str) -> Residency | None:
-        """The residency of that name that has memory."""
+        """Return the model's residency if it holds memory, else None."""
         return self._resident.get(name)
 
     def take_changed(self) -> list[str]:
-        """The names of which a stay has begun, ended, or otherwise changed since this was asked last; who holds it is no change."""
+        """Return the models whose residency has changed since the last call. Lease changes do not count."""
         if not self._changed:
             return []
         changed = list(self._changed.keys())
@@ -111,7 +109,7 @@ class ModelCache:
         return sum(residency.size_bytes for residency in self._resident.values() if residency.is_pinned)
 
     def find(self, name: str) -> CacheResult:
-        """What a request for `name` would find now."""
+        """Return the lookup result that a request for the model would get: hit, join or cold start."""
         resident = self._resident.get(name)
         if resident is not None and resident.takes_new_requests:
             return _HIT
@@ -119,7 +117,10 @@ class ModelCache:
         return _JOIN if is_coming else _COLD_START
 
     def fits(self, name: str, size_bytes: int, in_place_of: tuple[str, ...]) -> bool:
-        """Whether it is there, on its way, or would have memory after all loads that wait, if only those leave and what leaves anyway."""
+        """Return whether the model can be served by evicting only `in_place_of` and models that are already closing or retiring.
+
+        Loads that already wait for memory are counted as resident.
+        """
         if self.find(name) is not _COLD_START:
             return True
         staying = [
@@ -130,13 +131,10 @@ class ModelCache:
         ]
         return size_bytes + sum(each.size_bytes for each in (*staying, *self.waiting)) <= self.budget_bytes
 
-    # --- holders --------------------------------------------------------------------------------
+    # --- leases ---
 
     def acquire(self, name: str, size_bytes: int, now: float, in_place_of: tuple[str, ...] = ()) -> Acquired:
-        """A lease on the model, which is loaded if nobody has asked for it yet; `in_place_of` leave first for that, in their order.
-
-        Raises ModelTooLarge, NoCapacity.
-        """
+        """Lease a model, queueing a load if needed. The load evicts `in_place_of` first, in order. Raises ModelTooLarge, NoCapacity."""
         result = self.find(name)
         self._order.used(name, size_bytes, now)
         if result is _COLD_START:
@@ -150,12 +148,12 @@ class ModelCache:
         return Acquired(lease, result, self._plan(now) if result is _COLD_START else ())
 
     def start(self, lease: Lease) -> None:
-        """The holder has a slot and runs on the model now; its residency `can_run`."""
+        """Mark a lease as running. Its residency must satisfy `can_run`."""
         lease.is_running = True
         lease.residency.running += 1
 
     def release(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:
-        """The holder is done or has gone. Without effect if the lease was refused or released before."""
+        """Release a lease. Do nothing if it was already released or rejected."""
         residency = lease.residency
         if lease not in residency.leases:
             return ()
@@ -168,13 +166,13 @@ class ModelCache:
         return self._plan(now)
 
     def pin(self, lease: Lease, now: float) -> tuple[CacheEffect, ...]:
-        """The leased model is not evicted to make room until it is unloaded."""
+        """Protect the leased model from eviction until it is unpinned or unloaded."""
         lease.residency.is_pinned = True
         self._changed[lease.residency.name] = None
         return self._plan(now)
 
     def unpin(self, name: str, now: float) -> tuple[CacheEffect, ...] | None:
-        """The model may be evicted to make room again, and stays. None if it was not pinned."""
+        """Make a pinned model evictable. Return None if it was not pinned."""
         resident = self._resident.get(name)
         if resident is None or not resident.is_pinned:
             return None
@@ -183,14 +181,14 @@ class ModelCache:
         return self._plan(now)
 
     def stop_load(self, name: str, now: float) -> tuple[CacheEffect, ...]:
-        """A load that nobody waits for ends, as if it had never been begun."""
+        """Cancel the model's load if no lease is waiting for it."""
         resident = self._resident.get(name)
         if resident is None or resident.stage is not Stage.LOADING or resident.is_in_use:
             return ()
         return (self._close(resident, is_eviction=False), *self._plan(now))
 
     def unload(self, name: str, now: float) -> Unloaded:
-        """Puts an idle model out, pinned or not. Raises ModelInUse."""
+        """Unload an idle model, even if pinned. Raises ModelInUse."""
         holders = [residency for residency in (self._resident.get(name), self._waiting.get(name)) if residency is not None]
         in_use = sum(len(residency.leases) for residency in holders)
         if in_use:
@@ -202,10 +200,10 @@ class ModelCache:
             return Unloaded(resident, ())
         return Unloaded(resident, (self._close(resident, is_eviction=False), *self._plan(now)))
 
-    # --- what became of effects -------------------------------------------------------------------
+    # --- results of effects ---
 
     def loaded(self, residency: Residency, max_parallel: int, now: float) -> tuple[CacheEffect, ...]:
-        """The weights are in memory and run `max_parallel` requests at once. Without effect if it was closed meanwhile."""
+        """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if it was closed during the load."""
         if residency.stage is not Stage.LOADING:
             return ()
         residency.stage = Stage.READY
@@ -215,26 +213,26 @@ class ModelCache:
         return self._plan(now)
 
     def idle(self) -> Iterator[Residency]:
-        """What is ready, used by nobody and not pinned, whose `idle_since` says since when."""
+        """Yield the ready models that are neither in use nor pinned."""
         return (each for each in self.resident if each.stage is Stage.READY and not each.is_in_use and not each.is_pinned)
 
     def idle_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Those of them that are idle, in their order."""
+        """Filter `names` to the idle models, preserving order."""
         idle = {each.name for each in self.idle()}
         return tuple([name for name in names if name in idle])
 
     def dispensable(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Those of them that are idle, and not to be kept."""
+        """Filter `names` to the idle models that the catalogue does not mark as kept."""
         return tuple([name for name in self.idle_of(names) if not self._keeps(name)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:
-        """The load left nothing in memory; everyone who waits for it is refused with `error`."""
+        """Free a failed load's memory and reject all of its leases with `error`."""
         refusal = self._refuse(residency, error)
         self._drop(residency)
         return (refusal, *self._plan(now)) if refusal.leases else self._plan(now)
 
     def lost(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
-        """The weights can no longer be used. Holders that do not run yet wait for a new load; those that run must release."""
+        """Close a model that has become unusable. Queued leases move to a new load; running leases must be released by their holders."""
         if residency.stage is not Stage.READY:
             return ()
         close = self._close(residency, is_eviction=False)
@@ -244,11 +242,11 @@ class ModelCache:
         return (close, *self._plan(now))
 
     def closed(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
-        """Its memory is free."""
+        """Free a closed model's memory and start the loads that fit."""
         self._drop(residency)
         return self._plan(now)
 
-    # --- deciding -------------------------------------------------------------------------------
+    # --- load planning ---
 
     def _check_room(self, name: str, size_bytes: int) -> None:
         if size_bytes > self.budget_bytes:
@@ -264,11 +262,11 @@ class ModelCache:
             raise NoCapacity(why, PINNED_RETRY_S)
 
     def _plan(self, now: float) -> tuple[CacheEffect, ...]:
-        """Starts every load that can start, and makes room for the first that cannot."""
+        """Start waiting loads in order while they fit, then free memory for the first that does not."""
         if not self._waiting and not self._retiring:
             return ()
         weightless = [waiting for waiting in self._waiting.values() if waiting.size_bytes == 0 and waiting.name not in self._resident]
-        effects: list[CacheEffect] = [self._start(residency, now) for residency in weightless]  # they need not wait for memory
+        effects: list[CacheEffect] = [self._start(residency, now) for residency in weightless]  # these need no memory
         retiring: set[str] = set()
         while self._waiting:
             head = next(iter(self._waiting.values()))
@@ -280,7 +278,10 @@ class ModelCache:
         return tuple(effects)
 
     def _advance(self, head: Residency, effects: list[CacheEffect], now: float) -> bool:
-        """True if the head left the line: started, refused because of pins, or given back the stay that had retired for nothing."""
+        """Try to dequeue the first waiting load, and return whether that worked.
+
+        The load starts, is rejected because of pinned memory, or reuses its model's retiring residency.
+        """
         resident = self._resident.get(head.name)
         if resident is not None and resident.stage is Stage.READY:
             self._stop_waiting(head)
@@ -301,7 +302,7 @@ class ModelCache:
         return True
 
     def _make_room(self, head: Residency, effects: list[CacheEffect], now: float) -> set[str]:
-        """Evicts idle models and retires used ones, in the order of victims, until the head will fit. Returns who retires."""
+        """Evict idle models and retire busy ones, in eviction order, until `head` will fit. Return the retiring models."""
         closing = sum(residency.size_bytes for residency in self._resident.values() if residency.stage is Stage.CLOSING)
         missing = head.size_bytes - (self.budget_bytes - self.used_bytes) - closing
         retiring: set[str] = set()
@@ -318,10 +319,7 @@ class ModelCache:
         return retiring
 
     def _victims(self, now: float) -> list[Residency]:
-        """Idle ones first, then used ones that are ready; those that retire already before others, and kept ones behind them.
-
-        Among equals the order decides.
-        """
+        """List eviction candidates in order: idle before busy, retiring before others, kept models last. The policy breaks ties."""
         candidates = [
             residency
             for residency in self._resident.values()
@@ -335,7 +333,7 @@ class ModelCache:
             key=lambda residency: (residency.is_in_use, not residency.is_retiring, keeps(residency.name), rank(residency, now)),
         )
 
-    # --- moving ---------------------------------------------------------------------------------
+    # --- state transitions ---
 
     def _start(self, residency: Residency, now: float) -> StartLoad:
         self._stop_waiting(residency)
@@ -379,7 +377,7 @@ class ModelCache:
         return RejectLeases(refused, error)
 
     def _next_stay(self, lost: Residency) -> Residency:
-        """Where holders of a lost model wait; accepted requests are never refused for the length of the line."""
+        """Return the waiting residency that reloads a lost model. It ignores the queue limit, because its requests were accepted."""
         fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
         self._changed[lost.name] = None
         return self._waiting.setdefault(lost.name, fresh)
@@ -398,4 +396,4 @@ class ModelCache:
 
     def __repr__(self) -> str:
         resident = ", ".join(map(repr, self._resident.values())) or "nothing"
-        return f"<ModelCache {self.used_bytes}/{self.budget_bytes} B, {resident}; waiting: {', '.join(self._waiting) or 'nobody'}>"
+        return f"<ModelCache {self.used_bytes}/{self.budget_bytes} B, {resident}; waiting: {', '.join(self._waiting) or 'none'}>"

@@ -1,4 +1,4 @@
-"""The words of the model cache: a residency (one stay of a model in memory), the leases on it, and what it asks to be done."""
+"""Model cache types: residencies (one period of a model in memory), leases on them, and the cache's effects."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from roost.cluster.errors import RoostError
 
 
 class Stage(enum.Enum):
-    """A residency only moves down this list. Memory is counted from LOADING until CLOSING has ended."""
+    """The stages of a residency, in order. It holds memory from LOADING through CLOSING."""
 
-    WAITING = "waiting"  # for memory; none is counted yet
+    WAITING = "waiting"  # waiting for memory
     LOADING = "loading"
     READY = "ready"
     CLOSING = "closing"  # no longer usable, memory not yet free
     GONE = "gone"
 
 
-# An enum's member is looked up in Python each time it is named: too slow for what is asked of each residency with each request.
+# Cached because enum member lookup is slow and every request uses these.
 _LOADING, _READY, _CLOSING = Stage.LOADING, Stage.READY, Stage.CLOSING
 
 
 @dataclass(eq=False, slots=True)
 class Residency:
-    """One stay of a model: written by ModelCache only, read by everyone. Times are the caller's clock, 0.0 where not yet reached.
+    """One period of a model in memory. Only `ModelCache` modifies it. Times use the caller's clock and are 0.0 until reached.
 
-    A retiring residency serves whom it has promised, takes nobody new, and is evicted when the last of them is done.
+    A retiring residency serves its existing leases, accepts no new ones, and is evicted when the last is released.
     """
 
     key: int
@@ -42,7 +42,7 @@ class Residency:
     load_started_at: float = 0.0
     ready_at: float = 0.0
     idle_since: float = 0.0
-    in_place_of: tuple[str, ...] = ()  # who leaves first while it waits for memory
+    in_place_of: tuple[str, ...] = ()  # models to evict first to free memory for this one
 
     @property
     def is_in_use(self) -> bool:
@@ -54,7 +54,7 @@ class Residency:
 
     @property
     def can_run(self) -> bool:
-        """True if one more request may start on it now."""
+        """Whether the model is ready and below its concurrency limit."""
         return self.stage is _READY and self.running < self.max_parallel
 
     @property
@@ -68,9 +68,9 @@ class Residency:
 
 @dataclass(eq=False, slots=True)
 class Lease:
-    """One holder's claim on a residency, from arrival until release.
+    """A job's or preload's claim on a residency, from arrival until release.
 
-    `residency` changes when the cache moves a waiting holder to another stay of the same model (the first was lost).
+    `residency` changes if the cache moves a waiting lease to another residency of the same model, as after a crash.
     """
 
     residency: Residency
@@ -82,14 +82,14 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class StartLoad:
-    """Load the weights, then call `loaded` or `load_failed`."""
+    """Effect: load the model, then call `loaded` or `load_failed`."""
 
     residency: Residency
 
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Stop a load under way, or free the weights; then call `closed`. `is_eviction` tells making room from every other cause."""
+    """Effect: cancel the load or free the model, then call `closed`. `is_eviction` is true if the memory is needed for another model."""
 
     residency: Residency
     is_eviction: bool
@@ -97,7 +97,7 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class RejectLeases:
-    """These holders will never get the model; their leases are released already."""
+    """Effect: fail the holders of these leases with `error`. The leases are already released."""
 
     leases: tuple[Lease, ...]
     error: RoostError

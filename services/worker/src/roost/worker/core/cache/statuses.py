@@ -1,4 +1,4 @@
-"""What a new request would find of each model, kept up to date by what changes: a look at it costs what changed, not what is resident."""
+"""Maintain each model's reported status incrementally, so that a report costs O(changed models), not O(resident models)."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.expectations import Expectations
 from roost.worker.core.slots import Slots
 
-# Members of enums that every report names: to look them up by their class is slow.
+# Cached because enum member lookup is slow and every report uses these.
 _READY, _COMING, _LOADING_STAGE = ModelPhase.READY, ModelPhase.LOADING, Stage.LOADING
 
 
 class Statuses:
-    """State: the status of each model that is ready or coming, when each has changed, and the stays that are neither ready nor gone.
+    """The status of each ready or loading model, with a change log.
 
-    Invariant: after `refresh` they are what one pass over cache and slots would find. A retiring model is neither ready nor coming; it is
-    listed while its next load waits.
+    After `refresh`, the statuses equal those from a full scan of the cache and slots. A retiring model is listed only while a new load of
+    it is waiting.
     """
 
     def __init__(self, catalogue: Catalogue, cache: ModelCache, slots: Slots, expected: Expectations) -> None:
         self.log = ChangeLog()
-        self.pinned_bytes = 0  # of what is listed
+        self.pinned_bytes = 0  # total of the listed models
         self._catalogue = catalogue
         self._cache = cache
         self._slots = slots
         self._expected = expected
         self._shown: Mapping[str, ModelStatus] = MappingProxyType({})
-        self._new: dict[str, ModelStatus] = {}  # what is to be shown otherwise
+        self._new: dict[str, ModelStatus] = {}  # changes for the next snapshot
         self._unsettled: dict[str, Residency] = {}
 
     def refresh(self, now: float) -> Mapping[str, ModelStatus]:
-        """Every model that is ready or coming, as a value that does not change; the same one while nothing does."""
+        """Return an immutable snapshot of all ready and loading models. It keeps its identity until something changes."""
         touched = self._slots.take_changed()
         if stays := self._cache.take_changed():
             touched = list(dict.fromkeys(stays + touched))
         absent: list[str] = []
         for name in touched:
             if not self._settle(name):
-                absent.append(name)  # noqa: PERF401  # a comprehension is a call more for each report
+                absent.append(name)  # noqa: PERF401  # a comprehension would add a function call to every report
         removed: list[str] = []
         if absent or self._unsettled or self._cache.has_waiting:
             coming = {status.name: status for status in self._coming(now)}
@@ -59,7 +59,7 @@ class Statuses:
         return self._shown
 
     def _settle(self, name: str) -> bool:
-        """Looks at one model anew: True if it is ready for everybody."""
+        """Recompute one model's status. Return True if the model is ready for new requests."""
         residency = self._cache.get(name)
         if residency is not None and residency.takes_new_requests:
             self._unsettled.pop(name, None)
@@ -72,7 +72,7 @@ class Statuses:
         return False
 
     def _coming(self, now: float) -> Iterator[ModelStatus]:
-        """What is loading, then what waits for memory, with the time until each is expected to be ready."""
+        """Yield the statuses of loading models, then of those waiting for memory, each with its estimated time until ready."""
         expected, waiting_s, service_s = self._expected, 0.0, 0.0
         for residency in self._unsettled.values():
             if residency.is_retiring:

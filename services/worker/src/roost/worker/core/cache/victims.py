@@ -1,6 +1,6 @@
-"""Which of the models that may leave memory leaves first: the least recently used, or the one whose absence costs least. Pure.
+"""The LRU and cost-aware eviction policies. Pure.
 
-Which of these orders is best hangs on the load: `eviction.py` finds out.
+The better one depends on the workload; the adaptive policy in `eviction.py` chooses at run time.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from roost.placement.cost.eviction import RESIDENCY_LOADS
 from roost.worker.core.cache.residency import Residency
 
 Rank = tuple[float, ...]
-"""Smaller leaves sooner."""
+"""An eviction sort key: the lowest rank is evicted first."""
 
 
 class VictimOrder(Protocol):
-    """How a cache orders those that it may put out."""
+    """An eviction policy: ranks the models that the cache may evict."""
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
-        """One more request asks for the model."""
+        """Record a request for the model."""
 
     def rank(self, residency: Residency, now: float) -> Rank:
-        """Among models that are equally free to go, the smallest rank goes first."""
+        """Return the model's eviction rank. Among equally evictable models, the lowest rank is evicted first."""
 
 
 class LeastRecentlyUsed(VictimOrder):
-    """Needs no measurement. Behaves badly where models differ in size and load time, and where more are in turn used than fit."""
+    """Evicts the least recently used model. Performs poorly if models differ in size and load time, or on cyclic access patterns."""
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
-        """The cache keeps the order of use itself."""
+        """Do nothing: the cache already tracks recency."""
 
     def rank(self, residency: Residency, now: float) -> Rank:
         del now
@@ -38,11 +38,11 @@ class LeastRecentlyUsed(VictimOrder):
 
 
 class CostAware:
-    """The model goes whose absence is expected to cost least for each byte: as often as it is asked for here, as long as its load takes.
+    """Evicts the model with the lowest expected reload cost per byte, based on its local request rate and load time.
 
-    One that was just loaded stays for RESIDENCY_LOADS, where another can go. State: how often each model is asked for here.
-    Behaves badly until it has seen a load's worth of requests, where other workers have copies that it does not know of, and where models
-    are asked for less often than once in `window_s`, for then it remembers nothing of them; or in bursts of about that length.
+    A new model is protected for RESIDENCY_LOADS times its load time if another can be evicted. The policy performs poorly before it has
+    seen enough requests, when other workers hold replicas, and when requests are rarer than one per `window_s` or come in bursts of about
+    that length.
     """
 
     def __init__(self, load_s: Callable[[str], float], window_s: float = WINDOW_S) -> None:

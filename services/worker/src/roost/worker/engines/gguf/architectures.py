@@ -1,4 +1,4 @@
-"""Which architectures the llama.cpp that is installed here can run: their names stand in its library, which need not be loaded for that."""
+"""Find the architectures that the installed llama.cpp supports by searching its shared library, without loading it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _KNOWN_TO_ALL: Final = b"llama"
 
 @lru_cache(maxsize=256)
 def is_known(package: str, architecture: str) -> bool:
-    """Whether the llama.cpp in `package` has that name for an architecture; True where that cannot be seen."""
+    """Return whether the llama.cpp in `package` supports the architecture, or True if that cannot be determined."""
     found = [_has(library, architecture.encode()) for library in _libraries(package) if _has(library, _KNOWN_TO_ALL)]
     return any(found) or not found
 

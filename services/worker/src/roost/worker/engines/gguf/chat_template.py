@@ -1,7 +1,7 @@
-"""Writes a conversation down as the text that a model was trained to go on from, by the template that came with it.
+"""Render chat messages into a prompt with the model's Jinja template.
 
-A template is a program by whoever made the file: it runs in Jinja's sandbox, for a bounded time, and what it writes is bounded. Only a
-model's child process runs it, in its main thread.
+Templates are untrusted code, so they run in Jinja's sandbox with limits on CPU time and output size. Only the main thread of a model's
+child process may render them.
 """
 
 from __future__ import annotations
@@ -21,44 +21,44 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from roost.cluster.chat import MAX_CHAT_BYTES
 from roost.cluster.errors import words_of
 
-TIME_S: Final = 2.0  # thousands of messages take some milliseconds
-MAX_TEMPLATE_CHARACTERS: Final = 1024 * 1024  # the longest of today have some ten thousand
-MAX_FACTOR: Final = 10_000  # by which a template may multiply a text
+TIME_S: Final = 2.0  # CPU time; thousands of messages take a few milliseconds
+MAX_TEMPLATE_CHARACTERS: Final = 1024 * 1024  # real templates have tens of thousands at most
+MAX_FACTOR: Final = 10_000  # limit on string repetition and exponents in a template
 
 
 class TemplateFailed(ValueError):
-    """The template, or what it was given, is at fault. The text says how."""
+    """The chat template is invalid or rejected its input."""
 
 
 class _Environment(ImmutableSandboxedEnvironment):
-    """Multiplies no text into more than the machine has."""
+    """A Jinja sandbox that also blocks huge multiplications, which could exhaust memory."""
 
     intercepted_binops = frozenset({"*", "**"})
 
     def call_binop(self, context: object, operator: str, left: object, right: object) -> object:
         factors = [side for side in (left, right) if isinstance(side, int | float)]
         if (operator == "**" or len(factors) == 1) and any(abs(factor) > MAX_FACTOR for factor in factors):
-            raise TemplateFailed(f"its template multiplies by {max(factors)}")
+            raise TemplateFailed(f"the model's chat template multiplies by {max(factors)}, which is too large")
         return super().call_binop(context, operator, left, right)  # type: ignore[arg-type]  # the context is the base class's own
 
 
 class ChatTemplate:
-    """One model's template. `end_mark` is the text of its end token. Raises CannotWrite for a source that is no template."""
+    """A compiled chat template. `end_mark` is the text of the EOS token. Raises TemplateFailed if the source is invalid."""
 
     def __init__(self, source: str, *, end_mark: str = "") -> None:
         if len(source) > MAX_TEMPLATE_CHARACTERS:
-            raise TemplateFailed(f"its template has {len(source)} characters; at most {MAX_TEMPLATE_CHARACTERS} are read")
+            raise TemplateFailed(f"the model's chat template has {len(source)} characters; the limit is {MAX_TEMPLATE_CHARACTERS}")
         environment = _Environment(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols])
-        environment.filters["tojson"] = _to_json  # Jinja's own writes for HTML
+        environment.filters["tojson"] = _to_json  # Jinja's built-in filter escapes for HTML
         environment.globals |= {"raise_exception": _refuse, "strftime_now": _strftime_now}
         self._end_mark = end_mark
         try:
             self._template = environment.from_string(source)
         except TemplateError as error:
-            raise TemplateFailed(f"its template cannot be read: {error}") from error
+            raise TemplateFailed(f"the model's chat template cannot be parsed: {error}") from error
 
     def write(self, messages: Sequence[dict[str, object]]) -> str:
-        """The text up to where the model's answer begins, without the beginning mark, which tokenising adds. Raises CannotWrite."""
+        """Render the prompt up to the start of the assistant's reply, without BOS (the tokenizer adds it). Raises TemplateFailed."""
         parts = self._template.generate(messages=messages, add_generation_prompt=True, bos_token="", eos_token=self._end_mark, tools=None)
         try:
             with _at_most(TIME_S):
@@ -66,7 +66,7 @@ class ChatTemplate:
         except TemplateFailed:
             raise
         except (TemplateError, TypeError, ValueError, KeyError, IndexError, ArithmeticError, RecursionError, MemoryError) as error:
-            raise TemplateFailed(f"the model's chat template refuses them: {words_of(error)}") from error
+            raise TemplateFailed(f"the model's chat template rejected them: {words_of(error)}") from error
 
 
 def _joined(parts: Iterator[str]) -> str:
@@ -76,13 +76,13 @@ def _joined(parts: Iterator[str]) -> str:
         written.append(part)
         size += len(part)
         if size > MAX_CHAT_BYTES:
-            raise TemplateFailed(f"its template wrote more than {MAX_CHAT_BYTES} characters")
+            raise TemplateFailed(f"the model's chat template produced more than {MAX_CHAT_BYTES} characters")
     return "".join(written)
 
 
 @contextmanager
 def _at_most(seconds: float) -> Iterator[None]:
-    """Raise CannotWrite in a block that uses more CPU time than this. Wall time would blame the template for a busy machine."""
+    """Raise TemplateFailed if the block uses more CPU time than this. Wall time would blame the template for a busy machine."""
 
     def strike(_number: int, _frame: FrameType | None) -> NoReturn:
         raise TemplateFailed(f"the model's chat template took longer than {seconds:g} s")
@@ -97,7 +97,7 @@ def _at_most(seconds: float) -> Iterator[None]:
 
 
 def _refuse(why: str) -> NoReturn:
-    raise TemplateFailed(f"the model's chat template refuses them: {why}")
+    raise TemplateFailed(f"the model's chat template rejected them: {why}")
 
 
 def _strftime_now(form: str) -> str:

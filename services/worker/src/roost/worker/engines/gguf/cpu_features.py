@@ -1,4 +1,4 @@
-"""What of a processor changes the last bits of a sum: which vector instructions there are."""
+"""Fingerprint the CPU's vector instruction sets, which affect floating-point rounding."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 CPUINFO: Final = Path("/proc/cpuinfo")
-# What ggml's variants for processors are chosen by: x86 names first, then Arm's.
+# The flags that select ggml's CPU backend variant: x86 first, then Arm.
 _CHOSEN_BY: Final = re.compile(r"sse4_2|f16c|fma|bmi2|avx\w*|amx\w*|asimddp|asimdhp|i8mm|bf16|sve\w*|sme\w*")
 
 
 def processor(cpuinfo: Path = CPUINFO) -> str:
-    """The architecture and a short digest of its vector instructions; the architecture alone where the system does not list them."""
+    """Return the CPU architecture plus a short hash of its vector extensions, or only the architecture if those are unknown."""
     try:
         text = cpuinfo.read_text("utf-8", "replace")
     except OSError:

@@ -1,4 +1,4 @@
-"""What every engine that runs GGUF files here has in common: the file first, then a process for each loaded model."""
+"""Base class of the engines that run local GGUF files: prepare the file, then start one process per loaded model."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN
 
 DEFAULT_BATCH_TOKENS: Final = {
-    LLAMACPP: 64,  # reads a prompt as fast as wider ones on one core, and is the longest a cancel or a turn waits
-    LLAMA_SERVER: 512,  # llama.cpp's own, and the most that its process takes without being told
+    LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
+    LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
 }
 
 
 def batch_tokens_of(spec: ModelSpec) -> int:
-    """In how large pieces prompts are read at most."""
+    """Return the model's maximum prefill batch size in tokens."""
     return int(spec.options.get("batch_tokens", DEFAULT_BATCH_TOKENS[spec.engine]))
 
 
 class FileSource(Protocol):
-    """Where GGUF files come from."""
+    """Provides GGUF files to an engine."""
 
     async def file_of(self, spec: ModelSpec) -> Path:
-        """The file, made ready first where it is not. Raises ModelLoadFailed."""
+        """Return the model's file, downloading or building it first if needed. Raises ModelLoadFailed."""
 
     async def check(self, spec: ModelSpec) -> None:
-        """Raises ModelLoadFailed if it can be seen that there will be no file, or that it is no whole model."""
+        """Raise ModelLoadFailed if the file is known to be unobtainable or incomplete."""
 
     def file_there(self, spec: ModelSpec) -> Path | None:
-        """The file as it is now, or one of the same shape; None where there is none yet. Blocking. Raises OSError."""
+        """Return the model's file, or another with the same dimensions, if one is on disk. Blocking. Raises OSError."""
 
     async def sha256_of(self, spec: ModelSpec, path: Path) -> str:
-        """The file's digest in hexadecimal. Raises ModelLoadFailed."""
+        """Return the file's SHA-256 in hex. Raises ModelLoadFailed."""
 
 
 class Openable(Protocol):
-    """A model that is not loaded yet."""
+    """A model object that loads its weights in `open`."""
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed or lost."""
+        """Whether the model has been neither closed nor lost."""
 
     async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
-        """Brings the weights into memory. Raises ModelLoadFailed; leaves nothing behind if it fails."""
+        """Load the weights. Raises ModelLoadFailed, and leaks nothing on failure."""
 
     async def close(self) -> None:
-        """See `LoadedModel.close`."""
+        """Free the model's memory. Idempotent."""
 
 
 M = TypeVar("M", bound=Openable)
 
 
 class GgufEngine(ABC, Generic[M]):
-    """State: the models that are loaded. `package` is what must be installed, `missing` the sentence where it is not."""
+    """Base class for GGUF engines. Subclasses set the required Python `package`, and the error text `missing` for its absence."""
 
     package: ClassVar[str]
     missing: ClassVar[str]
@@ -73,24 +73,22 @@ class GgufEngine(ABC, Generic[M]):
 
     @abstractmethod
     def _model(self, spec: ModelSpec) -> M:
-        """One that is to be loaded."""
+        """Create a model object that is not loaded yet."""
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        """See `Engine.expected_load_s`."""
         return expected_load_s(spec)
 
     def least_tokens(self, prompt: str) -> int:
-        """See `Engine.least_tokens`."""
         return len(prompt) // MOST_CHARACTERS_PER_TOKEN
 
     async def check(self, spec: ModelSpec) -> None:
-        """See `Engine.check`."""
+        """Raise ModelLoadFailed if the engine's package is missing or the model's file is unusable."""
         if importlib.util.find_spec(self.package) is None:
             raise ModelLoadFailed(spec.name, self.missing)
         await self._files.check(spec)
 
     async def has_chats(self, spec: ModelSpec) -> bool:
-        """See `Engine.has_chats`. A file that is not here yet may have a template."""
+        """Return whether the model has a chat template. Assume that it does if its file is not on disk yet."""
 
         def look() -> bool:
             path = self._files.file_there(spec)
@@ -99,11 +97,11 @@ class GgufEngine(ABC, Generic[M]):
         return "chat_template" in spec.options or await asyncio.to_thread(look)
 
     async def load(self, spec: ModelSpec) -> M:
-        """See `Engine.load`."""
+        """Prepare the model's file and load it in a child process."""
         await self.check(spec)
         path = await self._files.file_of(spec)
         model = self._model(spec)
-        sha256 = asyncio.ensure_future(self._files.sha256_of(spec, path))  # while the weights are read, by which it costs next to nothing
+        sha256 = asyncio.ensure_future(self._files.sha256_of(spec, path))  # hashing during the load is almost free
         try:
             await model.open(path, sha256, self._threads)
         finally:
@@ -112,7 +110,7 @@ class GgufEngine(ABC, Generic[M]):
         return model
 
     async def close(self) -> None:
-        """See `Engine.close`."""
+        """Close all loaded models."""
         models, self._models = self._models, set()
         for model in models:
             await model.close()

@@ -1,6 +1,6 @@
-"""What the head of a GGUF file says of the model, read without loading it: shape, vocabulary, and how long the file must be.
+"""Read a GGUF file's header without loading the model: dimensions, vocabulary and expected file size.
 
-The format: github.com/ggml-org/ggml/blob/master/docs/gguf.md. Only little-endian files of versions 2 and 3 are read.
+Supports little-endian files of versions 2 and 3. Format: github.com/ggml-org/ggml/blob/master/docs/gguf.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 MAGIC: Final = b"GGUF"
 VERSIONS: Final = (2, 3)
-MAX_ENTRIES: Final = 1_000_000  # of metadata or tensors; the largest models have some thousands
+MAX_ENTRIES: Final = 1_000_000  # metadata entries or tensors; the largest models have a few thousand
 MAX_KEY_BYTES: Final = 65_535  # the format's own limit
 MAX_DIMENSIONS: Final = 8
 TOKENS: Final = "tokenizer.ggml.tokens"
@@ -23,7 +23,7 @@ CHAT_TEMPLATE: Final = "tokenizer.chat_template"
 
 _STRING, _ARRAY = 8, 9
 _SCALARS: Final = {0: "<B", 1: "<b", 2: "<H", 3: "<h", 4: "<I", 5: "<i", 6: "<f", 7: "<?", 10: "<Q", 11: "<q", 12: "<d"}
-# (weights in a block, bytes of a block) by ggml's number of the type: ggml.h and ggml-common.h
+# ggml type id -> (weights per block, bytes per block), from ggml.h and ggml-common.h
 _BLOCKS: Final = {
     0: (1, 4), 1: (1, 2), 2: (32, 18), 3: (32, 20), 6: (32, 22), 7: (32, 24), 8: (32, 34), 9: (32, 36), 10: (256, 84), 11: (256, 110),
     12: (256, 144), 13: (256, 176), 14: (256, 210), 15: (256, 292), 16: (256, 66), 17: (256, 74), 18: (256, 98), 19: (256, 50),
@@ -36,12 +36,12 @@ Scalar = str | int | float | bool
 
 
 class BadGguf(ValueError):
-    """The file is no GGUF file, or not a whole one. The message says where it stops making sense."""
+    """The file is not GGUF, or is corrupt or truncated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Array:
-    """An array by its length; of numbers, also what it holds."""
+    """A GGUF metadata array: its length, and its values if it is a short numeric array."""
 
     length: int
     numbers: tuple[int | float, ...] = ()
@@ -49,56 +49,56 @@ class Array:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """`needed_bytes`: how long the file must be at least; 0 where only the metadata was read."""
+    """A parsed GGUF header. `needed_bytes` is the minimum file size, or 0 if only the metadata was read."""
 
     metadata: Mapping[str, Scalar | Array]
     needed_bytes: int = 0
 
     def whole(self, key: str, default: int = 0) -> int:
-        """A number of the model's architecture, such as "block_count"; of an array, its largest."""
+        """Return an integer architecture parameter, such as "block_count". For a per-layer array, return the maximum."""
         value = self.metadata.get(f"{self.metadata.get('general.architecture', '')}.{key}", default)
         if isinstance(value, Array):
             value = max(value.numbers, default=default)
         return int(value) if isinstance(value, int | float) else default
 
     def wholes(self, key: str) -> tuple[int, ...]:
-        """What an array says for each layer; empty where it is one number."""
+        """Return a per-layer architecture parameter, or () if it is not an array."""
         value = self.metadata.get(f"{self.metadata.get('general.architecture', '')}.{key}")
         return tuple(map(int, value.numbers)) if isinstance(value, Array) else ()
 
     @property
     def vocabulary(self) -> int:
-        """Tokens; 0 where the file does not say."""
+        """The vocabulary size, or 0 if the file does not specify it."""
         tokens = self.metadata.get(TOKENS)
         return tokens.length if isinstance(tokens, Array) else self.whole("vocab_size")
 
 
 def read_shape(path: Path) -> Header:
-    """The metadata up to the vocabulary, which comes after the shape and is long: a millisecond. Raises BadGguf, OSError."""
+    """Read the metadata up to the vocabulary, which covers the model's dimensions. Takes about 1 ms. Raises BadGguf, OSError."""
     with _Mapped(path) as reader:
         return Header(dict(reader.metadata(up_to=TOKENS)))
 
 
 def read_header(path: Path) -> Header:
-    """All of the head: a tenth of a second where the vocabulary is large. Raises BadGguf, OSError."""
+    """Read the whole header. Takes about 0.1 s with a large vocabulary. Raises BadGguf, OSError."""
     with _Mapped(path) as reader:
         metadata = dict(reader.metadata())
         alignment = metadata.get("general.alignment", 32)
         if not isinstance(alignment, int) or alignment <= 0:
-            raise BadGguf(f"its alignment is {alignment!r}")
+            raise BadGguf(f"invalid alignment {alignment!r}")
         ends = [reader.tensor_end() for _ in range(reader.tensors)]
         data_at = -(-reader.at // alignment) * alignment
         return Header(metadata, data_at + max(ends) if ends else reader.at)
 
 
 def chat_template_of(path: Path) -> str:
-    """What conversations with the model are written down by; empty where it was not trained to chat. Raises BadGguf, OSError."""
+    """Return the model's chat template, or "" if it has none. Raises BadGguf, OSError."""
     found = read_header(path).metadata.get(CHAT_TEMPLATE)
     return found if isinstance(found, str) else ""
 
 
 def parts_of(path: Path) -> tuple[Path, ...]:
-    """The files of a model that was split, the first of which is `path`; that alone where it was not."""
+    """Return all shards of a split model, given the first. For any other file, return just `path`."""
     found = _PART.match(path.name)
     if found is None or int(found[2]) != 1:
         return (path,)
@@ -106,13 +106,13 @@ def parts_of(path: Path) -> tuple[Path, ...]:
 
 
 def further_part(path: Path) -> int:
-    """The number of a part that is not the first, by its name; else 0."""
+    """Return the shard number from the file name, or 0 for a first shard or an unsplit model."""
     found = _PART.match(path.name)
     return 0 if found is None or int(found[2]) == 1 else int(found[2])
 
 
 class _Reader:
-    """State: the position in the mapped file."""
+    """A cursor over a memory-mapped GGUF file."""
 
     def __init__(self, content: mmap.mmap) -> None:
         self._content = content
@@ -121,16 +121,16 @@ class _Reader:
             raise BadGguf(f"it is not a GGUF file: it begins with {bytes(content[:4])!r}, not {MAGIC!r}")
         version = self._number("<I")
         if version not in VERSIONS:
-            raise BadGguf(f"its version is {version}; {' and '.join(map(str, VERSIONS))} can be read")
+            raise BadGguf(f"GGUF version {version} is not supported; use {' or '.join(map(str, VERSIONS))}")
         self.tensors = self._count()
         self._entries = self._count()
 
     def metadata(self, up_to: str = "") -> Iterator[tuple[str, Scalar | Array]]:
-        """Each entry; ends after the beginning of the array named `up_to`."""
+        """Yield the metadata entries. Stop at the array named `up_to`, reading only its length."""
         for _ in range(self._entries):
             key = self._string(MAX_KEY_BYTES)
             if not key:
-                raise BadGguf("an entry of its head has no name")
+                raise BadGguf("a header entry has no name")
             kind = int(self._number("<I"))
             if key == up_to and kind == _ARRAY:
                 self._number("<I")
@@ -139,7 +139,7 @@ class _Reader:
             yield key, self._value(kind)
 
     def tensor_end(self) -> int:
-        """Where the next tensor ends, counted from the beginning of the data; where it begins, if its type is not known here."""
+        """Read the next tensor's info and return its end offset in the data section, or its start offset if the type is unknown."""
         self._string(MAX_KEY_BYTES)
         dimensions = int(self._number("<I"))
         if dimensions > MAX_DIMENSIONS:
@@ -170,7 +170,7 @@ class _Reader:
             raise BadGguf(f"an array holds the unknown type {kind}")
         form = _SCALARS[kind]
         size = struct.calcsize(form) * length
-        if length > MAX_DIMENSIONS * 1024:  # of tokens, not of layers
+        if length > MAX_DIMENSIONS * 1024:  # a per-token array, not a per-layer one
             self._skip(size)
             return Array(length)
         return Array(length, struct.unpack(f"<{length}{form[1]}", self._take(size)))
@@ -178,13 +178,13 @@ class _Reader:
     def _count(self) -> int:
         count = int(self._number("<Q"))
         if count > MAX_ENTRIES:
-            raise BadGguf(f"it would have {count} entries")
+            raise BadGguf(f"the header claims {count} entries")
         return count
 
     def _string(self, longest: int) -> str:
         length = int(self._number("<Q"))
         if length > longest:
-            raise BadGguf(f"a text would have {length} bytes")
+            raise BadGguf(f"the header claims a string of {length} bytes")
         return self._take(length).decode("utf-8", "replace")
 
     def _number(self, form: str) -> int | float | bool:
@@ -199,11 +199,11 @@ class _Reader:
     def _skip(self, size: int) -> None:
         self.at += size
         if self.at > len(self._content):
-            raise BadGguf(f"it ends after {len(self._content)} bytes, in the middle of its head: it is not whole")
+            raise BadGguf(f"the file is truncated: it ends inside the header, after {len(self._content)} bytes")
 
 
 class _Mapped:
-    """A reader over a mapped file, for the length of a block."""
+    """A context manager that memory-maps a file and returns a `_Reader`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -214,7 +214,7 @@ class _Mapped:
             try:
                 self._content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
             except ValueError as error:  # an empty file cannot be mapped
-                raise BadGguf("it is empty") from error
+                raise BadGguf("the file is empty") from error
         try:
             return _Reader(self._content)
         except BaseException:

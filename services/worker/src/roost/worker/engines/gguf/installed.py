@@ -1,4 +1,7 @@
-"""What is missing where llama.cpp is not there: the package by its own name, for names that are like ours belong to whoever takes them."""
+"""The packages that the llama.cpp engines need, and the errors for their absence.
+
+The errors name the real package, because anyone could register a name similar to Roost's on a package index.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import Final
 
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 
-PACKAGES: Final[Mapping[str, str]] = {LLAMACPP: "cyllama", LLAMA_SERVER: "xllamacpp"}  # with a llama.cpp of its own each
+PACKAGES: Final[Mapping[str, str]] = {LLAMACPP: "cyllama", LLAMA_SERVER: "xllamacpp"}  # each bundles its own llama.cpp
 
 MISSING: Final = "the package cyllama is not installed here (it comes with the extra `llamacpp` of Roost)"
 SERVER_MISSING: Final = "the package xllamacpp is not installed here (it comes with the extra `llamacpp` of Roost)"

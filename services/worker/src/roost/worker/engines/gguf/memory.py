@@ -1,8 +1,9 @@
-"""What a model takes of a machine's memory under llama.cpp: its weights, a context for each generation at once, and its process. Pure.
+"""Estimate a model's memory use under llama.cpp from its GGUF header: weights, one context per slot and process overhead. Pure.
 
-Estimated from the head of its file. Compared with Gemma 3 270M (Q4_K_M, llama.cpp in cyllama 0.2.18), resident after a generation, in MB:
-1 context of 2,048 tokens 400 (estimate 391), 4 of 2,048 534 (521), 1 of 16,384 665 (670), 3 of 16,384 1,289 (1,315).
-Its server (xllamacpp 2026.10.11549): 1 context of 2,048 tokens 425 (estimate 407), 4 of 2,048 541 (520), 2 of 16,384 986 (972).
+Measured RSS in MB after a generation with Gemma 3 270M Q4_K_M, as contexts x tokens: measured (estimate):
+
+- cyllama 0.2.18: 1 x 2,048: 400 (391); 4 x 2,048: 534 (521); 1 x 16,384: 665 (670); 3 x 16,384: 1,289 (1,315).
+- xllamacpp 2026.10.11549: 1 x 2,048: 425 (407); 4 x 2,048: 541 (520); 2 x 16,384: 986 (972).
 """
 
 from __future__ import annotations
@@ -12,16 +13,16 @@ from typing import Final
 
 from roost.worker.engines.gguf.header import Header
 
-CONTEXT_STEP: Final = 256  # llama.cpp rounds the length of a context up to it
-FLOAT_BYTES: Final = 4  # what is computed
-PROCESS_BYTES: Final = 33_000_000  # the interpreter and llama.cpp's own code, measured
-TOKEN_BYTES: Final = 236  # of the vocabulary's tables for each token, measured (62 MB for 262,144)
-WORKING_ROWS: Final = 8  # rows as wide as the embedding that are alive at once while a batch is computed
+CONTEXT_STEP: Final = 256  # llama.cpp rounds context lengths up to a multiple of this
+FLOAT_BYTES: Final = 4  # activations are float32
+PROCESS_BYTES: Final = 33_000_000  # the Python interpreter and llama.cpp's code, measured
+TOKEN_BYTES: Final = 236  # vocabulary tables per token, measured (62 MB for 262,144 tokens)
+WORKING_ROWS: Final = 8  # embedding-sized buffers per token that are live during a batch
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryNeeds:
-    """Bytes: what is there once, for each context, and for the process around it."""
+    """A model's memory needs in bytes: the weights, each context, and the process overhead."""
 
     weights: int
     context: int = 0
@@ -38,7 +39,7 @@ CELL_BYTES_BY_TYPE: Final = {
 
 
 def needs_of(header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int) -> MemoryNeeds:
-    """Of a file with `weights_bytes`, for contexts of that many tokens that read prompts in batches of `batch_tokens`."""
+    """Estimate the memory needs under the llamacpp engine, where each context has its own compute buffer."""
     return MemoryNeeds(
         weights_bytes,
         cache_bytes(header, context_tokens) + compute_bytes(header, context_tokens, batch_tokens),
@@ -49,7 +50,7 @@ def needs_of(header: Header, *, weights_bytes: int, context_tokens: int, batch_t
 def server_needs_of(
     header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int, cache_types: tuple[str, str], is_flash: bool = True
 ) -> MemoryNeeds:
-    """As `needs_of`, of llama.cpp's server: it computes one batch for all contexts. `cache_types` of keys and of values."""
+    """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type)."""
     return MemoryNeeds(
         weights_bytes,
         cache_bytes(header, context_tokens, cache_types),
@@ -58,7 +59,7 @@ def server_needs_of(
 
 
 def cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16")) -> int:
-    """Keys and values of one context that is full. Sliding windows do not shorten it: their cells are kept at full length here."""
+    """Return the KV cache size of one full context. Sliding-window layers count at full length, as Roost configures them."""
     tokens = -(-context_tokens // CONTEXT_STEP) * CONTEXT_STEP
     width, heads = header.whole("embedding_length"), max(1, header.whole("attention.head_count"))
     key = header.whole("attention.key_length", width // heads)
@@ -69,9 +70,9 @@ def cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str
 
 
 def compute_bytes(header: Header, context_tokens: int, batch_tokens: int, *, is_flash: bool = False) -> int:
-    """What one context takes to compute a batch: attention over all its tokens, the rows between layers, and the row of the answer."""
+    """Return the compute buffer size for one batch: attention scores, intermediate activations and the logits."""
     batch = min(batch_tokens, context_tokens)
     heads, width = max(1, header.whole("attention.head_count")), header.whole("embedding_length")
-    attention = 0 if is_flash else context_tokens * batch * heads  # flash attention never has all of it
+    attention = 0 if is_flash else context_tokens * batch * heads  # flash attention never materialises the scores
     rows = batch * (WORKING_ROWS * width + 2 * header.whole("feed_forward_length"))
     return (attention + rows + header.vocabulary) * FLOAT_BYTES

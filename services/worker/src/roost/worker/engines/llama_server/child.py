@@ -1,6 +1,6 @@
-"""llama.cpp's own server in a process of its own: `python -m roost.worker.engines.llama_server.child`, started by its engine only.
+"""The child process that runs llama.cpp's server. Only the llama-server engine starts it.
 
-It listens on this machine alone and answers nobody without the key that the worker made up. The end of stdin ends the process.
+It listens on loopback and requires an API key that the worker generates. It exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, text_of, whole_of
 
 HOST = "127.0.0.1"
-# A processor reads a prompt about as fast in these as in wider ones, and other texts wait for each of them to be read.
+# On a CPU, larger batches barely speed up prefill, and each batch delays the other requests.
 PROCESSOR_BATCH_TOKENS: Final = 64
 
 
 def with_fitting_batch(order: Message) -> Message:
-    """The order, with a narrower batch where nobody chose one and a processor computes; not for embeddings, which are made of one."""
+    """Reduce the batch size for CPU inference, unless it was set explicitly or the model embeds (an input must fit in one batch)."""
     is_fitting = order["is_batch_chosen"] or order["pooling"] or (order["n_gpu_layers"] and has_gpu())
     return order if is_fitting else {**order, "batch_tokens": max(PROCESSOR_BATCH_TOKENS, whole_of(order, "parallel"))}
 
 
 def parameters_of(order: Message) -> xllamacpp.CommonParams:
-    """What the server is started with."""
+    """Build the server's parameters from the load command."""
     parallel, threads, layers = whole_of(order, "parallel"), whole_of(order, "threads"), whole_of(order, "n_gpu_layers")
     parameters = xllamacpp.CommonParams()
     parameters.model.path = text_of(order, "path")
@@ -43,14 +43,14 @@ def parameters_of(order: Message) -> xllamacpp.CommonParams:
     parameters.n_batch = parameters.n_ubatch = whole_of(order, "batch_tokens")
     parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
     parameters.n_gpu_layers = layers
-    parameters.fit_params = layers < 0 and has_gpu()  # finds out how much fits there, which takes as long as a load
+    parameters.fit_params = layers < 0 and has_gpu()  # probes how many layers fit on the GPU; as slow as a load
     parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[text_of(order, 'flash_attn')]}")
     parameters.cache_type_k = cache_type(text_of(order, "cache_type_k"))
     parameters.cache_type_v = cache_type(text_of(order, "cache_type_v"))
-    parameters.swa_full = True  # else the beginning of a conversation is forgotten, and read anew at each turn
-    parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # memory that no budget would know of
+    parameters.swa_full = True  # otherwise every chat turn repeats the prefill of the whole conversation
+    parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # these would use memory outside the budget
     if pooling := text_of(order, "pooling"):
-        parameters.embedding = parameters.kv_unified = True  # else texts read together are cut into pieces, and a piece is embedded
+        parameters.embedding = parameters.kv_unified = True  # otherwise batched inputs are split and only a part is embedded
         parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{pooling.upper()}")
     parameters.warmup = False
     parameters.use_jinja, parameters.chat_template = True, text_of(order, "chat_template")
@@ -61,12 +61,12 @@ _FLASH = {"auto": "AUTO", "on": "ENABLED", "off": "DISABLED"}
 
 
 def cache_type(name: str) -> xllamacpp.ggml_type:
-    """Ggml's number of it."""
+    """Return the ggml type for a KV cache type name."""
     return getattr(xllamacpp.ggml_type, f"GGML_TYPE_{name.upper()}")
 
 
 def has_gpu() -> bool:
-    """Whether llama.cpp sees a device beside the processor."""
+    """Return whether llama.cpp detects a GPU."""
     kinds = xllamacpp.ggml_backend_dev_type
     return any(
         device["type"] in (kinds.GGML_BACKEND_DEVICE_TYPE_GPU, kinds.GGML_BACKEND_DEVICE_TYPE_IGPU)
@@ -75,12 +75,12 @@ def has_gpu() -> bool:
 
 
 def token_bytes(shape: Header, order: Message) -> int:
-    """What each token takes in a context."""
+    """Return the KV cache bytes per token."""
     return cache_bytes(shape, CONTEXT_STEP, (text_of(order, "cache_type_k"), text_of(order, "cache_type_v"))) // CONTEXT_STEP
 
 
 def fingerprint_of(order: Message) -> str:
-    """All that text depends on but the weights and the requests that run beside it."""
+    """Build the engine fingerprint: everything that affects output, except the weights and concurrent requests."""
     named = (
         "batch_tokens",
         "context_tokens",
@@ -97,7 +97,7 @@ def fingerprint_of(order: Message) -> str:
 
 
 def main() -> int:
-    """Loads what the first frame names, then serves until stdin ends."""
+    """Load the model named in the first frame, then serve until stdin closes."""
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
         order = with_fitting_batch(pipe.first())
@@ -117,8 +117,8 @@ def main() -> int:
         pipe.send({"is": "ready", "address": server.listening_address, **known})
         while True:
             for _ in pipe.receive(wait=True):
-                pass  # nothing is said after the first frame
-    os._exit(0)  # its end would wait for the requests that run
+                pass  # the worker sends no further frames
+    os._exit(0)  # a normal exit would wait for running requests
 
 
 if __name__ == "__main__":

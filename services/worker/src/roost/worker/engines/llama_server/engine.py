@@ -1,6 +1,6 @@
-"""Real generation from GGUF files by llama.cpp's own server: many at once, and no beginning is read twice.
+"""Run GGUF models on llama.cpp's server, with continuous batching and prefix caching.
 
-The server is a child process for each loaded model, on this machine's loopback, with a key that only this worker knows.
+Each loaded model has its own server process on loopback, protected by an API key that only this worker knows.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ _CHILD: Final = "roost.worker.engines.llama_server.child"
 
 
 def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
-    """What keys and values are kept in."""
+    """Return the data types of the KV cache's keys and values."""
     return str(spec.options.get("cache_type_k", "f16")), str(spec.options.get("cache_type_v", "f16"))
 
 
 class LlamaServerModel:
-    """State: the server's process, and the line to it once it listens."""
+    """A model served by a llama-server child process, accessed through an OpenAI-compatible client."""
 
     def __init__(self, spec: ModelSpec, *, patience_s: float = DEFAULT_PATIENCE_S) -> None:
         self._spec = spec
@@ -55,33 +55,32 @@ class LlamaServerModel:
 
     @property
     def fingerprint(self) -> str:
-        """See `LoadedModel.fingerprint`."""
         return "engine=llama-server" if self._line is None else self._line.fingerprint
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed or lost."""
+        """Whether the model has been neither closed nor lost."""
         return self._process.is_open
 
     @property
     def pid(self) -> int:
-        """The server's process id; 0 before it has one."""
+        """The server's process id, or 0 before it starts."""
         return self._process.pid
 
     async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
-        """See `ModelProcess.open`."""
+        """Start the server and wait until the model is loaded. Raises ModelLoadFailed."""
         key = secrets.token_urlsafe(KEY_BYTES)
         try:
             self._memory = memory = SlotMemory(0 if "pooling" in self._spec.options else self._spec.max_parallel)
         except OSError as error:
-            raise ModelLoadFailed(self._spec.name, f"there is no file for its contexts: {error}") from error
+            raise ModelLoadFailed(self._spec.name, f"cannot create the files for KV cache transfer: {error}") from error
         ready = await self._process.open(_CHILD, _load_order(self._spec, path, threads, key), sha256, memory.files)
         address = text_of(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
-            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),  # its process is watched: one that computes may be silent
+            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),  # long: the stall detector handles hangs
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
-            trust_env=False,  # no proxy stands between a worker and its child
+            trust_env=False,  # never use a proxy to reach the child
         )
         server = Server.of(self._spec, source=f"{address}/v1#{self._spec.name}")
         dialect = LlamaServer(address, text_of(ready, "fingerprint"), whole_of(ready, "vocabulary"), can_chat=ready.get("chats") is True)
@@ -89,19 +88,18 @@ class LlamaServerModel:
         self._line = OpenAIModel(self._spec, server, self._client, dialect, seats=memory)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        """See `LoadedModel.generate`."""
         async with aclosing(self._heard(lambda line: line.generate(prompt, sampling, resume))) as events:
             async for event in events:
                 yield event
 
     async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
-        """See `Embedder.embed`. Without `options.pooling` the server refuses."""
+        """Compute embeddings. The server rejects the request unless `options.pooling` is set."""
         async with aclosing(self._heard(lambda line: line.embed(embedding, request_id))) as events:
             async for event in events:
                 yield event
 
     async def _heard(self, ask: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
-        """What the server answers, which shows that it lives."""
+        """Relay a request's events, counting each as activity for the stall detector. Report a dead process as a lost model."""
         if self._line is None or not self.is_open:
             raise self._process.failure()
         try:
@@ -115,24 +113,22 @@ class LlamaServerModel:
             raise
 
     async def wait_lost(self) -> str:
-        """See `LoadedModel.wait_lost`."""
         return await self._process.wait_lost()
 
     async def close(self) -> None:
-        """See `LoadedModel.close`."""
         await self._process.close()
         if self._client is not None:
             await self._client.aclose()
         if self._memory is not None:
             self._memory.close()
 
-    # --- called by its process ------------------------------------------------------------------------
+    # --- ProcessClient ---
 
     def owes(self) -> bool:
         return self._line is not None and self._line.is_waiting
 
     def receive(self, message: Message) -> None:
-        """It says nothing more by its pipe."""
+        """Ignore the message: after loading, the server responds only over HTTP."""
 
     def bereave(self) -> None:
         if self._line is not None:
@@ -164,7 +160,10 @@ def _load_order(spec: ModelSpec, path: Path, threads: int, key: str) -> Message:
 
 
 class LlamaServerEngine(GgufEngine[LlamaServerModel]):
-    """`threads` is the default for each model. A server that owes an answer and does nothing for `patience_s` is given up."""
+    """Runs each model in its own llama-server process. `threads` is the default per model.
+
+    A server that has pending requests but makes no progress for `stall_timeout_s` is killed.
+    """
 
     package = PACKAGES[LLAMA_SERVER]
     missing = SERVER_MISSING

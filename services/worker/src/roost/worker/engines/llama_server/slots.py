@@ -1,6 +1,6 @@
-"""The slots of llama.cpp's server: which text is in which, and what was read of it, taken out of one server and put into another.
+"""Assign requests to llama-server slots, and save and restore the slots' KV caches.
 
-The server would choose a slot itself, and by the same rule, but does not say which until a text is over.
+The server would pick slots by the same rule, but reveals its choice only when the request ends.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from roost.worker.engines.byte_chunks import PIECE_BYTES, Pieces
 
 log = get_logger()
 
-ALIKE: Final = 0.1  # of a text, from which on it is worth more to have it read already than to keep what was not used for longest
-REMEMBERED: Final = 1024 * 1024  # characters of a text: two that began alike so far go on alike
+ALIKE: Final = 0.1  # minimum shared prefix, as a share of the prompt, to prefer a cached slot over the least recently used
+REMEMBERED: Final = 1024 * 1024  # characters of each prompt kept for prefix matching
 
-FOLDER: Final = "/proc/self/fd/"  # where a server has the files that it was started with
+FOLDER: Final = "/proc/self/fd/"  # the server reaches its inherited files through this folder
 MFD_CLOEXEC: Final = 1  # memfd.h
 
 
 class ServerSlots:
-    """State: the free ones, that which was not used for longest first, each with the text that it read last."""
+    """The free slots in LRU order, each with the last prompt that it processed."""
 
     def __init__(self, count: int) -> None:
         self._free = dict.fromkeys(range(count), "")
 
     def take(self, text: str) -> int:
-        """The one that has read the most of the text, or else the one that was not used for longest; -1 where none is free."""
+        """Take the free slot with the longest matching prefix, else the least recently used. Return -1 if none is free."""
         if not self._free:
             return -1
         slot = max(self._free, key=lambda free: common(text, self._free[free]))
@@ -43,7 +43,7 @@ class ServerSlots:
         return slot
 
     def give_back(self, slot: int, text: str) -> None:
-        """It has read this."""
+        """Free a slot and remember the prompt that it has cached."""
         if slot >= 0:
             self._free[slot] = text[:REMEMBERED]
 
@@ -52,7 +52,7 @@ class ServerSlots:
 
 
 def common(one: str, other: str) -> int:
-    """How many characters two texts have in common at their beginnings."""
+    """Return the length of the common prefix of two strings."""
     low, high = 0, min(len(one), len(other))
     while low < high:
         middle = (low + high + 1) // 2
@@ -64,7 +64,7 @@ def common(one: str, other: str) -> int:
 
 
 def _file_in_memory(name: str) -> int:
-    """Its descriptor. From the C library: Pythons that are built to run on old systems, as conda's are, have no `os.memfd_create`."""
+    """Create a memfd and return its descriptor. Calls libc, because some Python builds (conda's) lack `os.memfd_create`."""
     file: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
     if file < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -72,10 +72,10 @@ def _file_in_memory(name: str) -> int:
 
 
 class SlotMemory:
-    """What a server on this machine has read of its texts: a `Seats`. State: which slots are free, and a file for each.
+    """The slots of a local llama-server, with one memfd per slot for saving and restoring its KV cache.
 
-    The files are in memory and have no name: this process and the server have them (`files`), and they are gone with both, however those
-    end. None where the system has no such files, and what was read stays where it is. Raises OSError.
+    The server inherits `files`, which vanish when both processes exit. Outside Linux there are no files, so KV caches cannot be
+    transferred. Raises OSError.
     """
 
     def __init__(self, slots: int) -> None:
@@ -86,26 +86,26 @@ class SlotMemory:
         self._url = ""
 
     def reach(self, client: httpx.AsyncClient, root_url: str, token_bytes: int) -> None:
-        """The server listens now. It has so many bytes for each token."""
+        """Store the running server's HTTP client, URL and KV cache bytes per token."""
         self._client, self._url, self.token_bytes = client, f"{root_url}/slots", token_bytes
 
     @property
     def can_be_left(self) -> bool:
-        """See `Seats.can_be_left`."""
+        """Whether KV caches can be exported and restored."""
         return bool(self.files)
 
     def take(self, text: str) -> Slot:
-        """See `Seats.take`."""
+        """Take the best free slot for the prompt `text`."""
         return Slot(self, self.slots.take(text), text)
 
     async def ask(self, slot: int, action: str) -> bool:
-        """Whether the server did it, with the slot's file. It waits for the end of what runs there. Raises httpx.HTTPError."""
-        assert self._client is not None  # noqa: S101  # nobody takes a seat in a server that does not listen yet
+        """Run a save or restore action on a slot's file, once the slot is idle. Return whether it succeeded. Raises httpx.HTTPError."""
+        assert self._client is not None  # noqa: S101  # slots are only taken once the server is running
         answer = await self._client.post(f"{self._url}/{slot}?action={action}", json={"filename": str(self.files[slot])})
         return answer.is_success
 
     def close(self) -> None:
-        """Nobody has a seat any more. Idempotent."""
+        """Close the slot files. Idempotent."""
         files, self.files = self.files, ()
         for file in files:
             os.close(file)
@@ -115,7 +115,7 @@ class SlotMemory:
 
 
 class Slot:
-    """A `Seat`: slot `number`, or whichever the server finds where that is -1."""
+    """The llama-server slot of one request. `number` -1 lets the server choose."""
 
     def __init__(self, memory: SlotMemory, number: int, text: str) -> None:
         self._memory = memory
@@ -124,27 +124,27 @@ class Slot:
 
     @property
     def asked(self) -> Mapping[str, object]:
-        """See `Seat.asked`."""
+        """The request body fields that select this slot."""
         return {"id_slot": self._number}
 
     async def put_in(self, state: Pieces) -> bool:
-        """See `Seat.put_in`."""
+        """Restore a KV cache into the slot. Return whether that succeeded."""
         if self._number < 0 or not self._memory.can_be_left:
             return False
         at = 0
         try:
             for piece in state:
                 at += os.pwrite(self._memory.files[self._number], piece, at)
-                await asyncio.sleep(0)  # others have their turn
+                await asyncio.sleep(0)  # yield to other tasks
             return await self._memory.ask(self._number, "restore")
-        except OSError as error:  # no room for it: the text is read again
+        except OSError as error:  # out of memory: fall back to a prefill
             log.warning("state_not_put_in", slot=self._number, written_bytes=at, error=str(error))
             return False
         finally:
             self._empty()
 
     async def taken_out(self, tokens: int, most_bytes: int) -> Pieces:
-        """See `Seat.taken_out`."""
+        """Export the slot's KV cache. Return () if that fails or it exceeds `most_bytes`."""
         if self._number < 0 or tokens * self._memory.token_bytes > most_bytes:
             return ()
         try:
@@ -159,7 +159,7 @@ class Slot:
         pieces = []
         for at in range(0, size, PIECE_BYTES):
             pieces.append(os.pread(self._memory.files[self._number], PIECE_BYTES, at))
-            await asyncio.sleep(0)  # others have their turn
+            await asyncio.sleep(0)  # yield to other tasks
         return tuple(pieces)
 
     def _empty(self) -> None:
@@ -167,7 +167,7 @@ class Slot:
             os.ftruncate(self._memory.files[self._number], 0)
 
     def give_back(self) -> None:
-        """See `Seat.give_back`."""
+        """Free the slot."""
         self._memory.slots.give_back(self._number, self._text)
 
     def __repr__(self) -> str:

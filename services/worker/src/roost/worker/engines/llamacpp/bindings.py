@@ -1,7 +1,6 @@
-"""The few things Roost asks of llama.cpp, over cyllama. Only the child process imports it: a mistake in here can end a process.
+"""Thin wrappers over cyllama. Only the child process imports them, because a native error here can crash the process.
 
-Batches are `batch_tokens` wide while a prompt is read and one token wide after it, whatever else runs, because greedy text depends
-on the shape of the batch.
+Prefill batches always have `batch_tokens` tokens and decode batches 1, because even greedy output depends on batch shape.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from roost.worker.engines.gguf.cpu_features import processor
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.seeds import token_seed
 
-GREEDY_BELOW: Final = 1e-3  # dividing by less overflows what the model said
-_PENALTIES_ASK_FOR_VOCABULARY: Final = not version("cyllama").startswith("0.2.")  # 0.2 is what there is for Python 3.11
-UNFINISHED: Final = "\ufffd"  # how an incomplete character is shown
+GREEDY_BELOW: Final = 1e-3  # dividing the logits by a lower temperature would overflow
+_PENALTIES_ASK_FOR_VOCABULARY: Final = not version("cyllama").startswith("0.2.")  # Python 3.11 only has cyllama 0.2
+UNFINISHED: Final = "\ufffd"  # how an incomplete UTF-8 character decodes
 
-_CACHE_TYPES: Final = {0: "f32", 1: "f16", 8: "q8_0", 30: "bf16"}  # ggml's numbers for what a context may keep keys and values in
+_CACHE_TYPES: Final = {0: "f32", 1: "f16", 8: "q8_0", 30: "bf16"}  # ggml type ids of KV cache data types
 _FLASH_ATTENTION: Final = {-1: "auto", 0: "off", 1: "on"}
-_ANCHOR: Final = "a"  # detokenising drops a space at the very beginning; after a letter it does not
+_ANCHOR: Final = "a"  # detokenising drops a leading space unless a letter precedes it
 
 
 class _Model(llama_cpp.LlamaModel):  # type: ignore[misc]
-    """With what cyllama 0.2's own `get_logits` asks a model for, which has it only in its vocabulary."""
+    """Adds `n_vocab`, which cyllama 0.2's `get_logits` expects on the model but defines only on the vocabulary."""
 
     @property
     def n_vocab(self) -> int:
@@ -36,14 +35,14 @@ class _Model(llama_cpp.LlamaModel):  # type: ignore[misc]
 
 
 class WrongModel(ValueError):
-    """The file is a model, but not one that can continue text within the limits asked for."""
+    """The file is a valid model but cannot generate text within the configured limits."""
 
 
 class Weights:
-    """A GGUF file in memory and its vocabulary."""
+    """A loaded GGUF model and its tokenizer."""
 
     def __init__(self, path: Path, *, context_tokens: int, batch_tokens: int, threads: int) -> None:
-        """Raises ValueError or OSError where the file is missing or no model, WrongModel where it cannot be used."""
+        """Load the file. Raises ValueError or OSError if it is missing or invalid, and WrongModel if it is unusable."""
         llama_cpp.ggml_backend_load_all()
         llama_cpp.llama_backend_init()
         self.context_tokens = context_tokens
@@ -56,21 +55,21 @@ class Weights:
 
     def _check(self) -> None:
         if self._model.has_encoder() or not self._model.has_decoder():
-            raise WrongModel("it is an encoder; only models that continue text can be served")
+            raise WrongModel("it is an encoder; this engine serves only decoder models")
         trained = int(self._model.n_ctx_train)
         if self.context_tokens > trained:
-            raise WrongModel(f"limits.context_tokens is {self.context_tokens} and it was trained for {trained}")
+            raise WrongModel(f"limits.context_tokens is {self.context_tokens} but the model was trained for {trained}")
         if self.vocabulary_tokens <= 0:
             raise WrongModel("it has no vocabulary")
 
     @property
     def vocabulary_tokens(self) -> int:
-        """How many different tokens there are."""
+        """The vocabulary size."""
         return int(self._vocabulary.n_vocab)
 
     @property
     def fingerprint(self) -> str:
-        """All that text depends on but the weights. The number of threads is not among it: each sum is one thread's."""
+        """Everything that affects output except the weights. Thread count does not, because one thread computes each sum."""
         parameters = self._context_parameters()
         cache = "/".join(_CACHE_TYPES.get(int(number), str(number)) for number in (parameters.type_k, parameters.type_v))
         parts = {
@@ -87,33 +86,33 @@ class Weights:
         return ";".join(f"{name}={value}" for name, value in parts.items())
 
     def has(self, token: int) -> bool:
-        """Whether the vocabulary has a token of that number."""
+        """Return whether the token id is in the vocabulary."""
         return 0 <= token < self.vocabulary_tokens
 
     def tokenize(self, prompt: str) -> list[int]:
-        """With the model's own beginning mark; control tokens written in the prompt count as such."""
+        """Tokenize a prompt, adding the model's BOS token and parsing control tokens."""
         return cast("list[int]", self._vocabulary.tokenize(prompt, True, True))
 
     def mark(self, token: int) -> str:
-        """How a control token is written; empty for none."""
+        """Return the text of a control token, or "" for an invalid id."""
         return cast("str", self._vocabulary.detokenize([token], 256, False, True)) if self.has(token) else ""
 
     def ends(self, token: int) -> bool:
-        """Whether the token says that the text is over."""
+        """Return whether the token ends the generation."""
         return bool(self._vocabulary.is_eog(token))
 
     def text(self, tokens: Sequence[int]) -> str:
-        """The text of tokens within a text; ends in UNFINISHED while the last character is incomplete."""
+        """Detokenize tokens from the middle of a sequence. The result ends in UNFINISHED if its last character is incomplete."""
         longest = 256 * (len(tokens) + 1)
         shown = cast("str", self._vocabulary.detokenize([*self._anchor, *tokens], longest, False, False))
         return shown.removeprefix(_ANCHOR)
 
     def written(self, token: int) -> str:
-        """One token's text for people: control tokens too, and half a character as UNFINISHED."""
+        """Return one token's display text, including end tokens. A partial character appears as UNFINISHED."""
         return self.mark(token) if self.ends(token) else self.text([token])
 
     def open_context(self) -> LlamaContext:
-        """Memory for one generation: about 20 kB a token of context for a small model."""
+        """Allocate a context for one generation: about 20 kB per token for a small model."""
         parameters = self._context_parameters()
         return LlamaContext(llama_cpp.LlamaContext(self._model, parameters), self.batch_tokens, can_cut=parameters.swa_full)
 
@@ -129,7 +128,7 @@ class Weights:
 
 
 class ContextParameters(Protocol):
-    """What is set and read of cyllama's LlamaContextParams."""
+    """The fields of cyllama's LlamaContextParams that Roost uses."""
 
     n_ctx: int
     n_batch: int
@@ -144,9 +143,9 @@ class ContextParameters(Protocol):
 
 
 class Sampler:
-    """How the next token is chosen: greedy where the temperature is (almost) 0, else drawn by a seed that token's index has of its own.
+    """Samples tokens: greedily at a temperature near 0, otherwise with a seed derived from the token's index.
 
-    State: what penalties count, which is the generated tokens that were accepted; nothing else is carried from token to token.
+    The only state carried between tokens is the history used for penalties.
     """
 
     def __init__(self, sampling: Sampling, seed: int, weights: Weights) -> None:
@@ -168,20 +167,20 @@ class Sampler:
         self._base.add_temp(sampling.temperature)
 
     def accept(self, token: int) -> None:
-        """The token was generated."""
+        """Add a generated token to the penalty history."""
         if self._has_penalties:
             self._base.accept(token)
 
     def choose(self, context: Decoder, index: int) -> int:
-        """Token `index` of the generation, which is to be accepted then."""
-        chain = self._base.clone()  # 2 us; sampling would accept on the base what its caller accepts
+        """Sample token `index` of the generation. The caller must then `accept` it."""
+        chain = self._base.clone()  # 2 us; sampling from the base chain would accept the token twice
         if not self._is_greedy:
             chain.add_dist(token_seed(self._seed, index))
         return int(chain.sample(context, -1))
 
 
 class Decoder(Protocol):
-    """What `LlamaContext` uses of cyllama's LlamaContext."""
+    """The methods of cyllama's LlamaContext that Roost uses."""
 
     def decode(self, batch: object) -> object: ...
 
@@ -199,9 +198,9 @@ class Decoder(Protocol):
 
 
 class LlamaContext:
-    """The memory of one generation at a time. `position` counts the tokens in it.
+    """The KV cache of one generation at a time. `position` is the number of tokens in it.
 
-    `can_cut`: it holds all of them for as long as the generation lasts, so that the last ones can be taken away again.
+    `can_truncate` is true if it keeps all tokens (no sliding window), so that the last ones can be removed.
     """
 
     def __init__(self, context: Decoder, batch_tokens: int, *, can_cut: bool) -> None:
@@ -211,7 +210,7 @@ class LlamaContext:
         self.position = 0
 
     def read(self, tokens: Sequence[int]) -> None:
-        """Takes in at most `batch_tokens` tokens. Raises ValueError where the context is full, RuntimeError where llama.cpp broke."""
+        """Process up to `batch_tokens` tokens. Raises ValueError if the context is full, or RuntimeError if llama.cpp fails."""
         self._batch.clear()
         for at, token in enumerate(tokens):
             self._batch.add(token, self.position + at, [0], at == len(tokens) - 1)
@@ -219,25 +218,25 @@ class LlamaContext:
         self.position += len(tokens)
 
     def next_token(self, sampler: Sampler, index: int) -> int:
-        """The token that follows what was read last, as number `index` of its generation."""
+        """Sample and accept the next token, which is number `index` of its generation."""
         token = sampler.choose(self._context, index)
         sampler.accept(token)
         return token
 
     def logits(self) -> Sequence[float]:
-        """What the model says of each token of its vocabulary as the next one."""
+        """Return the logits for the next token."""
         return self._context.get_logits()
 
     def size(self) -> int:
-        """Bytes that `taken_out` would have."""
+        """Return the size in bytes of the exported KV cache."""
         return int(self._context.get_state_seq_size(0))
 
     def taken_out(self) -> bytes:
-        """All that it knows of its tokens, for a context of the same shape and weights."""
+        """Export the KV cache, for a context with the same shape and weights."""
         return self._context.get_state_seq_data(0)
 
     def put_in(self, memory: bytes, tokens: int, *, keep: int) -> bool:
-        """Takes over what another one knew of `tokens` tokens, but only the first `keep`. False if it cannot: then it is empty."""
+        """Restore a KV cache of `tokens` tokens and keep the first `keep`. On failure, leave the context empty and return False."""
         if keep < tokens and not self._can_cut:
             return False
         try:
@@ -252,6 +251,6 @@ class LlamaContext:
         return True
 
     def clear(self) -> None:
-        """Forgets everything, for the next generation."""
+        """Empty the context for the next generation."""
         self._context.kv_cache_clear()
         self.position = 0

@@ -1,4 +1,4 @@
-"""Makes a prompt of the messages that a model's child process is sent, by the catalogue's template or the one in the model's file."""
+"""Render chat messages in the model's child process, using the catalogue's template or the one in the GGUF file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _END: Final = "tokenizer.ggml.eos_token_id"
 
 
 class ChatWriter:
-    """State: the template, read when the first conversation comes. `override` is the catalogue's own, or empty."""
+    """Renders chats with a lazily loaded template. `override` is the catalogue's template, or empty to use the file's."""
 
     def __init__(self, path: Path, override: str, weights: Weights) -> None:
         self._path = path
@@ -26,7 +26,7 @@ class ChatWriter:
         self._template: ChatTemplate | None = None
 
     def written(self, order: Message) -> Message:
-        """The order with the prompt that its messages make; as it is, where it has a prompt. Raises Unreadable."""
+        """Return the start command with its messages rendered into `prompt`, or unchanged if it has none. Raises InvalidPrompt."""
         messages = text_of(order, "messages")
         if not messages:
             return order

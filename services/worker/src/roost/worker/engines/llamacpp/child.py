@@ -1,8 +1,8 @@
-"""One model in a process of its own: `python -m roost.worker.engines.llamacpp.child`, started by the llamacpp engine only.
+"""The child process that runs one model. Only the llamacpp engine starts it.
 
-Reads frames from stdin and writes frames to stdout (what libraries print goes to stderr). Running generations take turns: one chunk
-of prompt or one token each, so that each gives the text it would give alone and a cancel is seen within one turn. The end of stdin,
-which is also the death of the worker, ends the process.
+It reads frames from stdin and writes frames to stdout; library output goes to stderr. Generations are time-sliced, one prefill batch or one
+token per slice. Each thus produces the same output as it would alone, and a cancel takes effect within one slice. The process exits when
+stdin closes, as it does if the worker dies.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from roost.worker.engines.process.frames import PAYLOAD, Message, text_of, whole
 
 
 class ModelChild:
-    """The weights, the contexts that are free, and the generations that take turns. At most `parallel` contexts are ever made."""
+    """The child's main loop: time-slices generations over `parallel` preallocated contexts."""
 
     def __init__(self, pipe: Pipe, weights: Weights, writer: ChatWriter, parallel: int, *, clock: Callable[[], float]) -> None:
         self._pipe = pipe
@@ -35,7 +35,7 @@ class ModelChild:
         self._running: TimeSlicer[LlamaGeneration] = TimeSlicer()
 
     def run(self) -> None:
-        """Until the worker closes the pipe, which raises EOFError."""
+        """Serve until the worker closes the pipe, which raises EOFError."""
         while True:
             for message in self._pipe.receive(wait=not self._running and not self._waiting):
                 self._obey(message)
@@ -53,7 +53,7 @@ class ModelChild:
                 self._cancel(whole_of(message, "id"))
 
     def _let_go(self, generation_id: int, most_bytes: int) -> None:
-        """It ends here, and what it takes along is said; nothing if it has ended by itself."""
+        """End a generation and send its KV cache. Do nothing if it has already finished."""
         generation = next((each for each in self._running if each.id == generation_id), None)
         if generation is not None:
             self._pipe.send({"is": "left", "id": generation_id, PAYLOAD: generation.state(most_bytes)})
@@ -75,7 +75,7 @@ class ModelChild:
             except InvalidPrompt as refusal:
                 self._pipe.send({"is": "refused", "id": order["id"], "field": refusal.field, "why": str(refusal)})
             except (ValueError, RuntimeError) as error:
-                self._free[-1].clear()  # a state may have been put in
+                self._free[-1].clear()  # a KV cache may have been restored into it
                 self._pipe.send({"is": "failed", "id": order["id"], "why": str(error)})
 
     def _take_turn(self, generation: LlamaGeneration) -> None:
@@ -98,7 +98,7 @@ class ModelChild:
 
 
 def main() -> int:
-    """Loads what the first frame names, then serves until stdin ends."""
+    """Load the model named in the first frame, then serve until stdin closes."""
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
         order = pipe.first()

@@ -1,4 +1,4 @@
-"""Real generation from GGUF files by llama.cpp, one sequence at a time: a text goes on elsewhere exactly as it would have here."""
+"""Run GGUF models with llama.cpp, one sequence per batch, so that another worker can resume a generation with identical output."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ from roost.worker.engines.process.frames import PAYLOAD, Message, Value, payload
 from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S, ModelProcess
 from roost.worker.engines.replay import TokenReplay, replay_of
 
-SILENCE_TIMEOUT_S: Final = 300.0  # no step of any model that fits one machine takes as long
+SILENCE_TIMEOUT_S: Final = 300.0  # longer than any single step of a model that fits on one machine
 
-_LAST: Final = ("finished", "refused", "failed", "left")  # what a child's last word on a generation is
+_LAST: Final = ("finished", "refused", "failed", "left")  # message types that end a generation
 _CHILD: Final = "roost.worker.engines.llamacpp.child"
 
 Answer = Message | RoostError
 
 
 class LlamaCppModel:
-    """A child with weights in it. Answers are sorted by generation; the child's death answers all of them."""
+    """A model in a child process. Routes the child's messages to their generations, and fails them all if the child dies."""
 
     def __init__(self, spec: ModelSpec, *, patience_s: float = DEFAULT_PATIENCE_S) -> None:
         self._spec = spec
         self._process = ModelProcess(spec, self, patience_s=patience_s)
         self._answers: dict[int, asyncio.Queue[Answer]] = {}
-        self._owed: set[int] = set()  # generations that the child has not ended
+        self._owed: set[int] = set()  # generations that the child has not finished
         self._last_id = 0
         self._fingerprint = "engine=llamacpp"
 
@@ -56,21 +56,20 @@ class LlamaCppModel:
 
     @property
     def fingerprint(self) -> str:
-        """See `LoadedModel.fingerprint`."""
         return self._fingerprint
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed or lost."""
+        """Whether the model has been neither closed nor lost."""
         return self._process.is_open
 
     @property
     def pid(self) -> int:
-        """The child's process id; 0 before it has one."""
+        """The child's process id, or 0 before it starts."""
         return self._process.pid
 
     async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
-        """See `ModelProcess.open`."""
+        """Start the child and wait until the model is loaded. Raises ModelLoadFailed."""
         self._fingerprint = text_of(await self._process.open(_CHILD, self._load_order(path, threads), sha256), "fingerprint")
 
     def _load_order(self, path: Path, threads: int) -> Message:
@@ -85,7 +84,6 @@ class LlamaCppModel:
         }
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        """See `LoadedModel.generate`."""
         if not prompt:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         if isinstance(prompt, Chat):
@@ -117,7 +115,7 @@ class LlamaCppModel:
             async with asyncio.timeout(SILENCE_TIMEOUT_S):
                 answer = await answers.get()
         except TimeoutError:
-            why = f"its process said nothing for {SILENCE_TIMEOUT_S:.0f} s"
+            why = f"its process sent no output for {SILENCE_TIMEOUT_S:.0f} s"
             raise EngineFailed(self._spec.name, why, is_model_lost=True) from None
         if isinstance(answer, RoostError):
             raise answer
@@ -143,18 +141,16 @@ class LlamaCppModel:
                 raise EngineFailed(self._spec.name, str(answer.get("why")))
 
     def _leave(self, generation_id: int, most_bytes: int) -> None:
-        """See `PrefillDone.leave`."""
+        """Request that the child end a generation and export its KV cache."""
         self._process.send({"do": "leave", "id": generation_id, "most_bytes": most_bytes})
 
     async def wait_lost(self) -> str:
-        """See `LoadedModel.wait_lost`."""
         return await self._process.wait_lost()
 
     async def close(self) -> None:
-        """See `LoadedModel.close`."""
         await self._process.close()
 
-    # --- called by its process ------------------------------------------------------------------------
+    # --- ProcessClient ---
 
     def owes(self) -> bool:
         return bool(self._owed)
@@ -164,7 +160,7 @@ class LlamaCppModel:
         if message.get("is") in _LAST:
             self._owed.discard(generation_id)
         answers = self._answers.get(generation_id)
-        if answers is not None:  # else it was cancelled
+        if answers is not None:  # otherwise the generation was cancelled
             answers.put_nowait(message)
 
     def bereave(self) -> None:
@@ -177,7 +173,7 @@ class LlamaCppModel:
 
 def _check_surrogates(field: str, text: str) -> None:
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
-        raise InvalidField(field, "has half of a surrogate pair, which no text may have")
+        raise InvalidField(field, "contains an unpaired surrogate, which is not valid Unicode")
 
 
 def _start_order(generation_id: int, prompt: Prompt, sampling: Sampling) -> dict[str, Value]:
@@ -200,7 +196,7 @@ def _start_order(generation_id: int, prompt: Prompt, sampling: Sampling) -> dict
 
 
 def _resume_order(replay: TokenReplay, resume: Resume | None, fingerprint: str) -> dict[str, Value]:
-    """With the state that came along, if it is from an engine like this one."""
+    """Build the resume fields of a start command, including the KV cache if its fingerprint matches."""
     state = () if resume is None or resume.state is None else resume.state.take(fingerprint)
     return ({PAYLOAD: state} if state else {}) | {
         "first_index": 0 if resume is None else resume.first_index,
@@ -212,9 +208,10 @@ def _resume_order(replay: TokenReplay, resume: Resume | None, fingerprint: str) 
 
 
 class LlamaCppEngine(GgufEngine[LlamaCppModel]):
-    """Generations of one model take turns. `threads` is the default for each model; more than one hurts where cores are shared.
+    """Runs each model in its own process and time-slices its generations.
 
-    A model's process that owes an answer and does nothing for `patience_s` is given up.
+    `threads` is the default per model; more than 1 hurts on shared cores. A process that has pending requests but makes no progress for
+    `stall_timeout_s` is killed.
     """
 
     package = PACKAGES[LLAMACPP]

@@ -1,6 +1,6 @@
-"""One generation of a llama.cpp model, turn by turn: what its prompt and its past are, what it reads next, what it tells.
+"""One llama.cpp generation, advanced one time slice at a time: prefill, resume and decode.
 
-Runs in the model's child process and knows neither pipe nor other generations.
+Runs in the model's child process, independent of the pipe and of other generations.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from roost.worker.engines.process.frames import Message, number_of, payload_of, 
 from roost.worker.engines.replay import PrefillPlan, TokenReplay
 from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN, TokenEmitter
 
-SAMPLED_CHARACTERS_PER_TOKEN: Final = 8  # about twice what ordinary text has
-CUT_TOKENS: Final = 16  # by how much the beginning of a text may have more tokens than the same part of the whole
-MAX_PENDING_TOKENS: Final = 8  # a character is at most four byte tokens; what is incomplete after this never completes
+SAMPLED_CHARACTERS_PER_TOKEN: Final = 8  # about twice the ratio of ordinary text
+CUT_TOKENS: Final = 16  # extra tokens that truncating the prompt may introduce
+MAX_PENDING_TOKENS: Final = 8  # a character spans at most 4 byte tokens, so anything longer is invalid
 
 _UNKNOWN_ID: Final = -1
 
 
 class InvalidPrompt(Exception):
-    """What is to be continued cannot be, within the context; `field` of the request is at fault and the text says why."""
+    """The prompt or the resumed output is invalid or too long. `field` names the request field at fault."""
 
     def __init__(self, field: str, why: str) -> None:
         super().__init__(why)
@@ -35,10 +35,9 @@ class InvalidPrompt(Exception):
 
 
 def read_prompt(weights: Weights, prompt: str) -> list[int]:
-    """The prompt's tokens, at least 1 and fewer than the context holds. Raises Unreadable.
+    """Tokenize a prompt. Raises InvalidPrompt if it is empty or leaves no space in the context window.
 
-    Cutting text into tokens takes longer than linear time (2 MB: many seconds, in which nothing else runs here), so a prompt that is
-    far too long is recognised by its beginning.
+    Tokenizing is superlinear (2 MB blocks the process for many seconds), so a far too long prompt is detected from its prefix.
     """
     limit = weights.context_tokens
     beginning = prompt[: limit * SAMPLED_CHARACTERS_PER_TOKEN]
@@ -46,22 +45,23 @@ def read_prompt(weights: Weights, prompt: str) -> list[int]:
         len(prompt) > len(beginning) and len(weights.tokenize(beginning)) > limit + CUT_TOKENS
     ):
         raise InvalidPrompt(
-            "prompt", f"has {len(prompt)} characters, more than {limit} tokens; the context holds {limit}, prompt and answer"
+            "prompt", f"has {len(prompt)} characters, more than {limit} tokens; the context holds {limit}, prompt and completion"
         )
     tokens = weights.tokenize(prompt)
     if not tokens:
         raise InvalidPrompt("prompt", "has no tokens; there is nothing to continue")
     if len(tokens) >= limit:
-        raise InvalidPrompt("prompt", f"has {len(tokens)} tokens; the context holds {limit}, prompt and answer")
+        raise InvalidPrompt("prompt", f"has {len(tokens)} tokens; the context holds {limit}, prompt and completion")
     return tokens
 
 
 @dataclass(frozen=True, slots=True)
 class PriorTokens:
-    """What a generation goes on from. `prompt` and what `replay` has are read; `told` of them are generated tokens, some by text only.
+    """The tokens that a generation starts from. `prompt` and `replay.ids` are prefilled.
 
-    `prompt_tokens` is the length of the prompt that its caller wrote; `first_index` the index of the token that follows. `is_whole`: the
-    context has no room for another one.
+    `generated` lists the tokens produced before a resume; a resume from text also includes them in `prompt`. `prompt_tokens` is the length
+    of the caller's own prompt, and `first_index` the index of the next token. `is_full` means that the context has no space for another
+    token.
     """
 
     prompt: list[int]
@@ -73,37 +73,37 @@ class PriorTokens:
 
     @property
     def all_tokens(self) -> list[int]:
-        """What is in the context when all is read."""
+        """All tokens in the context after the prefill."""
         return [*self.prompt, *self.replay.ids]
 
     @property
     def tokens(self) -> int:
-        """How many of the context's places it takes."""
+        """The number of tokens in the context after the prefill."""
         return len(self.prompt) + len(self.replay.ids)
 
 
 def past_of(order: Message, weights: Weights) -> PriorTokens:
-    """Raises Unreadable."""
+    """Tokenize and validate the prompt and the resumed output of a start command. Raises InvalidPrompt."""
     text, ids = text_of(order, "text"), wholes_of(order, "ids")
     prompt = read_prompt(weights, text_of(order, "prompt"))
     replay = TokenReplay(tuple(ids), text, number_of(order, "exactly_within_s"), text_of(order, "approximate_because"))
     if unknown := [token for token in ids if not weights.has(token)]:
-        raise InvalidPrompt("generated.ids", f"has {unknown[0]}, which is no token of this model")
+        raise InvalidPrompt("generated.ids", f"has {unknown[0]}, which is not in this model's vocabulary")
     if len(prompt) + len(ids) > weights.context_tokens:
         raise InvalidPrompt(
-            "generated.ids", f"are {len(ids)} after a prompt of {len(prompt)} tokens; the context holds {weights.context_tokens}, both"
+            "generated.ids", f"are {len(ids)} after a prompt of {len(prompt)} tokens; the context holds {weights.context_tokens} in total"
         )
     if not text:
         return PriorTokens(prompt, len(prompt), replay, ids, whole_of(order, "first_index"))
     try:
         whole = read_prompt(weights, text_of(order, "prompt") + text)
-    except InvalidPrompt:  # the prompt alone has room: what was told fills the context
+    except InvalidPrompt:  # the prompt alone fits, so the resumed output has filled the context
         return PriorTokens(prompt, len(prompt), replay, [], whole_of(order, "first_index"), is_whole=True)
     return PriorTokens(whole, len(prompt), replay, whole[len(prompt) :], whole_of(order, "first_index"))
 
 
 def sampling_of(order: Message) -> Sampling:
-    """How tokens are chosen, as the order says."""
+    """Extract the sampling parameters from a start command."""
     seed, logprobs = order.get("seed"), order.get("logprobs")
     return Sampling(
         max_tokens=whole_of(order, "max_tokens"),
@@ -120,17 +120,14 @@ def sampling_of(order: Message) -> Sampling:
 
 
 def begin(order: Message, weights: Weights, context: LlamaContext) -> LlamaGeneration:
-    """A generation that has not taken a turn yet. Raises Unreadable."""
+    """Create a generation from a start command, restoring its KV cache if there is one. Raises InvalidPrompt."""
     past, state = past_of(order, weights), payload_of(order)
     known = take_up(state, past.all_tokens, context, at_least=len(past.prompt)) if state and past.replay.ids else 0
     return LlamaGeneration(whole_of(order, "id"), past, sampling_of(order), weights, context, known=known)
 
 
 class LlamaGeneration:
-    """One prompt on its way to text. Each `advance` is one turn; the context is its own until it is over, and has `known` tokens already.
-
-    State: how far it has read, what it has generated, and what of that is not yet told.
-    """
+    """One running generation. Each `advance` is one time slice. It owns `context`, which already holds `known` tokens."""
 
     def __init__(
         self, number: int, past: PriorTokens, sampling: Sampling, weights: Weights, context: LlamaContext, *, known: int = 0
@@ -155,7 +152,7 @@ class LlamaGeneration:
         self._recall()
 
     def _recall(self) -> None:
-        """Brings the stop filter, the unfinished character and the penalties to where they were when the last token was told."""
+        """Replay the resumed output into the penalties, the stop filter and the partial-character buffer."""
         for token in self._past.told:
             self._sampler.accept(token)
         if self._past.replay.text:
@@ -166,11 +163,11 @@ class LlamaGeneration:
 
     @property
     def is_reading(self) -> bool:
-        """Whether the next turn reads a piece, which takes as long as many tokens."""
+        """Whether the next slice is a prefill batch, which takes as long as many decode steps."""
         return self._next is None
 
     def state(self, most_bytes: int) -> Pieces:
-        """What it takes along to where it goes on; nothing where that is more than `most_bytes`, or the prompt is still being read."""
+        """Export the KV cache. Return () if it exceeds `most_bytes` or the prompt's prefill is incomplete."""
         if self.context.position < len(self._past.prompt) or self.context.size() > most_bytes:
             return ()
         tokens = [*self._past.all_tokens, *self._made][: self.context.position]
@@ -178,11 +175,11 @@ class LlamaGeneration:
         return state if sum(map(len, state)) <= most_bytes else ()
 
     def advance(self, now: float) -> Iterator[Message]:
-        """Reads one piece, and when everything is read tells one token. `now` is any clock's seconds."""
+        """Run one prefill batch or decode step and yield its messages. `now` is in seconds on any clock."""
         if self._next is not None:
             self.context.read([self._next])
             yield from self._tell_next()
-        elif self._telling.is_stopped or self._left == 0:  # the last token was told, and not that it was the last
+        elif self._telling.is_stopped or self._left == 0:  # resumed after the last token; only the finish message is missing
             yield self._prompt_read()
             yield from self._finish(FinishReason.STOP if self._telling.is_stopped else FinishReason.LENGTH)
         else:
@@ -217,7 +214,7 @@ class LlamaGeneration:
             yield from self._finish(FinishReason.LENGTH)
 
     def _certain_text(self, token: int) -> str:
-        """The text of the tokens since the last whole character; empty while one is incomplete."""
+        """Return the text of the tokens since the last complete character, or "" while a character is incomplete."""
         self._pending.append(token)
         text = self._weights.text(self._pending)
         if text.endswith(UNFINISHED) and len(self._pending) < MAX_PENDING_TOKENS:

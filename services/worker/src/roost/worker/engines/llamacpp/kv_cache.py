@@ -1,6 +1,6 @@
-"""What a generation of a llama.cpp model takes along when it goes on elsewhere: the tokens in its context, and what is known of them there.
+"""Serialise a llama.cpp KV cache together with its tokens.
 
-The tokens are there to be compared: a state is used only as far as it is about the very text that is to be continued.
+The receiver compares the tokens with its own and uses only the matching prefix.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ _TOKEN_BYTES: Final = 4
 
 
 class ExportedContext(NamedTuple):
-    """`memory` is llama.cpp's own, of exactly these tokens."""
+    """A llama.cpp KV cache (`memory`) and the tokens that it covers."""
 
     tokens: Sequence[int]
     memory: bytes
 
 
 def packed(luggage: ExportedContext) -> Pieces:
-    """As it travels."""
+    """Serialise a context: token count, token ids, then the KV cache."""
     return struct.pack(f"<I{len(luggage.tokens)}i", len(luggage.tokens), *luggage.tokens), luggage.memory
 
 
 def unpacked(pieces: Pieces) -> ExportedContext:
-    """Raises ValueError for what `packed` did not make."""
+    """Parse the output of `pack_context`. Raises ValueError if it is malformed."""
     head, rest = cut(pieces, _COUNT.size)
     try:
         (count,) = _COUNT.unpack(b"".join(head))
         tokens, memory = cut(rest, count * _TOKEN_BYTES)
         return ExportedContext(struct.unpack(f"<{count}i", b"".join(tokens)), b"".join(memory))
     except struct.error as error:
-        raise ValueError("is no state of a llama.cpp generation") from error
+        raise ValueError("not a llama.cpp KV cache") from error
 
 
 def take_up(state: Pieces, wanted: Sequence[int], context: LlamaContext, *, at_least: int) -> int:
-    """How many of the tokens that are to be read an empty context then knows already: `at_least` so many, or 0.
+    """Restore the prefix of a KV cache that matches `wanted` into an empty context. Return its length, or 0 if under `at_least`.
 
-    Never all of them: what follows the last one is known only when that was read.
+    The last wanted token is never restored, because it must be processed to get the next logits.
     """
     try:
         luggage = unpacked(state)

@@ -1,7 +1,7 @@
-"""Whose turn it is where generations of one model share a processor. Pure.
+"""Share CPU time between the generations of one model. Pure.
 
-A piece of a prompt takes as long as a dozen tokens, or a hundred where the context is full. One piece and one token by turns would let
-a long prompt slow everybody else down to a token for each of its pieces; so those who read and those who write take equal time.
+A prefill batch takes as long as 12 to 100 decode steps. Under round robin, a long prompt would limit other requests to one token per batch.
+Prefill and decode therefore get equal time.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from typing import Generic, Protocol, TypeVar
 
 
 class Sliceable(Protocol):
-    """A generation."""
+    """A generation that can be time-sliced."""
 
     @property
     def is_reading(self) -> bool:
-        """Whether its next turn reads a piece of its prompt; else it writes a token."""
+        """Whether the next slice is a prefill batch rather than a decode step."""
 
 
 G = TypeVar("G", bound=Sliceable)
 
 
 class TimeSlicer(Generic[G]):
-    """State: who reads and who writes, each in order, and by how much longer the readers had the processor while writers were there."""
+    """Round-robin queues of prefilling and decoding generations. Picks from the queue that has had less CPU time."""
 
     def __init__(self) -> None:
         self._reading: deque[G] = deque()
@@ -38,24 +38,24 @@ class TimeSlicer(Generic[G]):
         yield from self._writing
 
     def add(self, taker: G) -> None:
-        """Last of its kind."""
+        """Append a generation to the prefill or decode queue."""
         (self._reading if taker.is_reading else self._writing).append(taker)
 
     def remove(self, taker: G) -> None:
-        """Raises ValueError if it has no turn to come."""
+        """Remove a generation. Raises ValueError if it is not queued."""
         (self._reading if taker in self._reading else self._writing).remove(taker)
 
     def next(self) -> G:
-        """The one whose turn it is; it has none to come until it is added again. Raises IndexError if nobody is there."""
+        """Dequeue the generation to run next. The caller adds it again after its slice. Raises IndexError if both queues are empty."""
         if not (self._reading and self._writing):
             self._ahead_s = 0.0
             return (self._reading or self._writing).popleft()
         return (self._writing if self._ahead_s > 0 else self._reading).popleft()
 
     def took(self, seconds: float, *, was_reading: bool) -> None:
-        """A turn is over. It counts where somebody of the other kind waited meanwhile."""
+        """Charge a finished slice to its queue, if the other queue was waiting."""
         if self._writing if was_reading else self._reading:
             self._ahead_s += seconds if was_reading else -seconds
 
     def __repr__(self) -> str:
-        return f"<Turns {len(self._reading)} reading, {len(self._writing)} writing, readers {self._ahead_s:+.2f} s>"
+        return f"<TimeSlicer {len(self._reading)} prefilling, {len(self._writing)} decoding, prefill {self._ahead_s:+.2f} s>"

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Model child processes: spawning, framed IPC, privilege dropping and stall detection."""

@@ -1,4 +1,4 @@
-"""The child's end of the pipe to its worker: frames in from stdin, frames out to stdout. The end of stdin is the death of the worker."""
+"""The child's end of the pipe to the worker: frames arrive on stdin and leave on stdout. EOF on stdin means that the worker is gone."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from typing import Final
 from roost.worker.engines.process.frames import FrameReader, Message, encode
 
 READ_BYTES: Final = 1024 * 1024
-PIPE_BYTES: Final = 1024 * 1024  # as much as Linux lets anybody have: a state of megabytes takes a few turns of both sides, not dozens
+PIPE_BYTES: Final = 1024 * 1024  # Linux's unprivileged maximum; moves a large KV cache with fewer context switches
 
 
 class Pipe:
-    """Frames over two file descriptors, which it keeps apart from what libraries print."""
+    """Exchanges frames over duplicates of stdin and stdout, and redirects library output to stderr."""
 
     def __init__(self) -> None:
         self._input = os.dup(0)
         self._output = os.dup(1)
         if sys.platform == "linux":
             for end in (self._input, self._output):
-                with contextlib.suppress(OSError):  # the system's user has no more to spare
+                with contextlib.suppress(OSError):  # the user's pipe buffer quota is exhausted
                     fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         os.dup2(2, 1)
         self._reader = FrameReader()
 
     def receive(self, *, wait: bool) -> Iterator[Message]:
-        """What has arrived; waits for something if told to, and for the rest of what has begun: the worker is writing it.
+        """Yield the messages that have arrived, blocking for one if `wait` is set. Always finish a partly received frame.
 
-        Raises EOFError when the worker is gone.
+        Raises EOFError if the worker is gone.
         """
         readable, _, _ = select.select([self._input], [], [], None if wait else 0)
         while readable or self._reader.has_part:
@@ -43,13 +43,13 @@ class Pipe:
             readable = []
 
     def first(self) -> Message:
-        """The first message. Raises EOFError when the worker is gone."""
+        """Wait for the first message and return it. Raises EOFError if the worker is gone."""
         while True:
             for message in self.receive(wait=True):
                 return message
 
     def send(self, message: Message) -> None:
-        """Waits while the worker does not read. Raises BrokenPipeError when it is gone."""
+        """Write a message, blocking while the pipe is full. Raises BrokenPipeError if the worker is gone."""
         for piece in encode(message):
             rest = memoryview(piece)
             while rest:

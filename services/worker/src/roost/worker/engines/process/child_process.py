@@ -1,4 +1,4 @@
-"""The worker's end of one child process: frames in and out, the last words of its stderr, and its death. No tasks, only callbacks."""
+"""The worker's end of a child process: frames, the tail of its stderr, and its exit. Uses callbacks, not tasks."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, 
 STDERR_LINES: Final = 12
 STDERR_LINE_CHARACTERS: Final = 300
 _COMPLAINT: Final = re.compile(r"error|fail|abort|assert|terminate|what\(\)", re.IGNORECASE)
-EXIT_TIMEOUT_S: Final = 10.0  # a killed process is gone in milliseconds unless the machine stands still
-# What nearly always stands behind a signal that nobody here sent.
+EXIT_TIMEOUT_S: Final = 10.0  # a killed process exits in milliseconds unless the machine is stalled
+# The usual cause of each signal that the worker did not send.
 _LIKELY: Final = {
-    "SIGBUS": " (was its file shortened or overwritten while it was in use?)",
-    "SIGILL": " (was llama.cpp built for a newer processor than this one?)",
+    "SIGBUS": " (was its file truncated or overwritten while it was in use?)",
+    "SIGILL": " (was llama.cpp built for a newer CPU than this one?)",
     "SIGKILL": " (did this machine or container run out of memory?)",
 }
 
 
 class ChildProcess(asyncio.SubprocessProtocol):
-    """Owns one process. `receive` gets each message; `died` gets a sentence, once, when the process is gone."""
+    """Owns one child process. Calls `receive` with each message, and `died` once with the cause when the process exits."""
 
     def __init__(self, receive: Callable[[Message], None], died: Callable[[str], None]) -> None:
         self._receive = receive
@@ -46,9 +46,9 @@ class ChildProcess(asyncio.SubprocessProtocol):
         environment: Mapping[str, str],
         files: Sequence[int] = (),
     ) -> ChildProcess:
-        """Starts `command` in a session of its own, so that a Ctrl-C in the terminal is the worker's to handle. Raises OSError.
+        """Start `command` in its own session, so that only the worker receives Ctrl-C. Raises OSError.
 
-        `environment` is all that it gets, and the open `files`, by the same numbers.
+        The child inherits only `environment` and the descriptors in `files`, which keep their numbers.
         """
         loop = asyncio.get_running_loop()
         _, child = await loop.subprocess_exec(
@@ -61,7 +61,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
         return self._transport.get_pid() if self._transport else 0
 
     def send(self, message: Message) -> None:
-        """Queues one message; a dead child gets none."""
+        """Queue a message for the child. Drop it if the child has exited."""
         if self._transport is None or self._gone.done():
             return
         stdin = cast("asyncio.WriteTransport | None", self._transport.get_pipe_transport(0))
@@ -70,7 +70,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
                 stdin.write(piece)
 
     async def kill(self) -> None:
-        """Ends the process and waits until it is gone. Idempotent."""
+        """Kill the process and wait for it to exit. Idempotent."""
         if self._transport is None:
             return
         if self._transport.get_returncode() is None:
@@ -79,9 +79,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
             await asyncio.shield(self._gone)
 
     def processor_ticks(self) -> int | None:
-        """Processor time that it has used, in the system's ticks (10 ms). None where the system does not tell (it is no Linux), and while
-        it would run if others left it a processor.
-        """
+        """Return the child's CPU time in 10 ms ticks. Return None if a thread is runnable, or if /proc is unavailable."""
         process = Path(f"/proc/{self.pid}")
         try:
             if any(_fields(thread)[0] == "R" for thread in (process / "task").iterdir()):
@@ -92,13 +90,13 @@ class ChildProcess(asyncio.SubprocessProtocol):
             return None
 
     def is_stopped(self) -> bool:
-        """Whether a signal has stopped it: then it waits for nothing but another signal. False where the system does not tell."""
+        """Return whether a signal has stopped the process, or False if that is unknown."""
         with suppress(OSError, IndexError):
             return _fields(Path(f"/proc/{self.pid}"))[0] == "T"
         return False
 
     def last_words(self) -> str:
-        """What its stderr ended with, on one line: the lines that complain, else the last two. Empty if it said nothing."""
+        """Summarise the tail of stderr on one line: the last 3 error lines, or else the last 2 lines."""
         lines = [line for line in self._stderr if line]
         complaints = [line for line in lines if _COMPLAINT.search(line)]
         return "; ".join(complaints[-3:] or lines[-2:])
@@ -122,14 +120,14 @@ class ChildProcess(asyncio.SubprocessProtocol):
                 self._transport.kill()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the signature is asyncio's
-        """The process has exited and its pipes are drained."""
+        """Report the exit, once the process has ended and its pipes are drained."""
         if self._gone.done():
             return
         self._gone.set_result(None)
         code = None
         if self._transport is not None:
             code = self._transport.get_returncode()
-            self._transport.close()  # it has ended by itself, perhaps, and nobody will call `kill`
+            self._transport.close()  # if the process exited by itself, `kill` may never be called
         words = self.last_words()
         self._died(f"its process {_ended(code)}{f': {words}' if words else ''}")
 
@@ -142,10 +140,10 @@ def _ended(code: int | None) -> str:
     try:
         name = signal.Signals(-code).name
     except ValueError:
-        return f"was ended by signal {-code}"
-    return f"was ended by {name}{_LIKELY.get(name, '')}"
+        return f"was killed by signal {-code}"
+    return f"was killed by {name}{_LIKELY.get(name, '')}"
 
 
 def _fields(folder: Path) -> list[str]:
-    """Of proc(5)'s stat, from the third on: those before may have spaces."""
+    """Return the fields of a proc(5) stat file from the third on, skipping the command name, which may contain spaces."""
     return (folder / "stat").read_text("utf-8", "replace").rpartition(")")[2].split()

@@ -1,6 +1,6 @@
-"""Messages between a worker and its model child: four bytes of length (big-endian), then one JSON object in UTF-8. Sans IO.
+"""Framing between a worker and its model process: a 4-byte big-endian length, then a UTF-8 JSON object. No IO.
 
-A message's `PAYLOAD` is bytes, which follow the object after a zero byte, as they are: JSON has none.
+An optional binary `PAYLOAD` follows the object after a zero byte, which JSON never contains.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, cast
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.worker.engines.byte_chunks import Pieces, cut
 
-MAX_FRAME_BYTES: Final = 64 * 1024 * 1024 + MAX_STATE_BYTES  # the longest prompt is 8 MiB, and JSON may write a character as six
+MAX_FRAME_BYTES: Final = 64 * 1024 * 1024 + MAX_STATE_BYTES  # a prompt is at most 8 MiB, and JSON escapes can take 6 bytes per character
 PAYLOAD: Final = "payload"
 
 _LENGTH: Final = struct.Struct(">I")
@@ -24,11 +24,11 @@ Message = Mapping[str, Value]
 
 
 class BadFrame(ValueError):
-    """The bytes cannot be a message: the other side is not ours, or something else wrote to the pipe."""
+    """The bytes are not a valid message, for example because something else wrote to the pipe."""
 
 
 def encode(message: Message) -> Pieces:
-    """One frame."""
+    """Encode a message as one frame."""
     payload = payload_of(message)
     head = json.dumps({key: value for key, value in message.items() if key != PAYLOAD}, separators=(",", ":")).encode()
     if not payload:
@@ -38,7 +38,7 @@ def encode(message: Message) -> Pieces:
 
 
 class FrameReader:
-    """Bytes in, messages out. State: what is not yet a whole frame, and how many bytes it lacks until there is something to do."""
+    """An incremental frame parser: takes bytes and yields messages."""
 
     def __init__(self) -> None:
         self._came: Pieces = ()
@@ -46,11 +46,11 @@ class FrameReader:
 
     @property
     def has_part(self) -> bool:
-        """Whether the rest of a message is still to come."""
+        """Whether a partly received frame is buffered."""
         return bool(self._came)
 
     def feed(self, received: bytes) -> Iterator[Message]:
-        """Every message that is whole now. Raises BadFrame."""
+        """Add received bytes and yield every completed message. Raises BadFrame."""
         self._came = (*self._came, received)
         self._lacks -= len(received)
         while self._lacks <= 0:
@@ -58,7 +58,7 @@ class FrameReader:
                 self._came = (b"".join(self._came),)
             (size,) = _LENGTH.unpack_from(self._came[0])
             if size > MAX_FRAME_BYTES:
-                raise BadFrame(f"a frame of {size} bytes; at most {MAX_FRAME_BYTES} are sent")
+                raise BadFrame(f"a frame of {size} bytes; the limit is {MAX_FRAME_BYTES}")
             self._lacks = _LENGTH.size + size - sum(map(len, self._came))
             if self._lacks <= 0:
                 frame, self._came = cut(self._came, _LENGTH.size + size)
@@ -68,7 +68,7 @@ class FrameReader:
 
 def _decode(frame: Pieces) -> Message:
     written, payload = frame, None
-    at = frame[0].find(_MARK, _LENGTH.size)  # the length before it may have zeros
+    at = frame[0].find(_MARK, _LENGTH.size)  # skip the length prefix, which may contain zero bytes
     for number, piece in enumerate(frame):
         at = at if number == 0 else piece.find(_MARK)
         if at >= 0:
@@ -85,29 +85,29 @@ def _decode(frame: Pieces) -> Message:
 
 
 def text_of(message: Message, key: str) -> str:
-    """A text of a message. Raises BadFrame if it is absent or no text."""
+    """Return a string field of a message. Raises BadFrame if it is missing or of another type."""
     value = message.get(key)
     if not isinstance(value, str):
-        raise BadFrame(f"{key} is {value!r}, not a text")
+        raise BadFrame(f"{key} is {value!r}, not a string")
     return value
 
 
 def payload_of(message: Message) -> Pieces:
-    """The bytes of a message; none if it has none."""
+    """Return a message's binary payload, or () if it has none."""
     payload = message.get(PAYLOAD)
     return payload if isinstance(payload, tuple) else ()
 
 
 def whole_of(message: Message, key: str) -> int:
-    """A whole number of a message. Raises BadFrame if it is absent or none."""
+    """Return an integer field of a message. Raises BadFrame if it is missing or of another type."""
     value = message.get(key)
     if not isinstance(value, int):
-        raise BadFrame(f"{key} is {value!r}, not a whole number")
+        raise BadFrame(f"{key} is {value!r}, not an integer")
     return value
 
 
 def number_of(message: Message, key: str) -> float:
-    """A number of a message. Raises BadFrame if it is absent or none."""
+    """Return a numeric field of a message. Raises BadFrame if it is missing or of another type."""
     value = message.get(key)
     if not isinstance(value, int | float):
         raise BadFrame(f"{key} is {value!r}, not a number")
@@ -115,16 +115,16 @@ def number_of(message: Message, key: str) -> float:
 
 
 def wholes_of(message: Message, key: str) -> list[int]:
-    """A list of whole numbers of a message. Raises BadFrame if it is absent or something else."""
+    """Return an integer list field of a message. Raises BadFrame if it is missing or of another type."""
     values = message.get(key)
     if not isinstance(values, list) or not all(isinstance(value, int) for value in values):
-        raise BadFrame(f"{key} is no list of whole numbers")
+        raise BadFrame(f"{key} is not a list of integers")
     return cast("list[int]", values)
 
 
 def texts_of(message: Message, key: str) -> list[str]:
-    """A list of texts of a message. Raises BadFrame if it is absent or something else."""
+    """Return a string list field of a message. Raises BadFrame if it is missing or of another type."""
     values = message.get(key)
     if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
-        raise BadFrame(f"{key} is no list of texts")
+        raise BadFrame(f"{key} is not a list of strings")
     return cast("list[str]", values)

@@ -1,7 +1,7 @@
-"""The child process that one loaded model lives in, whatever runs in it: loaded, watched, and gone with its model.
+"""Start, monitor and stop the child process that holds one loaded model.
 
-A child, because loading holds the interpreter lock for seconds, because a mistake in native code ends a process, and because killing
-it gives all memory back at once.
+A separate process is used because loading holds the GIL for seconds, native code can crash, and killing a process frees all its memory at
+once.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from roost.worker.engines.process.frames import Message, text_of
 from roost.worker.engines.process.sandbox import confined, harmless
 from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector
 
-START_S: Final = 1.0  # of a child process, before it reads: 253 MB took 1.2 s (Gemma 3 270M, two cores)
-LOAD_BYTES_PER_S: Final = 1.0e9  # read, and repacked for the processor
+START_S: Final = 1.0  # process startup; a 253 MB load took 1.2 s in total (Gemma 3 270M, 2 cores)
+LOAD_BYTES_PER_S: Final = 1.0e9  # reading the weights and repacking them for the CPU
 LOAD_TIMEOUT_S: Final = 900.0  # a 70-billion-parameter model from a slow disk
-DEFAULT_PATIENCE_S: Final = 3.0  # a process that may run at all gets some processor time in far less
+DEFAULT_PATIENCE_S: Final = 3.0  # a healthy process gets some CPU time much sooner
 MOMENT_S: Final = 1.0
-LOAD_PATIENCE: Final = 10.0  # times as long: who reads from a slow disk may use next to no processor time
+LOAD_PATIENCE: Final = 10.0  # multiplies the stall timeout during a load, since reading a slow disk uses almost no CPU
 
 _ENVIRONMENT: Final = {"GGML_NO_BACKTRACE": "1", "PYTHONUNBUFFERED": "1"}  # an abort must not start a debugger
 
@@ -32,25 +32,25 @@ T = TypeVar("T")
 
 
 def expected_load_s(spec: ModelSpec) -> float:
-    """Seconds from the start of a child to weights in memory, for a file that is ready."""
+    """Estimate the seconds from starting the child to a loaded model, given that the file is on disk."""
     return START_S + spec.size_bytes / LOAD_BYTES_PER_S
 
 
 class ProcessClient(Protocol):
-    """The model's side of its process."""
+    """The callbacks that a `ModelProcess` makes to its model."""
 
     def owes(self) -> bool:
-        """Whether somebody waits for the child to say something."""
+        """Return whether any request is waiting for output from the child."""
 
     def receive(self, message: Message) -> None:
-        """What the child says after it has loaded."""
+        """Handle a message that the child sent after loading."""
 
     def bereave(self) -> None:
-        """The child is lost, or closed: nobody will get any more of it. May be called more than once."""
+        """Fail all waiting requests because the child was lost or closed. May be called more than once."""
 
 
 class ModelProcess:
-    """State: the child, its answer to the order to load, and why it was lost. `heard` counts its signs of life."""
+    """The child process of one model. `activity` counts the child's messages, for stall detection."""
 
     def __init__(self, spec: ModelSpec, inhabitant: ProcessClient, *, patience_s: float) -> None:
         self._spec = spec
@@ -64,7 +64,7 @@ class ModelProcess:
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed or lost."""
+        """Whether the process has been neither closed nor lost."""
         return not (self._is_closed or self._lost.done())
 
     @property
@@ -73,20 +73,18 @@ class ModelProcess:
 
     @property
     def pid(self) -> int:
-        """The child's process id; 0 before it has one."""
+        """The child's process id, or 0 before it starts."""
         return self._child.pid if self._child else 0
 
     def send(self, message: Message) -> None:
-        """Queues one message; a dead child gets none."""
+        """Queue a message for the child. Drop it if the child has exited."""
         if self._child is not None:
             self._child.send(message)
 
     async def open(self, module: str, order: Message, sha256: Awaitable[str], files: Sequence[int] = ()) -> Message:
-        """Runs `module`, has it load what `order` says, and waits until the weights are in memory and their digest is known.
+        """Start `module` with the descriptors in `files`, send it the load command, and wait for the model and its digest.
 
-        The child has the open `files`, too.
-
-        Returns the child's answer, its fingerprint completed by the digest. Raises ModelLoadFailed; leaves nothing behind if it fails.
+        Return the child's ready message, with the digest added to its fingerprint. Raises ModelLoadFailed, and leaks nothing on failure.
         """
         path = text_of(order, "path")
         is_open = False
@@ -101,7 +99,7 @@ class ModelProcess:
                 digest = await sha256
             is_open = True
         except TimeoutError:
-            raise ModelLoadFailed(self._spec.name, f"{path} was not in memory after {LOAD_TIMEOUT_S:.0f} s") from None
+            raise ModelLoadFailed(self._spec.name, f"{path} did not load within {LOAD_TIMEOUT_S:.0f} s") from None
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"its process could not be started: {error}") from error
         finally:
@@ -115,33 +113,36 @@ class ModelProcess:
         return f"{named} ({words})" if words and words not in why else named
 
     async def _watched(self, awaited: asyncio.Future[T], patience_s: float) -> T:
-        """What is awaited; meanwhile a child that stands still for so long, or was stopped for the usual time, is lost."""
+        """Await a future while checking for stalls.
+
+        The child is lost if it makes no progress for `stall_timeout_s`, or is stopped by a signal for the normal stall timeout.
+        """
         stillness = StallDetector()
         while self._child is not None and not (await asyncio.wait({awaited}, timeout=CHECK_S))[0]:
             owes = not self._loaded.done() or self._inhabitant.owes()
             ticks = self._child.processor_ticks() if owes else None
             still_s = stillness.look(owes=owes, messages=self.heard, processor_ticks=ticks)
             if still_s >= patience_s or (still_s >= self._patience_s and self._child.is_stopped()):
-                self._mourn(f"its process did nothing for {still_s:g} s")
+                self._mourn(f"its process made no progress for {still_s:g} s")
         return await asyncio.shield(awaited)
 
     async def wait_lost(self) -> str:
-        """See `LoadedModel.wait_lost`. The watch over the child lasts as long as somebody waits here."""
+        """Wait until the child is lost and return why. Stall detection runs only during this wait."""
         return await self._watched(self._lost, self._patience_s)
 
     async def is_gone(self) -> bool:
-        """Whether it is closed or lost. Asked when something of it broke: its sockets end a moment before it is told that it did."""
+        """Return whether the child is closed or lost. Waits briefly, because its sockets close just before its exit is reported."""
         if self.is_open:
             await asyncio.wait({self._lost}, timeout=MOMENT_S)
         return not self.is_open
 
     def failure(self) -> EngineFailed:
-        """Why nothing comes of it any more."""
-        why = self._lost.result() if self._lost.done() else "it was unloaded"
+        """Build the error for requests to a lost or unloaded model."""
+        why = self._lost.result() if self._lost.done() else "the model was unloaded"
         return EngineFailed(self._spec.name, why, is_model_lost=True)
 
     async def close(self) -> None:
-        """Ends the child and waits until it is gone. Idempotent."""
+        """Kill the child and wait for it to exit. Idempotent."""
         self._is_closed = True
         self._inhabitant.bereave()
         if self._child is not None:

@@ -1,13 +1,13 @@
-"""Runs a module that reads what strangers made with fewer rights: `python -m roost.worker.engines.process.sandbox STARTED_BY MODULE ARGUMENT...`.
+"""Run a module that parses untrusted files with reduced privileges: `python -m <this module> PARENT_PID MODULE ARGUMENT...`.
 
-On Linux it ends with the process that started it, whatever it does at that moment and however that one ended: one that goes on to load a
-model would take the memory that a restarted worker needs, and one that goes on to fetch a file would write into it beside the next.
+On Linux the process dies with its parent. An orphan could otherwise hold memory that a restarted worker needs, or write to a file that the
+new worker is downloading.
 
-What it gives up before the module's native code is loaded: core dumps, which hold prompts; most files at once; rights that a program with
-more of them could lend it (no_new_privs); and where it is root, all of root's powers but those over files. So it cannot look into the
-worker, whose memory has keys. Its address space stays unbounded: maps of files and what GPUs reserve are many times the memory in use.
+Before any native code loads, it disables core dumps (they contain prompts), limits open files, sets no_new_privs, and drops all
+capabilities except file access. It then cannot read the worker's memory, which holds keys. The address space is not limited, because mapped
+files and GPU reservations far exceed the memory in use.
 
-This is a smaller target and no sandbox: it may read and write what its user may.
+This reduces the attack surface but does not isolate: the process can read and write whatever its user can.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from typing import Final
 
 from roost.service.process.startup import python_module
 
-MOST_FILES: Final = 4096  # parts of a model, devices, and callers of llama.cpp's server; a process may have a million
+MOST_FILES: Final = 4096  # enough for model shards, devices and llama-server connections
 
-# What native libraries and Python go by. Everything else stays with the worker: whatever a key is called, it is not among these.
+# Allowlist of environment variables for Python and native libraries. Secrets stay with the worker, whatever they are named.
 _NAMES: Final = frozenset({"PATH", "HOME", "USER", "LANG", "LANGUAGE", "TZ", "TMPDIR", "TERM", "VIRTUAL_ENV", "DISPLAY", "GLIBC_TUNABLES"})
 _PREFIXES: Final = (
     *("PYTHON", "COVERAGE_", "LC_", "LD_", "DYLD_", "MALLOC_", "XDG_", "CONDA_", "NIX_"),
@@ -55,29 +55,29 @@ _PREFIXES: Final = (
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _CAPABILITIES_VERSION: Final = 0x20080522  # linux/capability.h, version 3
-_OVER_FILES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH: root's models may be another user's files
+_OVER_FILES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH: root may load another user's model files
 
 
 def confined(module: str, *arguments: str) -> list[str]:
-    """The command that runs `module` so. The thread that starts it must not end before it."""
+    """Build the command that runs `module` with reduced privileges. The thread that starts it must outlive it."""
     return python_module("roost.worker.engines.process.sandbox", str(os.getpid()), module, *arguments)
 
 
 def harmless(environment: Mapping[str, str]) -> dict[str, str]:
-    """What of an environment a process of a model is told."""
+    """Filter an environment to the variables that a model process may see."""
     return {name: value for name, value in environment.items() if name in _NAMES or name.startswith(_PREFIXES)}
 
 
 def end_with(started_by: int) -> None:
-    """The system ends this process with that one, which may have ended already."""
+    """Have the kernel kill this process when its parent exits. Exit immediately if the parent is already gone."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != started_by:
-        sys.exit("who started it is gone")
+        sys.exit("the parent process has exited")
 
 
 def give_up_rights(root: Path = Path("/")) -> None:
-    """For good, and for all that this process starts. What a system does not have stays as it is."""
+    """Permanently drop privileges for this process and its children, as far as the platform supports."""
     _limit(resource.RLIMIT_CORE, 0)
     _limit(resource.RLIMIT_NOFILE, MOST_FILES)
     if sys.platform == "linux" and not _is_driver_unfinished(root):
@@ -97,7 +97,7 @@ def _limit(what: int, most: int) -> None:
 
 
 def _is_driver_unfinished(root: Path) -> bool:
-    """NVIDIA's library has a program with root's rights make its devices when the first process asks for them."""
+    """Return whether NVIDIA's device nodes are yet to be created, which the library does with a setuid helper."""
     return (root / "proc/driver/nvidia").exists() and not (root / "dev/nvidia-uvm").exists()
 
 

@@ -1,1 +1,1 @@
-"""Models as their authors publish them: what is known of one before its weights come, and the GGUF file that is made of it."""
+"""Convert Hugging Face safetensors models to GGUF, and check support before downloading the weights."""

@@ -1,7 +1,7 @@
-"""Makes one GGUF file of a model as its authors publish it, in a process of its own: `... convert_child FOLDER FILE`.
+"""The process that converts a safetensors model to a GGUF file: `convert_child FOLDER FILE`.
 
-In the folder lie config.json, tokenizer.json, tokenizer_config.json and the weights, *.safetensors. No more than one matrix is in memory
-at a time. The last line of stderr says what went wrong.
+FOLDER holds config.json, tokenizer.json, tokenizer_config.json and *.safetensors. Only one matrix is in memory at a time. On failure, the
+last line of stderr gives the cause.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def main(folder: Path, target: Path) -> int:
 
 
 def convert(folder: Path, target: Path) -> None:
-    """Raises Unfit, OSError, ValueError."""
+    """Convert the model in `folder` to the GGUF file `target`. Raises UnsupportedModel, OSError, ValueError."""
     shape, tokenizer = llama_shape(read(folder / "config.json")), read(folder / "tokenizer.json")
     tensors = [tensor for path in sorted(folder.glob("*.safetensors")) for tensor in tensors_of(path, shape)]
     writer = gguf.GGUFWriter(target, "llama")
@@ -47,7 +47,7 @@ def convert(folder: Path, target: Path) -> None:
 
 
 def read(path: Path) -> Table:
-    """Raises OSError, Unfit."""
+    """Read a JSON object from a file. Raises OSError, UnsupportedModel."""
     return table_of(path.read_text("utf-8"), path.name)
 
 
@@ -69,14 +69,14 @@ def describe(writer: gguf.GGUFWriter, shape: LlamaShape) -> None:
 
 
 def add_tokenizer(writer: gguf.GGUFWriter, tokenizer: Table, shape: LlamaShape, folder: Path) -> None:
-    """With the special tokens and the chat template."""
+    """Write the vocabulary, special tokens and chat template."""
     texts, kinds = tokens_of(tokenizer, shape.vocabulary)
-    writer.add_tokenizer_model("gpt2")  # llama.cpp's word for all byte-level BPE
+    writer.add_tokenizer_model("gpt2")  # llama.cpp's name for any byte-level BPE
     writer.add_tokenizer_pre(pre_tokenizer(tokenizer))
     writer.add_token_list(texts)
     writer.add_token_types(kinds)
     special = gguf.SpecialVocab(folder, load_merges=True, n_vocab=shape.vocabulary)
-    special.add_special_token.setdefault("bos", False)  # else llama.cpp begins texts with a mark where its rule is Llama 3's
+    special.add_special_token.setdefault("bos", False)  # otherwise llama.cpp adds BOS with the Llama 3 pre-tokenizer
     special.add_to_gguf(writer, quiet=True)
 
 

@@ -1,4 +1,4 @@
-"""The shape of a Llama model, by the config.json that its authors publish. Pure."""
+"""Read a Llama model's dimensions from its config.json. Pure."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ ARCHITECTURE: Final = "LlamaForCausalLM"
 
 @dataclass(frozen=True, slots=True)
 class LlamaShape:
-    """Lengths in numbers of a vector, but `context_tokens` and `vocabulary`, which are in tokens.
+    """The dimensions of a Llama model. Widths count vector elements; `context_tokens` and `vocabulary` count tokens.
 
-    `rope_divisors`: what each frequency of the positions is divided by, one for each pair of a head's numbers; empty: none is.
-    `is_tied`: the embeddings are the output's weights, too.
+    `rope_divisors` has one RoPE frequency divisor per pair of head dimensions, or is empty without scaling. `is_tied` means that the input
+    embeddings are also the output weights.
     """
 
     layers: int
@@ -35,11 +35,11 @@ class LlamaShape:
 
 
 def llama_shape(config: Table) -> LlamaShape:
-    """Raises Unfit where the model is of another kind, or is not told of in full."""
+    """Parse a config.json. Raises UnsupportedModel if it is incomplete or not an unquantized Llama model."""
     architectures = config.get("architectures")
     if architectures != [ARCHITECTURE]:
-        found = ", ".join(map(str, architectures)) if isinstance(architectures, list) else "none that is told"
-        raise UnsupportedModel(f"has the architecture {found[:80]}, and GGUF files are made here of {ARCHITECTURE} alone")
+        found = ", ".join(map(str, architectures)) if isinstance(architectures, list) else "(unspecified)"
+        raise UnsupportedModel(f"has the architecture {found[:80]}; only {ARCHITECTURE} can be converted")
     if quantization := table(config.get("quantization_config")):
         raise UnsupportedModel(f"is quantized already ({quantization.get('quant_method')!r:.40})")
     if config.get("hidden_act", "silu") != "silu":
@@ -65,20 +65,20 @@ def llama_shape(config: Table) -> LlamaShape:
 
 
 def rope_divisors(rope: Table, base: float, head_width: int) -> tuple[float, ...]:
-    """By the rule of Llama 3.1: slow turns are slowed by `factor`, quick ones stay, and between them it goes over smoothly.
+    """Compute Llama 3.1 RoPE scaling: divide low frequencies by `factor`, keep high ones, and interpolate between them.
 
-    Raises Unfit for other rules.
+    Raises UnsupportedModel for other scaling types.
     """
     kind = rope.get("rope_type", rope.get("type", "default"))
     if kind == "default":
         return ()
     if kind != "llama3":
-        raise UnsupportedModel(f"stretches its positions by the rule {kind!r:.40}, which is not made here")
+        raise UnsupportedModel(f"uses the unsupported RoPE scaling type {kind!r:.40}")
     factor, slow, quick = (number(rope, key, 1.0) for key in ("factor", "low_freq_factor", "high_freq_factor"))
     trained_tokens = whole(rope, "original_max_position_embeddings")
     divisors = []
     for pair in range(head_width // 2):
-        turns = trained_tokens * base ** (-2 * pair / head_width) / (2 * math.pi)  # over the length that it was first trained for
+        turns = trained_tokens * base ** (-2 * pair / head_width) / (2 * math.pi)  # rotations over the original context length
         kept = min(1.0, max(0.0, (turns - slow) / (quick - slow))) if quick > slow else float(turns >= quick)
         divisors.append(1 / (kept + (1 - kept) / factor))
     return tuple(divisors)

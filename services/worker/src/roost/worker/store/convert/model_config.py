@@ -1,4 +1,4 @@
-"""What authors write of a model in JSON, read as the numbers it must be. Pure."""
+"""Parse and validate values in a model's JSON config files. Pure."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from roost.cluster.json_tables import Table
 
 
 class UnsupportedModel(Exception):
-    """No GGUF file can be made here of what its authors published. The text goes on after "it"."""
+    """The model cannot be converted to GGUF. The message completes a sentence that starts with "it"."""
 
 
 def table_of(text: str, name: str) -> Table:
-    """What the file of that name says. Raises Unfit."""
+    """Parse `text`, the content of the file `name`, as a JSON object. Raises UnsupportedModel."""
     try:
         found = json.loads(text)
     except ValueError as error:
-        raise UnsupportedModel(f"has a {name} that is no JSON: {error}") from error
+        raise UnsupportedModel(f"has a {name} that is not valid JSON: {error}") from error
     if not isinstance(found, dict):
-        raise UnsupportedModel(f"has a {name} that is no table")
+        raise UnsupportedModel(f"has a {name} that is not a JSON object")
     return found
 
 
 def whole(of: Table, key: str, default: int | None = None) -> int:
-    """A positive whole number. Raises Unfit where there is another thing, or nothing and no default."""
+    """Return a positive integer value. Raises UnsupportedModel if it is invalid, or missing without a default."""
     value = of.get(key)
     if value is None and default is not None:
         return default
     if not isinstance(value, int) or value < 1:
-        raise UnsupportedModel(f"has {key} = {value!r:.80}, where a number from 1 must be")
+        raise UnsupportedModel(f"has {key} = {value!r:.80}, which must be a positive integer")
     return value
 
 
 def number(of: Table, key: str, default: float) -> float:
-    """A positive number. Raises Unfit where there is another thing."""
+    """Return a positive number value. Raises UnsupportedModel if it is invalid."""
     value = of.get(key, default)
     if not isinstance(value, int | float) or value <= 0:
-        raise UnsupportedModel(f"has {key} = {value!r:.80}, where a number above 0 must be")
+        raise UnsupportedModel(f"has {key} = {value!r:.80}, which must be a positive number")
     return float(value)

@@ -1,6 +1,6 @@
-"""By which rule a tokenizer cuts text before it joins bytes, in llama.cpp's words. Pure.
+"""Map a tokenizer's pre-tokenization rule to its name in llama.cpp. Pure.
 
-A text that is cut otherwise than in training is still answered, only worse, and nobody sees why: so a rule must be one of these exactly.
+The match must be exact, because a wrong rule silently degrades output quality.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ RULES: Final[Mapping[str, list[Table]]] = {
         {**_BYTES, "use_regex": False},
     ],
 }
-_WHOLE_WORDS_FIRST: Final = "llama-bpe"  # it takes a word that is a token as that token, whatever the merges say
+_WHOLE_WORDS_FIRST: Final = "llama-bpe"  # the only rule that implies `ignore_merges`
 
 
 def pre_tokenizer(tokenizer: Table) -> str:
-    """The name that llama.cpp has for the rule of a tokenizer.json. Raises Unfit where it has none, or its tokens are no joined bytes."""
+    """Return llama.cpp's name for the rule in a tokenizer.json. Raises UnsupportedModel if it is unknown or not byte-level BPE."""
     model = table(tokenizer.get("model"))
     if model.get("type") != "BPE" or model.get("byte_fallback") or tokenizer.get("normalizer"):
-        raise UnsupportedModel(f"has a tokenizer ({model.get('type')!r:.40}) that is no plain byte-level BPE")
+        raise UnsupportedModel(f"has a tokenizer ({model.get('type')!r:.40}) that is not plain byte-level BPE")
     rule = _steps(table(tokenizer.get("pre_tokenizer")))
     for name, known in RULES.items():
         if rule == known and bool(model.get("ignore_merges")) == (name == _WHOLE_WORDS_FIRST):
             return name
-    raise UnsupportedModel(f"has a tokenizer that cuts text by a rule other than those of {', '.join(RULES)}")
+    raise UnsupportedModel(f"has an unsupported pre-tokenizer; supported: {', '.join(RULES)}")
 
 
 def _steps(rule: Table) -> list[Table]:
@@ -42,6 +42,6 @@ def _steps(rule: Table) -> list[Table]:
 
 
 def _step(step: Table) -> Table:
-    """Without what changes no tokens, and with what is meant where nothing is said."""
+    """Normalise a pre-tokenizer step: drop options that do not affect tokens, and fill in defaults."""
     told = {key: value for key, value in step.items() if key != "trim_offsets"}
     return {"use_regex": True, **told} if step.get("type") == "ByteLevel" else told

@@ -1,4 +1,4 @@
-"""The weights of a Llama model on their way from safetensors to GGUF: renamed, in another order where the two differ, matrices as Q8_0."""
+"""Convert Llama weights from safetensors to GGUF: rename tensors, permute rows where needed, and quantize matrices to Q8_0."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from numpy.typing import NDArray
 from roost.worker.store.convert.llama_shape import LlamaShape
 from roost.worker.store.convert.model_config import UnsupportedModel
 
-ROWS: Final = 1024  # of a matrix that are numbers of 32 bits at a time: some megabytes
+ROWS: Final = 1024  # matrix rows converted to float32 at a time: a few MB
 
 _MATRIX: Final = gguf.GGMLQuantizationType.Q8_0
 _VECTOR: Final = gguf.GGMLQuantizationType.F32
 _STORED: Final = {"F32": "<f4", "F16": "<f2", "BF16": "<u2"}  # numpy has no BF16: the upper half of an F32
-_COMPUTED: Final = ".rotary_emb.inv_freq"  # some old files have what follows from the shape
+_COMPUTED: Final = ".rotary_emb.inv_freq"  # derived values that some old checkpoints include
 
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """One tensor by the name that it has in GGUF, and its numbers as they are stored, which are read from the disk when they are used.
+    """A tensor's GGUF name and its memory-mapped source data.
 
-    `heads`: the rows are of so many heads whose positions turn, and are paired anew; 0: they stay as they are.
+    `heads` is the number of attention heads whose rows must be permuted for RoPE, or 0 for no permutation.
     """
 
     name: str
@@ -42,11 +42,11 @@ class Tensor:
 
     @property
     def size_bytes(self) -> int:
-        """In the GGUF file. Raises ValueError where a matrix has rows that cannot be quantized."""
+        """The tensor's size in the GGUF file. Raises ValueError if its rows cannot be quantized."""
         return prod(quant_shape_to_byte_shape(self.stored.shape, self.kind))
 
     def read(self) -> NDArray[np.generic]:
-        """As the GGUF file has them."""
+        """Return the tensor's data in GGUF layout."""
         order = paired(len(self.stored), self.heads)
         if self.kind is _VECTOR:
             return as_float32(self.stored[order])
@@ -58,9 +58,7 @@ class Tensor:
 
 
 def paired(rows: int, heads: int) -> NDArray[np.int_]:
-    """The order in which GGUF has the rows. Positions turn pairs of numbers: authors keep the first of all pairs of a head before the
-    second ones, llama.cpp keeps each pair together.
-    """
+    """Return the row permutation for RoPE: Hugging Face stores each head as 2 halves, while llama.cpp interleaves them."""
     order = np.arange(rows)
     return order.reshape(heads, 2, -1).swapaxes(1, 2).reshape(rows) if heads else order
 
@@ -72,7 +70,7 @@ def as_float32(stored: NDArray[np.generic]) -> NDArray[np.float32]:
 
 
 def tensors_of(path: Path, shape: LlamaShape) -> Iterator[Tensor]:
-    """Those in one file. Raises Unfit, OSError, ValueError."""
+    """Yield the tensors of one safetensors file. Raises UnsupportedModel, OSError, ValueError."""
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, shape.layers)
     heads = {gguf.MODEL_TENSOR.ATTN_Q: shape.heads, gguf.MODEL_TENSOR.ATTN_K: shape.key_heads}
     for name, tensor in SafetensorsLocal(path).tensors.items():
@@ -80,11 +78,11 @@ def tensors_of(path: Path, shape: LlamaShape) -> Iterator[Tensor]:
             continue
         found = names.get_type_and_name(name, try_suffixes=(".weight", ".bias"))
         if found is None or tensor.dtype not in _STORED:
-            raise UnsupportedModel(f"has weights {name!r:.80} of the type {tensor.dtype:.10}, which Llama models have not")
+            raise UnsupportedModel(f"has the unsupported tensor {name!r:.80} of type {tensor.dtype:.10}")
         yield Tensor(found[1], tensor.mmap_bytes().view(_STORED[tensor.dtype]).reshape(tensor.shape), heads.get(found[0], 0))
 
 
 def rope_tensors(shape: LlamaShape) -> Iterator[Tensor]:
-    """What the frequencies of positions are divided by, which GGUF keeps among the weights; none where nothing divides them."""
+    """Yield the tensor of RoPE frequency divisors, if the model uses RoPE scaling."""
     if shape.rope_divisors:
         yield Tensor(f"{gguf.TENSOR_NAMES[gguf.MODEL_TENSOR.ROPE_FREQS]}.weight", np.array(shape.rope_divisors, np.float32))

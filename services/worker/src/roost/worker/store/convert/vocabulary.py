@@ -1,4 +1,4 @@
-"""The tokens of a model by number, as a GGUF file lists them."""
+"""Build a GGUF token list from a tokenizer.json."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from roost.worker.store.convert.model_config import UnsupportedModel
 
 
 def tokens_of(tokenizer: Table, count: int) -> tuple[list[str], list[gguf.TokenType]]:
-    """Texts and kinds of the `count` tokens that a tokenizer.json and the embeddings have. Numbers without a token are of the kind UNUSED.
+    """Return the text and type of each of `count` token ids. Ids without a token get the type UNUSED.
 
-    Raises Unfit where a token has a number beyond them.
+    Raises UnsupportedModel if a token's id is out of range.
     """
-    texts = [f"[PAD{number}]" for number in range(count)]  # each must have a text of its own
+    texts = [f"[PAD{number}]" for number in range(count)]  # token texts must be unique
     kinds = [gguf.TokenType.UNUSED] * count
     found = [(text, number, gguf.TokenType.NORMAL) for text, number in table(table(tokenizer.get("model")).get("vocab")).items()]
     added = tokenizer.get("added_tokens")
@@ -22,6 +22,6 @@ def tokens_of(tokenizer: Table, count: int) -> tuple[list[str], list[gguf.TokenT
         found.append((str(token.get("content")), token.get("id"), kind))
     for text, number, kind in found:
         if not isinstance(number, int) or not 0 <= number < count:
-            raise UnsupportedModel(f"has the token {text!r:.40} as number {number!r:.20} of {count}")
+            raise UnsupportedModel(f"has the token {text!r:.40} with id {number!r:.20}, outside its vocabulary of {count}")
         texts[number], kinds[number] = text, kind
     return texts, kinds
