@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class CoordinatorStub:
-    """Knows every worker and carries an operator's wishes to them. Gossip sidecars serve it too, for the whole cluster: all but Connect and
-    ReportLoad, because a worker reports to its own sidecar by roost.v1.Gossip.Publish.
+    """Tracks all workers and forwards operator commands to them. Gossip sidecars serve it too, for the whole cluster, except Connect and
+    ReportLoad: a worker reports to its sidecar through roost.v1.Gossip.Publish.
     """
 
     def __init__(self, channel):
@@ -79,27 +79,26 @@ class CoordinatorStub:
 
 
 class CoordinatorServicer:
-    """Knows every worker and carries an operator's wishes to them. Gossip sidecars serve it too, for the whole cluster: all but Connect and
-    ReportLoad, because a worker reports to its own sidecar by roost.v1.Gossip.Publish.
+    """Tracks all workers and forwards operator commands to them. Gossip sidecars serve it too, for the whole cluster, except Connect and
+    ReportLoad: a worker reports to its sidecar through roost.v1.Gossip.Publish.
     """
 
     def Connect(self, request_iterator, context):
-        """A worker's one stream: reports and command results up, commands down. A full report comes first.
+        """A worker's stream: it sends reports and command results, and receives commands. The first message is a full report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportLoad(self, request, context):
-        """One report from a reporter that keeps no stream. It feeds the same view.
+        """Submits one report without opening a stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadModel(self, request, context):
-        """Loads a model on one worker, or on as many as asked for, and answers when it is ready. A caller that goes away calls the loads off that
-        nobody else waits for.
+        """Loads a model on one or more workers and returns when it is ready. Cancelling the call cancels loads that have no other waiter.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -113,28 +112,28 @@ class CoordinatorServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UnpinModel(self, request, context):
-        """Lets a pinned model be evicted again, on one worker or on all. It stays where it is until room is needed.
+        """Makes a pinned model evictable, on one worker or on all. It stays loaded until its memory is needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainWorker(self, request, context):
-        """Lets a worker finish what it has and take nothing new, or lets it take requests again.
+        """Drains a worker (it finishes current requests and accepts no new ones), or ends the drain.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Plan(self, request, context):
-        """What plans would begin now without a request that causes it, and why; or has it done, and answers when it is.
+        """Lists the loads and moves that the background plans would start, with reasons. Optionally executes them and waits.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forecast(self, request, context):
-        """What is expected of each model, by how it was asked for.
+        """Returns the demand forecast for each model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,8 +191,8 @@ def add_CoordinatorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Coordinator:
-    """Knows every worker and carries an operator's wishes to them. Gossip sidecars serve it too, for the whole cluster: all but Connect and
-    ReportLoad, because a worker reports to its own sidecar by roost.v1.Gossip.Publish.
+    """Tracks all workers and forwards operator commands to them. Gossip sidecars serve it too, for the whole cluster, except Connect and
+    ReportLoad: a worker reports to its sidecar through roost.v1.Gossip.Publish.
     """
 
     @staticmethod

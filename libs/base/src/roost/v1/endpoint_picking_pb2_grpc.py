@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ExternalProcessorStub:
-    """Looks at a request before it is sent on.
+    """Inspects a request before the proxy forwards it.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class ExternalProcessorStub:
 
 
 class ExternalProcessorServicer:
-    """Looks at a request before it is sent on.
+    """Inspects a request before the proxy forwards it.
     """
 
     def Process(self, request_iterator, context):
-        """One stream is one request: its parts come in order, and each is answered.
+        """One stream per HTTP request. Its parts arrive in order, and each gets a response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_ExternalProcessorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ExternalProcessor:
-    """Looks at a request before it is sent on.
+    """Inspects a request before the proxy forwards it.
     """
 
     @staticmethod

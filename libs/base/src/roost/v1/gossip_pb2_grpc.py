@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class GossipStub:
-    """A sidecar's local API. `roost.v1.Scheduler` is served beside it, from the sidecar's view, and `roost.v1.Coordinator` for operators.
+    """A sidecar's local API. The sidecar also serves `roost.v1.Scheduler`, from its own view, and `roost.v1.Coordinator` for operators.
     """
 
     def __init__(self, channel):
@@ -88,74 +88,74 @@ class GossipStub:
 
 
 class GossipServicer:
-    """A sidecar's local API. `roost.v1.Scheduler` is served beside it, from the sidecar's view, and `roost.v1.Coordinator` for operators.
+    """A sidecar's local API. The sidecar also serves `roost.v1.Scheduler`, from its own view, and `roost.v1.Coordinator` for operators.
     """
 
     def Publish(self, request_iterator, context):
-        """The worker's one stream, as to a coordinator: reports and command results up, a welcome and commands down. A full report comes first.
+        """The worker's stream: it sends reports and command results, and receives a welcome and commands. The first message is a full report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommandWorker(self, request, context):
-        """Has the sidecar's own worker carry out a command, and answers with its result. Sidecars ask it of each other; it is never passed on.
+        """Runs a command on this sidecar's own worker and returns the result. Called by other sidecars, and never forwarded.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMembers(self, request, context):
-        """Every member this sidecar knows, itself included.
+        """Lists all members that this sidecar knows, including itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchMembers(self, request, context):
-        """The members at once, and again whenever they have changed, at most once an interval.
+        """Streams the member list immediately and on every change, at most once per interval.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """Asks further seeds, until one of them answers.
+        """Contacts additional seeds until one responds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Says goodbye to the cluster and ends the sidecar.
+        """Leaves the cluster gracefully and stops the sidecar.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListKeys(self, request, context):
-        """Names the keys of this sidecar's ring. The keys themselves are never told.
+        """Lists the ids in this sidecar's keyring. The keys themselves are never returned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InstallKey(self, request, context):
-        """Accepts a further key. First step of a rotation, on every sidecar.
+        """Adds a key for decryption. Step 1 of a key rotation, on every sidecar.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UseKey(self, request, context):
-        """Seals with an installed key. Second step, once every sidecar has it.
+        """Encrypts with an installed key. Step 2, once every sidecar has the key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveKey(self, request, context):
-        """Accepts a key no longer. Last step, once nobody seals with it.
+        """Removes a key. Step 3, once no sidecar encrypts with it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,7 +223,7 @@ def add_GossipServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Gossip:
-    """A sidecar's local API. `roost.v1.Scheduler` is served beside it, from the sidecar's view, and `roost.v1.Coordinator` for operators.
+    """A sidecar's local API. The sidecar also serves `roost.v1.Scheduler`, from its own view, and `roost.v1.Coordinator` for operators.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class InferenceStub:
-    """What a cluster offers to clients in any language. Errors are those of Scheduler and Worker; ending a call frees what it held.
+    """Inference for clients in any language. Errors are those of Scheduler and Worker. Cancelling a call frees its resources.
     """
 
     def __init__(self, channel):
@@ -58,32 +58,32 @@ class InferenceStub:
 
 
 class InferenceServicer:
-    """What a cluster offers to clients in any language. Errors are those of Scheduler and Worker; ending a call frees what it held.
+    """Inference for clients in any language. Errors are those of Scheduler and Worker. Cancelling a call frees its resources.
     """
 
     def Generate(self, request, context):
-        """Continues a text, token by token.
+        """Streams the completion of a prompt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Chat(self, request, context):
-        """Answers a conversation, token by token.
+        """Streams the reply to a conversation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Embed(self, request, context):
-        """The embeddings of texts, by models that have them.
+        """Computes embeddings, on models that support them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListModels(self, request, context):
-        """The models that can be asked for.
+        """Lists the available models.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +121,7 @@ def add_InferenceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Inference:
-    """What a cluster offers to clients in any language. Errors are those of Scheduler and Worker; ending a call frees what it held.
+    """Inference for clients in any language. Errors are those of Scheduler and Worker. Cancelling a call frees its resources.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class SchedulerStub:
-    """Answers where requests should run, from the decider's view of the cluster.
+    """Routes requests to workers, using the scheduler's view of the cluster.
     """
 
     def __init__(self, channel):
@@ -64,7 +64,7 @@ class SchedulerStub:
 
 
 class SchedulerServicer:
-    """Answers where requests should run, from the decider's view of the cluster.
+    """Routes requests to workers, using the scheduler's view of the cluster.
     """
 
     def Schedule(self, request, context):
@@ -75,28 +75,28 @@ class SchedulerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ScheduleStream(self, request_iterator, context):
-        """Chooses workers for many requests on one stream. Answers come in order of completion; match them by request_id.
+        """Chooses workers for many requests on one stream. Responses may be out of order; match them by request_id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetClusterState(self, request, context):
-        """The view this decider has of the cluster, now.
+        """Returns the scheduler's current view of the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchClusterState(self, request, context):
-        """The view at once, and again whenever it has changed, at most once an interval.
+        """Streams the view immediately and on every change, at most once per interval.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExplainDecision(self, request, context):
-        """Why a request went where it did: what was considered, at what cost, and what became of it.
+        """Explains a request's routing: the candidate workers, their costs and the outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,7 +139,7 @@ def add_SchedulerServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Scheduler:
-    """Answers where requests should run, from the decider's view of the cluster.
+    """Routes requests to workers, using the scheduler's view of the cluster.
     """
 
     @staticmethod

@@ -77,50 +77,50 @@ class WorkerServicer:
     """
 
     def Generate(self, request, context):
-        """Generates text, token by token, from the beginning or from where another call broke off. Ending the call frees the slot within one token.
+        """Streams a new or resumed generation. Cancelling the call frees the slot within one token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadModel(self, request, context):
-        """Makes a model ready and answers when it is.
+        """Loads a model and returns when it is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UnloadModel(self, request, context):
-        """Puts a model out once nothing uses it.
+        """Unloads an idle model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListModels(self, request, context):
-        """The worker's catalogue, and what of it is resident.
+        """Lists the worker's catalogue and resident models.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetState(self, request, context):
-        """The report that a coordinator would get now.
+        """Returns the worker's current state report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Stops or starts taking requests.
+        """Starts or stops draining.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExportState(self, request, context):
-        """Hands out the state of a generation that this worker handed over, so that the one that goes on with it need not read all again. It is
-        kept for a few seconds, and gone when it was sent.
+        """Streams the KV cache of a generation that migrated off this worker, so that the next worker can skip the prefill. The cache is kept for
+        a few seconds and deleted once sent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
