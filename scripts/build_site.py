@@ -1,7 +1,6 @@
-"""Builds the documentation as pages to be read in a browser, also without a network. `python scripts/build_site.py [DIRECTORY]`.
+"""Build the documentation as a static site that works offline.
 
-The pages lie where people who read the repository look for them, and link to each other and to files beside them. So they are put together
-in a folder of their own first, with whatever they link to; a link that leads nowhere ends the build.
+The Markdown pages and the files that they link to are first copied to a temporary folder. A broken link fails the build.
 """
 
 from __future__ import annotations
@@ -25,34 +24,34 @@ LINK: Final = re.compile(r"(\]\()(?!https?:|#|mailto:)([^)#\s]+)([^)]*\))")
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "build/site", help="where the site goes (default build/site)")
+    parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "build/site", help="output directory (default build/site)")
     site = parser.parse_args().directory.resolve()
-    with tempfile.TemporaryDirectory() as kept:
-        pages = Path(kept) / "pages"
-        put_together(pages)
-        configuration = Path(kept) / "mkdocs.yml"
+    with tempfile.TemporaryDirectory() as temporary:
+        pages = Path(temporary) / "pages"
+        collect_pages(pages)
+        configuration = Path(temporary) / "mkdocs.yml"
         settings = yaml.safe_load(CONFIGURATION.read_text("utf-8")) | {"docs_dir": str(pages), "site_dir": str(site)}
         configuration.write_text(yaml.safe_dump(settings, sort_keys=False), "utf-8")
         command = [sys.executable, "-m", "mkdocs", "--quiet", "build", "--strict", "--config-file", str(configuration)]
         built = subprocess.run(command, check=False, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})
     if not built.returncode:
-        print(f"{site / 'index.html'}\nwith its search: python3 -m http.server --bind 127.0.0.1 --directory {site}")
+        print(f"{site / 'index.html'}\nto use search, run: python3 -m http.server --bind 127.0.0.1 --directory {site}")
     return built.returncode
 
 
-def put_together(pages: Path) -> None:
-    """Every page of the repository, and what they link to, each at its own path."""
+def collect_pages(pages: Path) -> None:
+    """Copy every Markdown page and its linked files into `pages`, keeping their paths."""
     folders = (each for each in ROOT.iterdir() if each.is_dir() and not each.name.startswith((".", "build", "dist")))
     for page in (*ROOT.glob("*.md"), *(found for folder in folders for found in folder.rglob("*.md"))):
-        _write(pages / page.relative_to(ROOT), _with_what_it_links_to(page, pages))
+        _write(pages / page.relative_to(ROOT), _copy_linked_files(page, pages))
 
 
-def _with_what_it_links_to(page: Path, pages: Path) -> str:
-    return LINK.sub(lambda link: link[1] + _brought(page, link[2], pages) + link[3], page.read_text("utf-8"))
+def _copy_linked_files(page: Path, pages: Path) -> str:
+    return LINK.sub(lambda link: link[1] + _copy_link_target(page, link[2], pages) + link[3], page.read_text("utf-8"))
 
 
-def _brought(page: Path, link: str, pages: Path) -> str:
-    """The link, when what it leads to has been brought along; a folder gets a page that lists it."""
+def _copy_link_target(page: Path, link: str, pages: Path) -> str:
+    """Copy a link's target and return the link to use. A linked folder gets an index page."""
     target = (page.parent / link).resolve()
     at = pages / target.relative_to(ROOT)
     if target.is_dir():

@@ -1,7 +1,6 @@
-"""Writes what the documents say of settings, refusals, metrics and the way of a generation from the code that decides it.
+"""Generate the reference tables in docs/ and the man page from the code.
 
-Each generated part stands between `<!-- generated: NAME -->` and `<!-- end -->`; the page for `man` is as a whole. With `--check`, exits 1
-if something is not what it would be.
+Each table goes between `<!-- generated: NAME -->` and `<!-- end -->`. With `--check`, write nothing and exit with 1 if a file is stale.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ PART = re.compile(r"(<!-- generated: (?P<name>[\w-]+) -->\n).*?(<!-- end -->)", 
 
 
 def metrics_table(registry: CollectorRegistry) -> str:
-    """Markdown: name, type, labels and meaning of each of our metrics that `registry` would expose."""
+    """Render a Markdown table of the Roost metrics in `registry`."""
     rows = ["| Metric | Type | Labels | Meaning |", "| --- | --- | --- | --- |"]
     labels = {each._name: each._labelnames for each in registry._names_to_collectors.values() if isinstance(each, MetricWrapperBase)}  # noqa: SLF001 - no public listing
     for family in sorted(registry.collect(), key=lambda family: family.name):
@@ -50,20 +49,20 @@ def metrics_table(registry: CollectorRegistry) -> str:
 
 
 def services_table() -> str:
-    """Markdown: every method of every service that the contract's modules describe, with the comment beside it in the .proto file."""
+    """Render a Markdown table of every RPC with its comment from the .proto file."""
     rows = ["| RPC | Request | Response | Meaning |", "| --- | --- | --- | --- |"]
     for module in (inference_pb2, scheduler_pb2, coordinator_pb2, worker_pb2, gossip_pb2):
         text = (PROTO / module.DESCRIPTOR.name).read_text("utf-8")
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
-                asked = f"{'stream ' if method.client_streaming else ''}`{method.input_type.name}`"
-                answered = f"{'stream ' if method.server_streaming else ''}`{method.output_type.name}`"
-                rows.append(f"| `{service.name}.{method.name}` | {asked} | {answered} | {_comment(text, service.name, method.name)} |")
+                request = f"{'stream ' if method.client_streaming else ''}`{method.input_type.name}`"
+                response = f"{'stream ' if method.server_streaming else ''}`{method.output_type.name}`"
+                rows.append(f"| `{service.name}.{method.name}` | {request} | {response} | {_comment(text, service.name, method.name)} |")
     return "\n".join(rows)
 
 
 def _comment(proto: str, service: str, method: str) -> str:
-    """What stands before the method in its service. Raises LookupError where nothing does."""
+    """Return the comment above an RPC, or raise LookupError if it has none."""
     body = proto[proto.index(f"service {service} {{") :]
     found = re.search(rf"((?:^  //.*\n)+)^  rpc {method}\(", body, re.MULTILINE)
     if found is None:
@@ -72,7 +71,7 @@ def _comment(proto: str, service: str, method: str) -> str:
 
 
 def parts() -> dict[str, str]:
-    """Every generated part by name."""
+    """Render every generated block, keyed by name."""
     shared, coordinator, worker, gossip, gateway = (CollectorRegistry() for _ in range(5))
     ServiceMetrics("coordinator", shared)
     CoordinatorMetrics(coordinator, "weighted-score")
@@ -111,7 +110,7 @@ def main() -> int:
             path.write_text(after)
             print(f"wrote {path.name}")
     if stale:
-        print(f"not what the code says: {', '.join(stale)}; run make docs and commit the result", file=sys.stderr)
+        print(f"out of date: {', '.join(stale)}; run make docs and commit the result", file=sys.stderr)
     return 1 if stale else 0
 
 

@@ -1,4 +1,4 @@
-"""Every model catalogue in the documents and among the examples is one that Roost reads."""
+"""Parse every model catalogue in the manual and in examples/."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from roost.cluster.catalogue import parse_catalogue
 
 ROOT = Path(__file__).parents[1]
-DOCUMENTS = [ROOT / "README.md", ROOT / "deploy/README.md", *sorted((ROOT / "docs").glob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCKS = [
     (path, block)
     for path in DOCUMENTS
@@ -21,15 +21,15 @@ EXAMPLES = sorted((ROOT / "examples").glob("*.toml"))
 
 
 @pytest.mark.parametrize(("path", "block"), BLOCKS, ids=[f"{path.name}-{number}" for number, (path, _) in enumerate(BLOCKS)])
-def test_a_catalogue_in_a_document_is_read(path: Path, block: str) -> None:
+def test_a_documented_catalogue_parses(path: Path, block: str) -> None:
     assert len(parse_catalogue(block, str(path))) >= 1
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=[path.name for path in EXAMPLES])
-def test_an_example_is_read(path: Path) -> None:
+def test_an_example_catalogue_parses(path: Path) -> None:
     assert len(parse_catalogue(path.read_text("utf-8"), path.name)) >= 1
 
 
-def test_there_are_some() -> None:
+def test_catalogues_were_found() -> None:
     assert BLOCKS
     assert len(EXAMPLES) >= 3

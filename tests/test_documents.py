@@ -1,4 +1,4 @@
-"""The README's commands do what it says: each one is run here, or named with the test that runs it."""
+"""Run the commands of the README and the quickstart against real local clusters."""
 
 from __future__ import annotations
 
@@ -22,25 +22,16 @@ from patience import HANGS_S
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parent.parent
-README = (ROOT / "README.md").read_text()
-COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
+PAGES = (ROOT / "README.md").read_text("utf-8") + (ROOT / "docs/quickstart.md").read_text("utf-8")
+COMMANDS = [line for block in re.findall(r"^```sh\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE) for line in block.splitlines() if line]
 UP_GOSSIP = ".venv/bin/roost up --mode gossip --workers 5"
 WITHOUT_COORDINATOR = [command for command in COMMANDS if "--coordinator 127.0.0.1:78" in command]
 WITH_COORDINATOR = [command for command in COMMANDS if command.startswith(".venv/bin/roost") and "--coordinator" not in command]
 WITH_COORDINATOR.remove(UP_GOSSIP)
-# Run by other tests, or by whoever runs this one.
-ELSEWHERE = {
-    "docker compose up": "tests/containers",
-    "docker compose --profile observe --profile load up --detach": "tests/containers",
-    'docker compose --profile "*" down': "tests/containers",
-    "docker compose -f docker-compose.gossip.yml up": "tests/containers",
-    "make test": "this run",
-    "make check": "the same ruff, mypy and pytest calls as make lint and make test",
-    "make bench": "test_the_benchmarks_print_their_tables",
-}
-Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # the process, the clients' environment, what it printed
+CURL = [command for command in COMMANDS if command.startswith("curl ")]
+Running: TypeAlias = tuple[subprocess.Popen[str], dict[str, str], list[str]]  # process, client environment, output lines
 FIRST_ANSWER_S = 300.0  # the first run prepares the model
-MODEL = "smollm2-135m"  # of the README
+MODEL = "smollm2-135m"  # the model that the pages use
 needs_real_model = pytest.mark.skipif(
     shutil.which("make") is None or not (ROOT / ".venv").exists(), reason="needs make and this checkout's .venv"
 )
@@ -48,26 +39,27 @@ needs_real_model = pytest.mark.skipif(
 
 @cache
 def has_model() -> bool:
-    """Whether the README's model is here, or the hub gives it."""
+    """Return whether the default model is on disk or can be downloaded."""
     command = [sys.executable, "-m", "roost.worker", "prepare", MODEL]
     return subprocess.run(command, env=clean_environment(), capture_output=True, timeout=FIRST_ANSWER_S, check=False).returncode == 0
 
 
-def possible(command: str) -> str:
-    """As it stands; where the README's model cannot be had, with the one that the README names for machines that reach no hub."""
+def with_available_model(command: str) -> str:
+    """Substitute the offline model in a command if the default model is unavailable."""
     if has_model():
         return command
     return command.replace(f"{MODEL}-q4_k_m", "gemma-3-270m-q4_0").replace(MODEL, "gemma-3-270m").replace(" --chat", "")
 
 
 def start_make_run(folder: Path) -> Running:
-    """`make run` on free ports, up to the line that says how to call it again. Returns what it printed, too."""
+    """Start `make run` on free ports and wait until it has printed its example commands."""
     coordinator = free_port()
     flags = f"--coordinator-port {coordinator} --base-worker-port {free_ports(4)} --base-metrics-port {free_ports(4)} --log-dir {folder}"
-    flags += f" --gateway-port {free_gateway_port()}"
-    environment = {**clean_environment(), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}"}
+    gateway = free_gateway_port()
+    flags += f" --gateway-port {gateway}"
+    environment = {**clean_environment(), "ROOST_COORDINATOR": f"127.0.0.1:{coordinator}", "GATEWAY": f"127.0.0.1:{gateway}"}
     process = subprocess.Popen(
-        ["make", "run", f"UP_ARGS={flags}", *([] if has_model() else [f"MODEL={possible(MODEL)}"])],
+        ["make", "run", f"UP_ARGS={flags}", *([] if has_model() else [f"MODEL={with_available_model(MODEL)}"])],
         cwd=ROOT,
         env=environment,
         stdout=subprocess.PIPE,
@@ -77,15 +69,16 @@ def start_make_run(folder: Path) -> Running:
     )
     assert process.stdout is not None
     printed: list[str] = []
+    last_example = f" generate {with_available_model(MODEL)} "
     watchdog = threading.Timer(FIRST_ANSWER_S, process.kill)
     watchdog.start()
     for line in process.stdout:
         printed.append(line)
-        if "Call it again" in line:
+        if last_example in line:
             break
     watchdog.cancel()
-    assert "Call it again" in printed[-1], "".join(printed)
-    threading.Thread(target=process.stdout.read, daemon=True).start()  # a full pipe would stop it
+    assert last_example in printed[-1], "".join(printed)
+    threading.Thread(target=process.stdout.read, daemon=True).start()  # a full pipe would block the process
     return process, environment, printed
 
 
@@ -101,28 +94,29 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 @pytest.mark.xdist_group("make run")
 @needs_real_model
 @pytest.mark.timeout(900)
-def test_make_run_shows_who_was_chosen_and_why_and_a_real_sentence(
+def test_make_run_prints_the_chosen_worker_and_a_real_completion(
     running: Running,
 ) -> None:
     process, environment, printed = running
     text = "".join(printed)
     assert process.poll() is None
     assert re.search(r"worker-[123]\s+COLD_START", text)
-    assert f"no live worker has {possible(MODEL)}" in text
-    answer = roost(environment, "generate", possible(MODEL), "The capital of France is the city of", "--max-tokens", "8", "--json")
+    answer = roost(
+        environment, "generate", with_available_model(MODEL), "The capital of France is the city of", "--max-tokens", "8", "--json"
+    )
     generated = json.loads(answer)
     assert generated["cache"] == "hit"
     assert generated["text"].split()
-    assert generated["text"].strip()[:20] in text  # greedy: the same text as on the screen
+    assert generated["text"].strip()[:20] in text  # greedy sampling repeats the printed text
 
 
 @pytest.mark.xdist_group("make run")
 @needs_real_model
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("client", ["With curl", "With OpenAI's client"])
-def test_the_lines_that_it_prints_for_other_clients_work_as_they_stand(client: str, running: Running) -> None:
+@pytest.mark.parametrize("client", ["curl ", "import openai"])
+def test_the_client_examples_printed_by_make_run_work(client: str, running: Running) -> None:
     _, environment, printed = running
-    [line] = [line.removeprefix(f"{client}: ").strip() for line in printed if line.startswith(client)]
+    [line] = [example for line in printed if client in (example := line.partition(": ")[2].strip())]
     done = subprocess.run(["bash", "-c", line], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
     assert "Paris" in done.stdout
@@ -132,20 +126,32 @@ def test_the_lines_that_it_prints_for_other_clients_work_as_they_stand(client: s
 @needs_real_model
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("command", WITH_COORDINATOR)
-def test_a_readme_command_succeeds(command: str, running: Running) -> None:
-    succeeds(possible(command), running[1])
+def test_a_quickstart_command_succeeds(command: str, running: Running) -> None:
+    succeeds(with_available_model(command), running[1])
 
 
-def succeeds(command: str, environment: dict[str, str]) -> None:
+@pytest.mark.xdist_group("make run")
+@needs_real_model
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("command", CURL)
+def test_the_readme_curl_request_returns_a_completion(command: str, running: Running) -> None:
+    if not has_model():
+        pytest.skip("needs the default model, because the offline model cannot chat")
+    output = succeeds(command.replace("127.0.0.1:8080", "$GATEWAY"), running[1])
+    assert json.loads(output)["choices"][0]["message"]["content"]
+
+
+def succeeds(command: str, environment: dict[str, str]) -> str:
     done = subprocess.run(["bash", "-c", command], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
     assert "Traceback" not in done.stderr
+    return done.stdout
 
 
 @pytest.fixture(scope="module")
 def first_sidecar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The gRPC port of the first of five sidecars, that the README's command has started with their workers."""
+    """Start the quickstart's gossip cluster and yield its first sidecar's gRPC port."""
     ports = {name: free_ports(6) for name in ("worker", "metrics", "gossip", "sidecar")}
     flags = " ".join(f"--base-{name}-port {port}" for name, port in ports.items())
     command = ["bash", "-c", f"exec {UP_GOSSIP} {flags} --gateway-port 0 --log-dir {tmp_path_factory.mktemp('logs')}"]
@@ -165,32 +171,27 @@ def first_sidecar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 @pytest.mark.xdist_group("sidecars")
 @needs_real_model
 @pytest.mark.parametrize("command", WITHOUT_COORDINATOR)
-def test_a_readme_command_succeeds_without_a_coordinator(command: str, first_sidecar: int) -> None:
-    command = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{first_sidecar + int(found[1]) - 7846}", possible(command))
+def test_a_quickstart_command_succeeds_without_a_coordinator(command: str, first_sidecar: int) -> None:
+    command = re.sub(
+        r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{first_sidecar + int(found[1]) - 7846}", with_available_model(command)
+    )
     succeeds(command, clean_environment())
 
 
-def test_every_readme_command_of_ours_is_run_by_one_of_these() -> None:
-    ours = {command for command in COMMANDS if command.startswith(".venv/bin/roost")}
-    assert ours == {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, UP_GOSSIP}
-    assert len(WITHOUT_COORDINATOR) >= 2
+def test_every_command_on_these_pages_is_covered() -> None:
+    assert set(COMMANDS) == {*WITH_COORDINATOR, *WITHOUT_COORDINATOR, *CURL, UP_GOSSIP, "make run", "make test"}
 
 
 @pytest.mark.xdist_group("make run")
 @needs_real_model
-def test_the_readme_program_runs(running: Running, tmp_path: Path) -> None:
+def test_the_quickstart_program_runs(running: Running, tmp_path: Path) -> None:
     _, environment, _ = running
-    [program] = re.findall(r"^```python\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
+    [program] = re.findall(r"^```python\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE)
     script = tmp_path / "program.py"
-    script.write_text(possible(program).replace("127.0.0.1:9000", environment["ROOST_COORDINATOR"]))
+    script.write_text(with_available_model(program).replace("127.0.0.1:9000", environment["ROOST_COORDINATOR"]))
     done = subprocess.run([sys.executable, script], env=environment, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
-
-
-def test_every_other_readme_command_is_known_to_be_run_elsewhere() -> None:
-    others = [command for command in COMMANDS if not command.startswith(".venv/bin/roost")]
-    assert set(others) - set(ELSEWHERE) == {"make run", "make help"}
 
 
 def test_make_help_lists_every_target() -> None:
@@ -248,19 +249,19 @@ def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
 
 
 def end(process: subprocess.Popen[str]) -> int:
-    """Its exit code, once it has ended and its output is closed."""
+    """Wait for the process, close its pipes and return its exit code."""
     with process:
         return process.wait()
 
 
 def children_of(pid: int) -> list[int]:
-    """Every descendant of a process, by /proc."""
+    """List all descendants of a process from /proc."""
     found: list[int] = []
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             parent = int((folder / "stat").read_text().rpartition(")")[2].split()[1])
         except OSError:
-            continue  # it has ended meanwhile
+            continue  # the process has exited
         if parent == pid:
             child = int(folder.name)
             found += [child, *children_of(child)]

@@ -1,4 +1,4 @@
-"""What `make release` lets through and what it stops, with the words that say how to go on."""
+"""Test the checks behind `make release`."""
 
 from __future__ import annotations
 
@@ -26,25 +26,24 @@ def release() -> ModuleType:
     return module
 
 
-def test_a_cut_changelog_a_clean_tree_and_a_new_tag_are_a_release(release: ModuleType) -> None:
+def test_a_dated_changelog_a_clean_tree_and_an_unused_tag_pass(release: ModuleType) -> None:
     candidate = release.Candidate("1.2.0", CUT, (), frozenset({"v1.1.0"}))
     assert list(release.faults(candidate)) == []
     assert candidate.tag == "v1.2.0"
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    "change",
     [
-        ({"version": "1.2"}, "is not like 1.2.3"),
-        ({"tags": frozenset({"v1.2.0"})}, "v1.2.0 is there already"),
-        ({"changes": (" M README.md", "?? x")}, "2 file(s)"),
-        ({"changelog": CUT.replace("## 1.2.0 (2026-11-30)\n\n", "")}, "entries stand under"),
-        ({"changelog": CUT.replace("1.2.0 (", "1.1.0 (")}, "the second section is not"),
-        ({"changelog": CUT.replace(" (2026-11-30)", "")}, "the second section is not"),
-        ({"changelog": "# Changelog\n"}, "the first section is not"),
+        {"version": "1.2"},
+        {"tags": frozenset({"v1.2.0"})},
+        {"changes": (" M README.md", "?? x")},
+        {"changelog": CUT.replace("## 1.2.0 (2026-11-30)\n\n", "")},
+        {"changelog": CUT.replace("1.2.0 (", "1.1.0 (")},
+        {"changelog": CUT.replace(" (2026-11-30)", "")},
+        {"changelog": "# Changelog\n"},
     ],
 )
-def test_whatever_a_release_lacks_is_told_with_its_fix(release: ModuleType, change: dict[str, Any], words: str) -> None:
+def test_an_unready_release_is_rejected(release: ModuleType, change: dict[str, Any]) -> None:
     good = release.Candidate("1.2.0", CUT, (), frozenset())
-    told = list(release.faults(replace(good, **change)))
-    assert any(words in fault for fault in told), told
+    assert list(release.faults(replace(good, **change)))

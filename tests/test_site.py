@@ -1,7 +1,8 @@
-"""The documentation in a browser: built as `make site` does, which ends where a link leads nowhere."""
+"""Build the documentation site, which fails on any broken link."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,10 +10,13 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 
 
-def test_every_link_between_the_pages_leads_somewhere(tmp_path: Path) -> None:
+def test_the_site_builds_without_broken_links(tmp_path: Path) -> None:
     built = subprocess.run([sys.executable, ROOT / "scripts/build_site.py", tmp_path], capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stdout + built.stderr
     start = (tmp_path / "index.html").read_text("utf-8")
-    assert "docs/getting-started.html" in start
+    assert "docs/quickstart.html" in start
     assert "<title>Roost</title>" in start
-    assert (tmp_path / "examples/index.html").exists(), "a folder that a page links to has a page"
+    assert (tmp_path / "proto/roost/v1/index.html").exists(), "a linked folder gets an index page"
+    for rules in (ROOT / "deploy/prometheus/rules").glob("*.yml"):
+        for page, anchor in re.findall(r"(docs/\w+)\.md#([\w-]+)", rules.read_text("utf-8")):
+            assert f'id="{anchor}"' in (tmp_path / f"{page}.html").read_text("utf-8"), f"broken runbook link in {rules.name}"

@@ -1,16 +1,16 @@
-# The site that `make site` builds from the pages of this repository; scripts/build_site.py puts them together and says where they lie.
+# Configuration for `make site`. scripts/build_site.py collects the pages and sets docs_dir and site_dir.
 site_name: Roost
 site_description: Routes inference requests to the worker that already holds the model
 theme:
   name: material
-  font: false # nothing is fetched from elsewhere
+  font: false # load no external fonts
   icon: {logo: material/bird}
   features: [content.code.copy, navigation.indexes, navigation.sections, navigation.top, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal, toggle: {icon: material/weather-night, name: Dark}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal, toggle: {icon: material/weather-sunny, name: Light}}
 plugins: [search]
-use_directory_urls: false # they open from a disk, too; the search needs a server
+use_directory_urls: false # pages also open from disk; only search needs a server
 markdown_extensions:
   - admonition
   - tables
@@ -21,29 +21,27 @@ validation:
   links: {anchors: warn, unrecognized_links: warn}
 nav:
   - Roost: README.md
-  - Use it:
-      - Getting started: docs/getting-started.md
-      - Your models: docs/engines.md
-      - Your clients: docs/clients.md
+  - Use:
+      - Quickstart: docs/quickstart.md
       - Concepts: docs/concepts.md
-  - Run it:
-      - Operating: docs/operations.md
-      - Securing: docs/security.md
-      - Upgrading: docs/upgrading.md
-      - Kubernetes: docs/kubernetes.md
-      - Images and boards: deploy/README.md
+      - Scheduling: docs/scheduling.md
+      - Models and engines: docs/models.md
+      - Clients: docs/clients.md
+      - Failover: docs/failover.md
+  - Operate:
+      - Deployment: docs/deployment.md
+      - Operations: docs/operations.md
+      - Security: docs/security.md
       - Gossip: docs/gossip.md
-      - Reliability: docs/reliability.md
-  - Look it up:
+      - Upgrading: docs/upgrading.md
+  - Internals:
+      - Simulator and experiments: docs/simulator.md
+      - Benchmarks: docs/benchmarks.md
+      - Architecture: docs/architecture.md
+  - Reference:
       - Commands: docs/commands.md
-      - Settings: docs/configuration.md
+      - Configuration: docs/configuration.md
       - API: docs/api.md
       - Metrics: docs/metrics.md
-  - Why it is so:
-      - Architecture: docs/architecture.md
-      - A generation, step by step: docs/flow.md
-      - Decisions: docs/decisions/README.md
-      - Simulator: docs/simulator.md
-      - Experiments: docs/experiments.md
-  - Changes: CHANGELOG.md
+  - Changelog: CHANGELOG.md
   - Contributing: CONTRIBUTING.md

@@ -1,4 +1,4 @@
-"""The examples of docs/clients.md, and what they need to run."""
+"""Extract the examples of docs/clients.md and install the tools that they need."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _PORT = re.compile(r"(127\.0\.0\.1(?::|, port_value: ))(\d+)")
 
 
 def example(name: str, ports: Mapping[str, int]) -> str:
-    """As it stands in the document, with the ports of this run."""
+    """Return the named example with its ports replaced."""
     return _PORT.sub(lambda found: f"{found[1]}{ports[found[2]]}", EXAMPLES[name])
 
 
 def missing(what: str) -> Never:
-    """Skips; in CI it is a failure."""
+    """Skip the test because a tool is missing, or fail it in CI."""
     if os.environ.get("CI") == "true":
         pytest.fail(f"{what} must be installed here")
     pytest.skip(f"{what} is not installed")
@@ -37,7 +37,7 @@ def need(*tools: str) -> None:
 
 
 def install(folder: Path, package: str) -> Path:
-    """The programs of an environment of its own with that package."""
+    """Install a package into a new virtual environment and return its bin folder."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     if subprocess.run([ROOT / "scripts/install.sh", folder, package], env=clean_environment(), check=False).returncode:
         missing(package)
