@@ -1,4 +1,4 @@
-"""`python -m roost.cli` is the `roost` command."""
+"""Run the `roost` command as `python -m roost.cli`."""
 
 from roost.cli.command import main
 

@@ -1,4 +1,4 @@
-"""The `roost` command, put together from the families of verbs that are installed."""
+"""Build the `roost` command from the installed subcommand entry points."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from roost.cli.version import version_line
 from roost.service.environment import FAMILY, bare
 from roost.service.process.early_signals import collect_garbage
 
-VERBS = "roost.verbs"  # entry points: a verb's name, and the function that adds it to a Typer, with others of its family
+VERBS = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
 START_HERE = """Start here:
   roost up --model smollm2-135m                        a cluster, until Ctrl-C
   roost generate smollm2-135m "Who are you?" --chat    in another terminal"""
@@ -34,11 +34,11 @@ def _root(
         bool, typer.Option("--version", metavar="", callback=_show_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Roost runs inference requests on the worker that already holds the model."""
+    """Roost routes each inference request to a worker that already has the model loaded."""
 
 
 def build_app(verb: str = "") -> typer.Typer:
-    """The whole command tree, or as much of it as `verb` needs if that is installed: each family costs time to import."""
+    """Build the Typer app. If the named subcommand is installed, import only its module, which shortens startup."""
     app = typer.Typer(
         name="roost",
         no_args_is_help=True,
@@ -52,32 +52,32 @@ def build_app(verb: str = "") -> typer.Typer:
 
 
 def add_verbs(app: typer.Typer, verb: str) -> None:
-    """Those of everything installed here that names some. A family that cannot be loaded is told, and the others are there."""
+    """Register the named subcommand's module, or all modules if the name is unknown. Report and skip any that fail to import."""
     installed = importlib.metadata.entry_points(group=VERBS)
     families = {each.value: each for each in installed.select(name=verb) or sorted(installed, key=lambda each: each.value)}
     for value, family in families.items():
         try:
             register = family.load()
         except (ImportError, AttributeError) as error:
-            say(f"roost: the verbs {family.name!r} ({value}) cannot be loaded: {error}")
+            say(f"roost: subcommand {family.name!r} ({value}) cannot be loaded: {error}")
         else:
             register(app)
     app.registered_commands.sort(key=lambda each: PANELS.index(each.rich_help_panel) if each.rich_help_panel in PANELS else len(PANELS))
 
 
 def main() -> None:
-    """Entry point of the `roost` command."""
     written(_run)
 
 
 def _run() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
-            stream.reconfigure(errors="replace")  # text of a model must not end the command on a narrow terminal
+            stream.reconfigure(errors="replace")  # model output must not crash a terminal with a limited encoding
     os.environ.update({name: bare(value) for name, value in os.environ.items() if name.startswith(FAMILY)})
-    completed = os.environ.get("COMP_WORDS", "") if "_ROOST_COMPLETE" in os.environ else ""  # Tab in bash: the line is there
+    # bash tab completion passes the command line here
+    completed = os.environ.get("COMP_WORDS", "") if "_ROOST_COMPLETE" in os.environ else ""
     app = build_app(*(completed.split() or sys.argv)[1:2])
     collect_garbage()
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as `command` left it; from now on there may be something to tidy up
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # set by `command.main`; from here on, Ctrl-C must run cleanup code
         signal.signal(signal.SIGINT, signal.default_int_handler)
     app()

@@ -1,4 +1,4 @@
-"""A model more or less in the text of a catalogue, which keeps whatever else its author wrote. Pure."""
+"""Add or remove a model in a catalogue's TOML text, preserving comments and formatting. Pure."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from tomlkit.items import Table
 from roost.cluster.catalogue import Catalogue, CatalogueError, parse_catalogue
 from roost.cluster.errors import InvalidField, UnknownModel
 
-NO_MODELS: Final = "# The models that are served, with an entry each.\n"  # a file without a byte is taken for one that a full disk cut off
+# A zero-byte catalogue is rejected as truncated, so one without models keeps this comment.
+NO_MODELS: Final = "# Model catalogue: one entry per served model.\n"
 
 
 def with_model(text: str, origin: str, name: str, entry: Mapping[str, object]) -> str:
-    """With one entry more at its end. Raises InvalidField, with `origin` and the line, where that is no catalogue."""
+    """Return the catalogue text with an entry appended. Raises InvalidField, naming `origin` and the line, if it is invalid."""
     if name in _parsed(text, origin).names:
-        raise InvalidField("name", f"{name!r} is listed in {origin} already; remove it first, or edit it there")
+        raise InvalidField("name", f"{name!r} is already listed in {origin}; remove it first, or edit it there")
     added = tomlkit.dumps({"models": {name: entry}})
     whole = f"{text.rstrip()}\n\n{added}" if text.strip() else added
     _parsed(whole, origin)
@@ -26,7 +27,7 @@ def with_model(text: str, origin: str, name: str, entry: Mapping[str, object]) -
 
 
 def without_model(text: str, origin: str, name: str) -> str:
-    """Raises UnknownModel, and InvalidField where others are made from it."""
+    """Return the catalogue text without a model. Raises UnknownModel, or InvalidField if other models derive from it."""
     known = _parsed(text, origin)
     name = known.get(name).name
     try:
@@ -37,18 +38,18 @@ def without_model(text: str, origin: str, name: str) -> str:
         del models[name]
         left = _with_what_is_said_of_the_next(text, tomlkit.dumps(document)) or NO_MODELS
     except TOMLKitError as error:
-        raise InvalidField("name", f"{name!r} cannot be taken out of {origin}, edit it there: {error}") from error
+        raise InvalidField("name", f"{name!r} cannot be removed from {origin}; edit the file by hand: {error}") from error
     _parsed(left, origin)
     return left
 
 
 def _with_what_is_said_of_the_next(text: str, left: str) -> str:
-    """What is left of the text without an entry, and with the comments behind it, for which a blank line stands: they are not about it."""
+    """Restore comments that were deleted with an entry but follow a blank line, and so describe the next entry."""
     lines, kept = text.splitlines(keepends=True), left.splitlines(keepends=True)
     begin = next((at for at, (one, other) in enumerate(zip(lines, kept, strict=False)) if one != other), len(kept))
     end = len(lines) - (len(kept) - begin)
     if lines[end:] != kept[begin:]:
-        return left  # it was not in one piece
+        return left  # the entry was not contiguous
     gone = lines[begin:end]
     while gone and (not gone[-1].strip() or gone[-1].startswith("#")):
         gone.pop()
@@ -59,7 +60,7 @@ def _with_what_is_said_of_the_next(text: str, left: str) -> str:
 
 
 def entry_of(source: str, aliases: Iterable[str], settings: Iterable[str]) -> dict[str, object]:
-    """An entry from what a command line says; `settings` are KEY=VALUE, with dots for tables in tables. Raises InvalidField."""
+    """Build a catalogue entry from command-line values. `settings` are KEY=VALUE, with dotted keys for nesting. Raises InvalidField."""
     entry: dict[str, object] = {"source": source}
     if aliases := list(aliases):
         entry["aliases"] = aliases
@@ -72,14 +73,14 @@ def entry_of(source: str, aliases: Iterable[str], settings: Iterable[str]) -> di
         for each in tables:
             inner = table.setdefault(each, {})
             if not isinstance(inner, dict):
-                raise InvalidField("set", f"{key!r} is within {each!r}, which has a value of its own")
+                raise InvalidField("set", f"{key!r} cannot be set: {each!r} already has a value and is not a table")
             table = inner
         table[last] = _value(value.strip())
     return entry
 
 
 def _value(text: str) -> object:
-    """As TOML reads it; what is no TOML is a text."""
+    """Parse a TOML value; treat anything else as a plain string."""
     try:
         return tomlkit.value(text).unwrap()
     except (ParseError, ValueError):

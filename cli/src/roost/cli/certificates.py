@@ -1,4 +1,4 @@
-"""A cluster's own authority and the certificates it signs: each names its holder's role, so that servers know who calls."""
+"""Create a cluster's certificate authority (CA) and sign certificates that carry their holder's role."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, write_file
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
 SECRET: Final = 0o600
-EARLIER: Final = dt.timedelta(minutes=5)  # clocks differ
-MAX_NAME: Final = 64  # of a certificate's common name
+EARLIER: Final = dt.timedelta(minutes=5)  # tolerates clock skew
+MAX_NAME: Final = 64  # X.509 limit on the common name
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Whom a certificate is for; `hosts` are the names and addresses it is called by, none for who only calls."""
+    """The subject of a certificate. `hosts` are the DNS names and IP addresses it serves on; empty for a pure client."""
 
     role: Role
     name: str
@@ -43,14 +43,14 @@ class Holder:
 
     @property
     def file(self) -> str:
-        """A worker and its sidecar have one name, and a certificate each."""
+        """Return the file stem. It includes the role, because a worker and its sidecar share a name."""
         return self.name if self.name.startswith(self.role.value) else f"{self.role.value}-{self.name}"
 
 
 def make_authority(folder: Path, trust_domain: str) -> None:
-    """authority.pem and authority.key in a folder of the owner's alone. Raises InvalidField if there is one already, and OSError."""
+    """Write authority.pem and authority.key to an owner-only folder. Raises InvalidField if a CA exists, or OSError."""
     if (folder / f"{AUTHORITY}.key").exists():
-        raise InvalidField("folder", f"{folder} has an authority already: sign with it by `roost certs add`, or name another folder")
+        raise InvalidField("folder", f"{folder} already has a CA; sign with `roost certs add`, or choose another folder")
     make_folder(folder, PRIVATE_FOLDER)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{trust_domain} authority"[:MAX_NAME])])
@@ -63,9 +63,9 @@ def make_authority(folder: Path, trust_domain: str) -> None:
 
 
 def sign(folder: Path, trust_domain: str, holder: Holder, *, days: int) -> Path:
-    """The holder's .pem, with a .key beside it, signed by the folder's authority; older ones are replaced.
+    """Sign a certificate with the folder's CA and return its .pem path. The .key is written beside it; old files are replaced.
 
-    Raises InvalidField if there is no authority or a host makes no sense, and OSError.
+    Raises InvalidField if there is no CA or a host is invalid, or OSError.
     """
     authority, signer = _authority(folder)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -87,11 +87,11 @@ def _authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
         certificate = x509.load_pem_x509_certificate((folder / f"{AUTHORITY}.pem").read_bytes())
         key = serialization.load_pem_private_key((folder / f"{AUTHORITY}.key").read_bytes(), password=None)
     except FileNotFoundError as error:
-        raise InvalidField("folder", f"{folder} has no authority; make one by `roost certs init {folder}`") from error
+        raise InvalidField("folder", f"{folder} has no CA; create one with `roost certs init {folder}`") from error
     except ValueError as error:
-        raise InvalidField("folder", f"the authority in {folder} cannot be read: {error}") from error
+        raise InvalidField("folder", f"the CA in {folder} cannot be read: {error}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise InvalidField("folder", f"the authority in {folder} is not one of `roost certs init`; sign with what made it")
+        raise InvalidField("folder", f"the CA in {folder} was not created by `roost certs init`; sign with its own tool")
     return certificate, key
 
 
@@ -132,12 +132,12 @@ def _hosts(hosts: Sequence[str]) -> list[x509.GeneralName]:
             try:
                 found.append(x509.DNSName(host))
             except ValueError as error:
-                raise InvalidField("host", f"{host!r} is neither an address nor a name: {error}") from error
+                raise InvalidField("host", f"{host!r} is neither an IP address nor a DNS name: {error}") from error
     return found
 
 
 def _write(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> Path:
-    """The key first: a process that looks between both keeps what it has, for they make no pair."""
+    """Write the key, then the certificate. A process that reloads in between sees a mismatched pair and keeps its old one."""
     path = folder / f"{name}.pem"
     secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
     for target, text, mode in (

@@ -1,4 +1,4 @@
-"""What the shell offers behind Tab where a verb wants the name of a model, a worker or a request: those that the cluster knows now."""
+"""Shell tab completion for model names, worker names and request IDs, fetched from the cluster."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ if TYPE_CHECKING:
 
     from roost.client import RoostClient
 
-ANSWER_S: Final = 2.0  # nobody waits longer for a Tab
+ANSWER_S: Final = 2.0  # longest acceptable wait for tab completion
 
 T = TypeVar("T")
 
 
 def models(context: typer.Context, incomplete: str) -> list[str]:
-    """Names in the catalogues; none where nobody answers."""
+    """Complete a model name. Returns nothing if the cluster is unreachable."""
     state = _told(context, lambda client: client.state())
     return [] if state is None else [each.model.name for each in state.models if each.model.name.startswith(incomplete)]
 
 
 def workers(context: typer.Context, incomplete: str) -> list[str]:
-    """Names of known workers; none where nobody answers."""
+    """Complete a worker name. Returns nothing if the cluster is unreachable."""
     state = _told(context, lambda client: client.state())
     return [] if state is None else [each.state.node_id for each in state.workers if each.state.node_id.startswith(incomplete)]
 
 
 def requests(context: typer.Context, incomplete: str) -> list[str]:
-    """Names of the last requests, latest first; none where nobody answers, or tells of them."""
+    """Complete a recent request ID, newest first. Returns nothing if the call fails."""
     decisions = _told(context, lambda client: client.explain()) or ()
     names = dict.fromkeys(each.request_id for each in reversed(decisions))
     return [name for name in names if name.startswith(incomplete)]
 
 
 def _told(context: typer.Context, ask: Callable[[RoostClient], Awaitable[T]]) -> T | None:
-    """By the cluster that the options on the line so far and the environment name."""
+    """Call the cluster selected by the options typed so far and the environment. Return None on error."""
     given = {name: context.params.get(name) for name in inspect.signature(connection_of).parameters}
 
     async def main() -> T:

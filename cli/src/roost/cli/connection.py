@@ -1,4 +1,4 @@
-"""Which cluster a verb calls, and how: the options that all such verbs share, added to each by one decorator."""
+"""Connection options (addresses, TLS, token) shared by all subcommands that call a cluster."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from roost.cluster.errors import InvalidField
 from roost.service.process.startup import CannotStart
 from roost.service.tls import TlsFiles, channel_credentials
 
-RECONNECT_S = 1.0  # a watcher that lost whom it asked asks again this often
+RECONNECT_S = 1.0  # retry interval of --watch after a lost connection
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Where the cluster is called, and with which TLS files; None: in plain text."""
+    """Cluster addresses and TLS files. `tls` is None for plaintext."""
 
     targets: list[str]
     tls: TlsFiles | None
 
     def client(self, *, timeout_s: float = 10.0, long_timeout_s: float = 600.0) -> RoostClient:
-        """A client that nothing has been asked of. Raises InvalidField for an address or a TLS file that cannot be used."""
+        """Create a scheduler client. Raises InvalidField for an invalid address or TLS file."""
         if self.tls is not None:
             _check(self.tls)
         return RoostClient(self.targets, timeout_s=timeout_s, long_timeout_s=long_timeout_s, tls=self.tls)
 
     def sidecars(self, *, timeout_s: float = 10.0) -> GossipClient:
-        """A client of the gossip plane; where no address was given, of the sidecar on this machine."""
+        """Create a gossip client. Without an explicit address, it calls the local sidecar."""
         if self.tls is not None:
             _check(self.tls)
         return GossipClient(DEFAULT_SIDECAR if self.targets == DEFAULT_TARGETS else self.targets, timeout_s=timeout_s, tls=self.tls)
@@ -46,13 +46,13 @@ def connection_of(
     tls_key: TlsKey = None,
     token_file: TokenFile = None,
 ) -> Connection:
-    """Its parameters are the options."""
+    """Build a Connection. These parameters become the shared command-line options."""
     files = TlsFiles(certificate=tls_certificate, key=tls_key, authority=tls_authority, token=token_file)
     return Connection(coordinator, None if files == TlsFiles() else files)
 
 
 def calls_cluster(verb: Callable[..., None]) -> Callable[..., None]:
-    """The verb with the options of `connection_of` in the place of its parameter `connection`, as Typer reads them."""
+    """Decorate a subcommand: replace its `connection` parameter with the shared connection options, for Typer to parse."""
     make: Callable[..., Connection] = connection_of
     own = inspect.signature(verb, eval_str=True)
     shared = inspect.signature(make, eval_str=True).parameters
@@ -70,7 +70,7 @@ def calls_cluster(verb: Callable[..., None]) -> Callable[..., None]:
 
 def _check(tls: TlsFiles) -> None:
     if (tls.certificate is None) != (tls.key is None):
-        raise InvalidField("tls", "a certificate and its key belong together; give --tls-certificate and --tls-key")
+        raise InvalidField("tls", "--tls-certificate and --tls-key must be given together")
     try:
         channel_credentials(tls)
     except CannotStart as error:

@@ -1,4 +1,4 @@
-"""What the exit code of the command means: one table, shown in --help and used everywhere."""
+"""Exit codes of the `roost` command, and the mapping from errors to them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from roost.service.errors import RemoteError
 
 
 class ExitCode(enum.IntEnum):
-    """Codes that scripts may rely on."""
+    """Stable exit codes that scripts may rely on."""
 
     OK = 0
     FAILED = 1
@@ -35,14 +35,14 @@ class ExitCode(enum.IntEnum):
 
 
 MEANINGS = {
-    ExitCode.OK: "done",
-    ExitCode.FAILED: "refused or failed",
-    ExitCode.USAGE: "wrong usage, or a value out of its range",
-    ExitCode.UNREACHABLE: "the cluster was not reached",
+    ExitCode.OK: "success",
+    ExitCode.FAILED: "rejected or failed",
+    ExitCode.USAGE: "invalid usage, or a value out of range",
+    ExitCode.UNREACHABLE: "the cluster is unreachable",
     ExitCode.UNKNOWN_NAME: "no such model, worker or request",
-    ExitCode.NO_CAPACITY: "no worker, or none has room now",
-    ExitCode.INTERRUPTED: "ended by Ctrl-C",
-    ExitCode.BROKEN_PIPE: "the reader of the output went away",
+    ExitCode.NO_CAPACITY: "no worker is available or has capacity",
+    ExitCode.INTERRUPTED: "interrupted by Ctrl-C",
+    ExitCode.BROKEN_PIPE: "broken output pipe",
 }
 
 _BY_ERROR: tuple[tuple[tuple[type[RoostError], ...], ExitCode], ...] = (
@@ -68,7 +68,7 @@ _BY_WORKER_REASON = {
 
 
 def exit_code_of(error: RoostError) -> ExitCode:
-    """The code for an error that was expected to be possible."""
+    """Return the exit code for a Roost error."""
     if isinstance(error, RemoteError):
         return _BY_STATUS.get(error.code, ExitCode.FAILED)
     if isinstance(error, CommandFailed):
@@ -77,5 +77,5 @@ def exit_code_of(error: RoostError) -> ExitCode:
 
 
 def exit_codes_help() -> str:
-    """The table as lines for --help."""
+    """Format the exit codes for --help."""
     return "Exit codes:\n" + "\n".join(f"{code.value:>5} {meaning}" for code, meaning in MEANINGS.items())

@@ -1,4 +1,4 @@
-"""Which extra of the distribution brings what a part of Roost imports, so that a part that is not installed is told and not a traceback."""
+"""Detect missing optional dependencies and name the extra to install, instead of failing with a traceback."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-# A package that only the part's own extra brings stands for all of that extra.
+# Each component is probed by packages that only its extra installs.
 _SERVICE: Final = ("grpc_health", "grpc_reflection", "grpc_status", "prometheus_client", "pydantic_settings")
 _NEEDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
     {
@@ -23,11 +23,11 @@ _NEEDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
 
 
 def missing_extra(package: str) -> str | None:
-    """The extra to install for `package` to run here; None where it can. Nothing is imported."""
+    """Return the extra that `package` needs but lacks, or None. Imports nothing."""
     extra, needs = _NEEDS[package]
     return extra if any(importlib.util.find_spec(name) is None for name in needs) else None
 
 
 def advice(extras: set[str]) -> str:
-    """One line for stderr. It names no command: the source to install from is the one that Roost came from here."""
-    return f"roost: not installed here; install it with the extras [{','.join(sorted(extras))}] from where it came from."
+    """Return the error line for missing extras. It gives no pip command, because the installation source is unknown."""
+    return f"roost: missing dependencies; reinstall Roost from the same source with the extras [{','.join(sorted(extras))}]."

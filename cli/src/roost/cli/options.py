@@ -1,4 +1,4 @@
-"""Options that several verbs share, declared once."""
+"""Command-line options shared by several subcommands."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import typer
 from roost.client.transport.targets import DEFAULT_SIDECAR, DEFAULT_TARGET, LOCAL_CLUSTER
 
 DEFAULT_TARGETS = [LOCAL_CLUSTER]
-CLUSTER_PANEL = "The cluster"
+CLUSTER_PANEL = "Connection"
 
-START, USE, OPERATE, SERVE, STUDY = "Start", "Use a cluster", "Operate a cluster", "Run one part of a cluster", "Study how clusters behave"
-PANELS = (START, USE, OPERATE, SERVE, STUDY)  # where a verb stands in --help, in this order
+START, USE, OPERATE, SERVE, STUDY = "Start", "Use a cluster", "Operate a cluster", "Run a single service", "Simulate and experiment"
+PANELS = (START, USE, OPERATE, SERVE, STUDY)  # order of the subcommand groups in --help
 
 
 def examples(*lines: str) -> str:
-    """The end of a verb's --help: commands to copy."""
+    """Format example commands as the epilog of a subcommand's --help."""
     return "Examples:\n" + "\n".join(f"$ {line}" for line in lines)
 
 
 def finite(value: float | None) -> float | None:
-    """Typer's numbers include nan and inf, which no bound of ours means."""
+    """Reject nan and inf, which Typer accepts as floats."""
     if value is not None and not math.isfinite(value):
         raise typer.BadParameter("must be a finite number")
     return value
@@ -49,8 +49,8 @@ Coordinators = Annotated[
         metavar="HOST:PORT",
         envvar="ROOST_COORDINATOR",
         show_default=False,
-        help=f"A coordinator, or any sidecar ({DEFAULT_TARGET}, and {DEFAULT_SIDECAR} while nobody answers there, if not given); "
-        "repeat it for several, which are tried in order.",
+        help=f"Address of a coordinator or sidecar. Repeatable; addresses are tried in order. Default: {DEFAULT_TARGET}, "
+        f"falling back to {DEFAULT_SIDECAR}.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
@@ -60,7 +60,7 @@ TlsAuthority = Annotated[
         "--tls-authority",
         metavar="FILE",
         envvar="ROOST_TLS_AUTHORITY",
-        help="PEM file of the authority that signed the servers' certificates; turns TLS on.",
+        help="PEM file of the CA that signed the servers' certificates. Enables TLS.",
         show_default=False,
         rich_help_panel=CLUSTER_PANEL,
     ),
@@ -71,7 +71,7 @@ TlsCertificate = Annotated[
         "--tls-certificate",
         metavar="FILE",
         envvar="ROOST_TLS_CERTIFICATE",
-        help="PEM file with your own certificate, where servers ask for one.",
+        help="PEM file with your client certificate, for mutual TLS.",
         show_default=False,
         rich_help_panel=CLUSTER_PANEL,
     ),
@@ -82,7 +82,7 @@ TlsKey = Annotated[
         "--tls-key",
         metavar="FILE",
         envvar="ROOST_TLS_KEY",
-        help="PEM file with its key.",
+        help="PEM file with the client certificate's private key.",
         show_default=False,
         rich_help_panel=CLUSTER_PANEL,
     ),
@@ -93,13 +93,13 @@ TokenFile = Annotated[
         "--token-file",
         metavar="FILE",
         envvar="ROOST_TOKEN_FILE",
-        help="File with your token, where servers ask for one (see `roost token`); goes with TLS.",
+        help="File with your bearer token (see `roost token`). Requires TLS.",
         show_default=False,
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
-Timeout = Annotated[float, typer.Option("--timeout", metavar="S", callback=positive, help="Seconds to wait for the answer.")]
-LongTimeout = Annotated[float, typer.Option("--timeout", metavar="S", callback=positive, help="Seconds the whole may take.")]
+Timeout = Annotated[float, typer.Option("--timeout", metavar="S", callback=positive, help="Seconds to wait for the response.")]
+LongTimeout = Annotated[float, typer.Option("--timeout", metavar="S", callback=positive, help="Overall timeout in seconds.")]
 AsJson = Annotated[bool, typer.Option("--json", metavar="", help="Print one JSON object on stdout.")]
-Priority = Annotated[int, typer.Option("--priority", metavar="P", help="0-9; higher is served first.")]
-RequestId = Annotated[str, typer.Option("--request-id", metavar="ID", help="Your name for the request.", show_default=False)]
+Priority = Annotated[int, typer.Option("--priority", metavar="P", help="Priority, 0-9; higher is served first.")]
+RequestId = Annotated[str, typer.Option("--request-id", metavar="ID", help="ID to give the request.", show_default=False)]

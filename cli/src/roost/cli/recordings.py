@@ -1,4 +1,4 @@
-"""Recordings of decisions, as files: replayed with the policy that decided, set beside another one, and explained from."""
+"""Read decision recordings from files: verify them, compare policies on them, and explain requests from them."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from roost.placement.registry import policy_factory
 from roost.service.scheduler.explain_codec import record_to_wire
 from roost.v1 import scheduler_pb2
 
-MOST_EXPLAINED: Final = 1_000  # decisions on requests of one name; the last ones are shown
+MOST_EXPLAINED: Final = 1_000  # decisions kept per request ID; the latest win
 _PLANES: Final = {"central": scheduler_pb2.PLANE_CENTRAL, "gossip": scheduler_pb2.PLANE_GOSSIP}
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayedFile:
-    """One file, replayed with its own policy. `note` says how it ended where it did not end as it should."""
+    """Result of replaying a recording with its own policy. `note` is set if the file ends abnormally."""
 
     path: Path
     terms: SchedulerConfig
@@ -39,7 +39,7 @@ class ReplayedFile:
 
 @dataclass(frozen=True, slots=True)
 class ComparedFile:
-    """One file, with what both policies made of its requests."""
+    """Result of replaying a recording with another policy: both policies' results for each request."""
 
     path: Path
     terms: SchedulerConfig
@@ -49,23 +49,23 @@ class ComparedFile:
 
 
 def files_of(path: Path) -> list[Path]:
-    """The file's predecessor, if it has one, and the file. Raises BadRecording if there is no such file."""
+    """Return the rotated file (PATH.1), if any, and the file itself. Raises BadRecording if neither exists."""
     before = path.with_name(f"{path.name}.1")
     found = [each for each in (before, path) if each.is_file()]
     if path not in found and (path.exists() or not found):
-        raise BadRecording(f"{path} is no file" if path.exists() else f"{path}: no such file")
+        raise BadRecording(f"{path} is not a regular file" if path.exists() else f"{path}: no such file")
     return found
 
 
 def replay_file(path: Path, *, records: DecisionRecords | None = None) -> ReplayedFile:
-    """Raises BadRecording, and InvalidField if its policy is not known here."""
+    """Replay a recording with its own policy. Raises BadRecording, or InvalidField if the policy is unknown."""
     with _opened(path) as opened:
         verified = verify(opened.happened(), random.Random, records=records)
         return ReplayedFile(path, opened.terms, opened.origin, verified, opened.note)
 
 
 def compare_file(path: Path, policy: str) -> ComparedFile:
-    """Raises BadRecording, and InvalidField if there is no such policy."""
+    """Replay a recording with `policy` as well as its own. Raises BadRecording, or InvalidField if the policy is unknown."""
     policy_factory(policy)
     with _opened(path) as opened:
         asked = compare(opened.happened(), random.Random, policy)
@@ -73,16 +73,16 @@ def compare_file(path: Path, policy: str) -> ComparedFile:
 
 
 def terms_of(path: Path) -> SchedulerConfig:
-    """What the file's decider went by. Raises BadRecording."""
+    """Return the scheduler config stored in a recording's header. Raises BadRecording."""
     with _opened(path) as opened:
         next(opened.happened())
         return opened.terms
 
 
 def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], list[ReplayedFile]]:
-    """Every decision on the request in the file and its predecessor, in order, and how well both could be replayed.
+    """Return all decisions for a request from a recording and its rotated file, in order, with each file's replay result.
 
-    Raises NotRecorded if there is none, and what `replay_file` raises.
+    Raises NotRecorded if there are none, and any error of `replay_file`.
     """
     explained: list[ExplainedDecision] = []
     replayed: list[ReplayedFile] = []
@@ -98,7 +98,7 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
 
 
 class _Opened:
-    """A file that is being read. `terms` and `origin` are known after its first event, `note` after its last."""
+    """An open recording. `config` and `origin` are set after the first event is read, `note` after the last."""
 
     terms: SchedulerConfig
     origin: Origin
@@ -120,13 +120,13 @@ class _Opened:
 
 @contextmanager
 def _opened(path: Path) -> Iterator[_Opened]:
-    """Whatever is wrong with the file names it."""
+    """Open a recording. Read and format errors are raised as BadRecording with the file's path."""
     try:
         with path.open(encoding="utf-8", newline="\n") as lines:
             yield _Opened(lines)
     except BadRecording as error:
         raise BadRecording(f"{path} {error.problem}") from error
     except UnicodeDecodeError as error:
-        raise BadRecording(f"{path} is not a recording of decisions: it is no text") from error
+        raise BadRecording(f"{path} is not a decision recording: not UTF-8 text") from error
     except OSError as error:
         raise BadRecording(f"{path} cannot be read: {error.strerror or error}") from error

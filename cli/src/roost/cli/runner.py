@@ -1,4 +1,4 @@
-"""Runs the async part of a verb, and turns what may go wrong into one line and an exit code."""
+"""Run a subcommand's coroutine, and convert errors to a one-line message and an exit code."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from roost.service.process.standard_streams import keep_standard_streams
 
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # what a file says that takes no more
-HINT_UNREACHABLE = 'Is the cluster up? Start one with "roost up", or say where it is with --coordinator HOST:PORT or ROOST_COORDINATOR.'
+_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
+HINT_UNREACHABLE = 'Is the cluster up? Start one with "roost up", or set its address with --coordinator HOST:PORT or ROOST_COORDINATOR.'
 
 
 def run(main: Callable[[], Coroutine[None, None, ExitCode | None]], *, as_json: bool = False) -> None:
-    """Runs a verb to its end and exits with its code. Errors with a name are shown as one line, others as they are."""
+    """Run a subcommand's coroutine and exit with its code. A RoostError prints one line; other exceptions propagate."""
     try:
         code = asyncio.run(_interruptible(main())) or ExitCode.OK
         sys.stdout.flush()
     except RoostError as error:
         code = show_error(error, as_json=as_json)
-    except UnicodeEncodeError as error:  # bytes of the shell that are no text, on their way into a message
+    except UnicodeEncodeError as error:  # an argument has undecodable bytes and was put into a protobuf message
         code = show_error(InvalidField("argument", f"is not valid Unicode: {str(error.object)[:40]!r}"), as_json=as_json)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
@@ -47,12 +47,12 @@ def run(main: Callable[[], Coroutine[None, None, ExitCode | None]], *, as_json: 
 
 
 def written(command: Callable[[], object]) -> None:
-    """Runs the whole command; a file that cannot be read or written, or has no room for the output, is told in one line."""
+    """Run the command, and report file errors and a full disk in one line instead of a traceback."""
     keep_standard_streams()
     try:
         command()
     except SystemExit as ending:
-        if isinstance(ending.__context__, BrokenPipeError):  # what prints tables and helps ends with 1 then
+        if isinstance(ending.__context__, BrokenPipeError):  # Rich exits with 1 on a broken pipe
             _silence_stdout()
             sys.exit(ExitCode.BROKEN_PIPE)
         raise
@@ -65,9 +65,9 @@ def written(command: Callable[[], object]) -> None:
 
 
 async def _interruptible(verb: Coroutine[None, None, ExitCode | None]) -> ExitCode | None:
-    """Ctrl-C cancels the verb, once; a second one is Python's again.
+    """Await a coroutine and cancel it on the first Ctrl-C. A second Ctrl-C raises KeyboardInterrupt.
 
-    `asyncio.run` does so too, but nothing wakes its loop: a signal that comes just before the loop waits is not seen while it does.
+    `asyncio.run` does the same but does not wake its loop, so it misses a signal that arrives just before the loop blocks.
     """
     if threading.current_thread() is not threading.main_thread():
         return await verb
@@ -93,7 +93,7 @@ async def _interruptible(verb: Coroutine[None, None, ExitCode | None]) -> ExitCo
 
 
 def show_error(error: RoostError, *, as_json: bool) -> ExitCode:
-    """One line on stderr; with `as_json` also {"error": ...} on stdout."""
+    """Print an error on stderr, and with `as_json` also {"error": ...} on stdout. Return its exit code."""
     with suppress(BrokenPipeError):
         say(f"roost: {error_text(error)}")
         if as_json:
@@ -102,19 +102,19 @@ def show_error(error: RoostError, *, as_json: bool) -> ExitCode:
 
 
 def error_text(error: RoostError) -> str:
-    """What went wrong, its machine-readable reason, and what to do where we know it. One line."""
+    """Format an error as one line, with its reason code or a hint for an unreachable cluster."""
     is_elsewhere = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
     text = f"{error}. {HINT_UNREACHABLE}" if isinstance(error, ClusterUnreachable) or is_elsewhere else f"{error} [{reason_of(error)}]"
     return " ".join(text.split())
 
 
 def reason_of(error: RoostError) -> str:
-    """The word scripts may compare, such as UNKNOWN_MODEL."""
+    """Return an error's machine-readable reason code, such as UNKNOWN_MODEL."""
     return (error.remote_reason or error.code.name) if isinstance(error, RemoteError) else error.reason
 
 
 def error_json(error: RoostError) -> dict[str, Json]:
-    """The error for scripts; `field` and `retry_after_s` only where there are such."""
+    """Convert an error to JSON. `field` and `retry_after_s` appear only if they apply."""
     view: dict[str, Json] = {"reason": reason_of(error), "message": str(error), "exit_code": int(exit_code_of(error))}
     if isinstance(error, InvalidField):
         view["field"] = error.field
@@ -127,13 +127,13 @@ def error_json(error: RoostError) -> dict[str, Json]:
 
 
 def print_json(view: Json) -> None:
-    """One line, flushed, so that a reader sees it when it happens."""
+    """Print one line of JSON and flush it."""
     print(json.dumps(view, ensure_ascii=False), flush=True)
 
 
 def print_secret(text: str) -> None:
-    """On stdout; a file that it is sent to is nobody else's to read from then on, whatever the shell made it."""
-    with suppress(OSError, ValueError):  # there may be no stdout with a number
+    """Print a secret on stdout. If stdout is a regular file, restrict it to its owner first."""
+    with suppress(OSError, ValueError):  # stdout may have no file descriptor
         mode = os.fstat(sys.stdout.fileno()).st_mode
         if stat.S_ISREG(mode):
             os.fchmod(sys.stdout.fileno(), stat.S_IMODE(mode) & stat.S_IRWXU)
@@ -141,12 +141,12 @@ def print_secret(text: str) -> None:
 
 
 def say(line: str) -> None:
-    """A line for people, on stderr; what others said in it cannot command their terminal."""
+    """Print a line on stderr, with terminal control characters made harmless."""
     print(printable(line), file=sys.stderr, flush=True)
 
 
 def _silence_stdout() -> None:
-    """The interpreter flushes stdout as it ends; with nobody reading, that goes nowhere."""
+    """Redirect stdout to /dev/null, so that the interpreter's final flush cannot fail."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, sys.stdout.fileno())
     os.close(nowhere)

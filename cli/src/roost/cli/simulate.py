@@ -1,4 +1,4 @@
-"""`roost simulate`: one run from one line, a table at its end."""
+"""`roost simulate`: run one simulation and print a summary table."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from roost.sim.traces import TraceRow, UnreadableTrace, models_of, read_trace, r
 from roost.sim.workers.models import equal_models, named_models
 from roost.sim.workload import trace_asks
 
-USAGE = 2  # the exit code of a command line that cannot be meant
+USAGE = 2  # exit code for invalid arguments
 PROGRESS_EVERY_S = 0.25
 LAN = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005)
 GB = 1_000_000_000
@@ -38,65 +38,65 @@ EXAMPLES = """Examples:
 
   roost simulate --mode gossip --workers 20 --duration 60                 a cluster without a coordinator
 
-  roost simulate --policy least-loaded --cache-models 4 --models 27       what it costs to ignore who holds what
+  roost simulate --policy least-loaded --cache-models 4 --models 27       the cost of ignoring model placement
 
   roost simulate --mode hybrid --kill-coordinator 20 --restart-coordinator 40
 
-  roost simulate --trace arena27_trace.csv --workers 10 --json            a recorded day; formats: docs/simulator.md
+  roost simulate --trace arena27_trace.csv --workers 10 --json            replay a trace; formats: docs/simulator.md
 
-The same line with the same seed gives the same numbers, bit for bit."""
+The same arguments and seed give bit-identical results."""
 
 
 def build_app() -> typer.Typer:
-    """One command, which runs a simulation."""
+    """Build the Typer app, which has only the `simulate` command."""
     app = typer.Typer(add_completion=False, pretty_exceptions_show_locals=False, context_settings={"help_option_names": ["-h", "--help"]})
     app.command(name="simulate", epilog=EXAMPLES)(simulate)
     return app
 
 
 def main() -> None:
-    """Entry point of `python -m roost.cli.simulate`, which `roost simulate` becomes."""
+    """Run the command. `roost simulate` execs `python -m roost.cli.simulate`, which calls this."""
     arguments = sys.argv[1:]
     build_app()(arguments[1:] if arguments[:1] == ["simulate"] else arguments, prog_name="roost simulate")
 
 
 def simulate(
-    mode: Annotated[str, typer.Option(help=f"Who decides: {', '.join(PLANES)}.")] = "central",
-    workers: Annotated[int, typer.Option(min=1, max=20_000, help="How many workers.")] = 10,
-    slots: Annotated[int, typer.Option(min=1, max=1024, help="Requests that each runs at once.")] = 4,
-    duration: Annotated[float, typer.Option(min=0.001, help="Seconds of virtual time in which requests arrive.")] = 60.0,
-    trace: Annotated[Path | None, typer.Option(help="Replay the requests of this file instead of drawn ones.")] = None,
-    policy: Annotated[str, typer.Option(help=f"How to choose: {', '.join(policy_names())}, power-of-3, ...")] = DEFAULT_POLICY,
-    seed: Annotated[int, typer.Option(help="Where all chance comes from.")] = 1,
-    models: Annotated[int, typer.Option(min=1, max=10_000, help="How many models there are.")] = 20,
-    model_gb: Annotated[
-        float, typer.Option(min=0.001, help="Size of each, in GB: decides how long it loads and how fast it runs.")
-    ] = 16.06,
-    zipf_alpha: Annotated[float, typer.Option("--zipf", min=0.0, help="Popularity: the k-th model in proportion to 1/k^ALPHA.")] = 1.0,
-    cache_models: Annotated[int, typer.Option(min=1, help="Models that a worker's memory holds.")] = 4,
-    rate: Annotated[float | None, typer.Option(help="Requests a second (default: 60 % of what the slots can do).")] = None,
-    cv: Annotated[float, typer.Option(min=0.01, help="Burstiness: the CV of the gaps between requests; 1 is Poisson.")] = 1.0,
-    clients: Annotated[int, typer.Option(min=0, help="Clients that wait for each answer, instead of a rate.")] = 0,
-    think: Annotated[float, typer.Option(min=0.0, help="Mean seconds such a client waits before it asks again.")] = 0.0,
+    mode: Annotated[str, typer.Option(help=f"Scheduling mode: {', '.join(PLANES)}.")] = "central",
+    workers: Annotated[int, typer.Option(min=1, max=20_000, help="Number of workers.")] = 10,
+    slots: Annotated[int, typer.Option(min=1, max=1024, help="Concurrent requests per worker.")] = 4,
+    duration: Annotated[float, typer.Option(min=0.001, help="Virtual seconds during which requests arrive.")] = 60.0,
+    trace: Annotated[Path | None, typer.Option(help="Replay this trace file instead of random requests.")] = None,
+    policy: Annotated[str, typer.Option(help=f"Placement policy: {', '.join(policy_names())}, power-of-3, ...")] = DEFAULT_POLICY,
+    seed: Annotated[int, typer.Option(help="Random seed.")] = 1,
+    models: Annotated[int, typer.Option(min=1, max=10_000, help="Number of models.")] = 20,
+    model_gb: Annotated[float, typer.Option(min=0.001, help="Size of each model in GB; determines load time and speed.")] = 16.06,
+    zipf_alpha: Annotated[float, typer.Option("--zipf", min=0.0, help="Zipf exponent: the k-th model has weight 1/k^ALPHA.")] = 1.0,
+    cache_models: Annotated[int, typer.Option(min=1, help="Models that fit in a worker's memory.")] = 4,
+    rate: Annotated[float | None, typer.Option(help="Requests per second (default: 60% of slot capacity).")] = None,
+    cv: Annotated[float, typer.Option(min=0.01, help="Burstiness: CV of inter-arrival times; 1 is Poisson.")] = 1.0,
+    clients: Annotated[int, typer.Option(min=0, help="Number of closed-loop clients; replaces --rate.")] = 0,
+    think: Annotated[float, typer.Option(min=0.0, help="Mean think time of a closed-loop client, in seconds.")] = 0.0,
     service: Annotated[
-        float | None, typer.Option(min=0.0, help="Mean seconds of service, exponential (default: by tokens, as the simulated engine).")
+        float | None, typer.Option(min=0.0, help="Mean of exponential service times, in seconds (default: from token counts).")
     ] = None,
-    load: Annotated[float | None, typer.Option(min=0.0, help="Seconds of a load (default: by size).")] = None,
-    time_scale: Annotated[float, typer.Option(min=0.0, help="Multiplies the engine's times; 0.1 is ten times as fast.")] = 1.0,
+    load: Annotated[float | None, typer.Option(min=0.0, help="Model load time in seconds (default: from its size).")] = None,
+    time_scale: Annotated[float, typer.Option(min=0.0, help="Multiplies the engine's times; 0.1 is 10 times as fast.")] = 1.0,
     report_interval: Annotated[
         float, typer.Option(min=0.05, max=60.0, help="Seconds between a worker's reports when nothing changes.")
     ] = 1.0,
-    speed: Annotated[float, typer.Option(min=0.0001, help="Replay the trace so many times as fast.")] = 1.0,
-    mapping: Annotated[str, typer.Option(help="Give a trace of one model to --models many: stripe or round-robin.")] = "",
-    kill_coordinator_at: Annotated[list[float] | None, typer.Option("--kill-coordinator", help="When it falls; may be repeated.")] = None,
-    restart_coordinator_at: Annotated[list[float] | None, typer.Option("--restart-coordinator", help="When it is back.")] = None,
-    kill_worker_at: Annotated[list[str] | None, typer.Option("--kill-worker", metavar="S:N", help="At S seconds worker N falls.")] = None,
-    restart_worker_at: Annotated[list[str] | None, typer.Option("--restart-worker", metavar="S:N", help="At S seconds it is back.")] = None,
+    speed: Annotated[float, typer.Option(min=0.0001, help="Speed-up factor for trace replay.")] = 1.0,
+    mapping: Annotated[str, typer.Option(help="Spread a single-model trace over --models: stripe or round-robin.")] = "",
+    kill_coordinator_at: Annotated[list[float] | None, typer.Option("--kill-coordinator", help="Kill time in seconds; repeatable.")] = None,
+    restart_coordinator_at: Annotated[list[float] | None, typer.Option("--restart-coordinator", help="Restart time in seconds.")] = None,
+    kill_worker_at: Annotated[list[str] | None, typer.Option("--kill-worker", metavar="S:N", help="Kill worker N at S seconds.")] = None,
+    restart_worker_at: Annotated[
+        list[str] | None, typer.Option("--restart-worker", metavar="S:N", help="Restart worker N at S seconds.")
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
 ) -> None:
-    """Run a cluster in virtual time and say what became of the requests.
+    """Simulate a cluster in virtual time and summarize the requests' outcomes.
 
-    The decisions, caches, slots and gossip are those of the services; only time, network and tokens are made up.
+    Scheduling, caches, slots and gossip run the production code. Only time, the network and token generation are simulated.
     """
     faults = _faults(kill_coordinator_at, restart_coordinator_at, kill_worker_at, restart_worker_at, workers)
     rows, names = _trace(trace, mapping, models, speed, seed, duration)
@@ -134,7 +134,7 @@ def simulate(
     _print(run, process_time() - burned, is_json=as_json, rows=rows)
 
 
-# --- reading the line -----------------------------------------------------------------------------
+# --- argument parsing ---
 
 
 def _stop(why: str) -> NoReturn:
@@ -147,7 +147,7 @@ def _trace(
 ) -> tuple[list[TraceRow], tuple[str, ...]]:
     if path is None:
         if mapping:
-            _stop("--mapping: gives a trace to many models; say which with --trace FILE")
+            _stop("--mapping: requires --trace FILE")
         return [], ()
     try:
         rows = scaled(read_trace(path, seed=seed), speed)
@@ -157,7 +157,7 @@ def _trace(
         _stop(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
     rows = [row for row in rows if row.arrival_s <= duration_s]
     if not rows:
-        _stop(f"--trace: {path} has no request within the first {duration_s:g} s; a larger --duration or --speed has")
+        _stop(f"--trace: {path} has no request within the first {duration_s:g} s; increase --duration or --speed")
     if mapping == "stripe":
         rows = stripe(rows, models)
     elif mapping == "round-robin":
@@ -208,11 +208,11 @@ def _when_and_who(option: str, text: str, workers: int) -> tuple[float, int]:
     return at_s, number
 
 
-# --- printing -------------------------------------------------------------------------------------
+# --- output ---
 
 
 class _Progress:
-    """A line on stderr that renews itself, on a terminal; a line every ten seconds elsewhere."""
+    """Show progress on stderr: a self-updating line on a terminal, otherwise a new line every 10 s."""
 
     def __init__(self, duration_s: float, began: float) -> None:
         self._duration_s = duration_s
@@ -226,7 +226,7 @@ class _Progress:
             return
         self._said_at = clock
         passed_s = clock - self._began
-        line = f"{max(0.0, now_s):7.1f} of {self._duration_s:g} s simulated, {requests} requests, {requests / passed_s:,.0f} a second"
+        line = f"{max(0.0, now_s):7.1f} of {self._duration_s:g} s simulated, {requests} requests, {requests / passed_s:,.0f}/s"
         sys.stderr.write(f"\r{line}\x1b[K" if self._is_terminal else f"{line}\n")
         sys.stderr.flush()
 
@@ -248,13 +248,13 @@ def _print(run: Run, cpu_s: float, *, is_json: bool, rows: list[TraceRow]) -> No
     console.print(_table(run, summary))
     if rows:
         skew = skew_of(rows)
-        console.print(f"The trace: {skew.models} models, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}.")
+        console.print(f"Trace: {skew.models} models, the most popular has {skew.top_share:.0%}, CV of their shares {skew.cv:.2f}.")
     for at_s, what in run.events[:20]:
         console.print(f"{at_s:8.2f} s  {what}")
     if len(run.events) > 20:
         console.print(f"          and {len(run.events) - 20} more; --json has all")
     console.print(
-        f"{len(run.ledger) / cpu_s:,.0f} requests and {run.totals['events'] / cpu_s:,.0f} events simulated a second.", style="dim"
+        f"{len(run.ledger) / cpu_s:,.0f} requests and {run.totals['events'] / cpu_s:,.0f} events simulated per second.", style="dim"
     )
 
 
@@ -267,10 +267,10 @@ def _table(run: Run, summary: Summary) -> Table:
     table.add_row("cache hit rate", f"{summary.hit_rate:.2%}")
     table.add_row("loads, evictions", f"{run.totals['loads']:,.0f}, {run.totals['evictions']:,.0f}")
     table.add_row("time to first token p50, p95, p99", ", ".join(map(_ms, (summary.ttft_p50_s, summary.ttft_p95_s, summary.ttft_p99_s))))
-    table.add_row("whole request p50, p95", f"{_ms(summary.sojourn_p50_s)}, {_ms(summary.sojourn_p95_s)}")
-    table.add_row("served within the time", f"{summary.throughput_per_s:,.1f} a second")
-    table.add_row("evenness of requests (Jain)", f"{summary.evenness_of_requests:.3f}")
-    table.add_row("evenness of utilisation (Jain)", f"{summary.evenness_of_utilization:.3f}")
+    table.add_row("end-to-end latency p50, p95", f"{_ms(summary.sojourn_p50_s)}, {_ms(summary.sojourn_p95_s)}")
+    table.add_row("throughput", f"{summary.throughput_per_s:,.1f} req/s")
+    table.add_row("request balance (Jain index)", f"{summary.evenness_of_requests:.3f}")
+    table.add_row("utilisation balance (Jain index)", f"{summary.evenness_of_utilization:.3f}")
     return table
 
 
@@ -279,10 +279,10 @@ def _ms(seconds: float) -> str:
 
 
 def _without_nan(value: object) -> object:
-    """JSON has no NaN: null says that nothing was measured."""
+    """Replace NaN (not measured) with None, because JSON has no NaN."""
     if isinstance(value, dict):
         return {key: _without_nan(each) for key, each in value.items()}
-    return None if isinstance(value, float) and value != value else value  # noqa: PLR0124  # how NaN is told
+    return None if isinstance(value, float) and value != value else value  # noqa: PLR0124  # NaN test
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A bounded open-loop load: requests that come whether or not the cluster keeps up, and what became of them."""
+"""Open-loop load generator with a concurrency limit."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from roost.cluster.tracking.worker_entry import fits, room_bytes
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.placement.rng import Rng
 
-MAX_SAMPLES = 100_000  # times to first token that are kept; the first ones of a longer run
+MAX_SAMPLES = 100_000  # TTFT samples kept; later ones are dropped
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficOptions:
-    """`rate` requests a second on average (Poisson), `concurrency` at once at most, for `duration_s` (0.0: until stopped).
+    """Load settings: Poisson arrivals at `rate` per second, at most `concurrency` in flight, for `duration_s` (0.0: until stopped).
 
-    `models` are ordered by popularity; the k-th is asked for in proportion to 1 / k ** `zipf` (0.0: all alike).
+    `models` are ordered by popularity. The k-th has weight 1 / k ** `zipf` (0.0: uniform).
     """
 
     models: tuple[str, ...]
@@ -39,7 +39,7 @@ class TrafficOptions:
 
     def __post_init__(self) -> None:
         if not self.models:
-            raise InvalidField("models", "is empty; the cluster knows none, or none was given")
+            raise InvalidField("models", "is empty; no model was given, or the cluster has none that fits a worker")
         for name, value, low, high in (
             ("rate", self.rate, 0.001, 10_000.0),
             ("duration", self.duration_s, 0.0, 1e7),
@@ -51,14 +51,14 @@ class TrafficOptions:
 
 
 def models_that_fit(state: ClusterState) -> tuple[str, ...]:
-    """The models that some live worker has memory for, by name; while no worker is live, all of them: any that comes may."""
+    """Return the names of models that fit in some live worker's memory, or all names if no worker is live."""
     rooms = [room_bytes(worker.state) for worker in state.workers if worker.liveness is Liveness.LIVE] or [0]
     return tuple(each.model.name for each in state.models if each.ready_on or any(fits(each.model.size_bytes, room) for room in rooms))
 
 
 @dataclass(slots=True)
 class TrafficCounts:
-    """What became of the requests so far. `skipped` ones came while `concurrency` others were under way and were not sent."""
+    """Request outcomes so far. `skipped` counts arrivals dropped because the concurrency limit was reached."""
 
     sent: int = 0
     ok: int = 0
@@ -70,23 +70,23 @@ class TrafficCounts:
 
     @property
     def unfinished(self) -> int:
-        """Requests that are under way, or were when the run was ended."""
+        """Return the number of requests in flight, including any cancelled when the run ended."""
         return self.sent - self.ok - self.failed.total()
 
     @property
     def hit_rate(self) -> float:
-        """Hits among the requests whose worker said what they found, 0.0-1.0."""
+        """Return the model cache hit rate (0.0-1.0) over requests that reported a cache result."""
         answered = sum(self.cache.values())
         return self.cache[CacheResult.HIT] / answered if answered else 0.0
 
     def first_token_at(self, share: float) -> float:
-        """The time to first token, in seconds, that `share` of the requests did not exceed; 0.0 without any."""
+        """Return the TTFT quantile `share` (0.0-1.0) in seconds, or 0.0 without samples."""
         ordered = sorted(self.first_token_s)
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
 
 
 class ModelMix:
-    """Chooses models by Zipf's law."""
+    """Pick models at random with Zipf-distributed popularity."""
 
     def __init__(self, models: Sequence[str], exponent: float) -> None:
         self._models = tuple(models)
@@ -98,12 +98,12 @@ class ModelMix:
 
 
 def next_arrival_s(rate: float, rng: Rng) -> float:
-    """Seconds to the next of Poisson arrivals."""
+    """Draw the seconds until the next Poisson arrival."""
     return -math.log(1.0 - rng.random()) / rate
 
 
 class Traffic:
-    """One run. State: `counts`, and how many requests are under way (never more than `concurrency`)."""
+    """One load-generation run. Outcomes accumulate in `counts`."""
 
     def __init__(self, client: RoostClient, options: TrafficOptions, rng: Rng) -> None:
         self.counts = TrafficCounts()
@@ -114,7 +114,7 @@ class Traffic:
         self._under_way = 0
 
     async def run(self) -> None:
-        """Returns when the duration is over and every request has ended. Cancelling it ends the requests; the counts stay."""
+        """Send requests for the duration, then wait for them to finish. Cancelling aborts the requests and keeps the counts."""
         clock = asyncio.get_running_loop().time
         due = clock()
         ends_at = due + (self._options.duration_s or math.inf)
@@ -157,4 +157,4 @@ class Traffic:
             self.counts.cache[event.cache] += 1
 
     def __repr__(self) -> str:
-        return f"<Traffic {self._under_way} under way, {self.counts.sent} sent, {self.counts.ok} ok, {self.counts.failed.total()} failed>"
+        return f"<Traffic {self._under_way} in flight, {self.counts.sent} sent, {self.counts.ok} ok, {self.counts.failed.total()} failed>"

@@ -1,4 +1,4 @@
-"""What `roost --version` says."""
+"""Output of `roost --version`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from importlib.util import find_spec
 
 
 def version_line() -> str:
-    """The version that is installed, and whether its cores are compiled (`make compiled`)."""
+    """Return the installed version, and whether the core modules are compiled (`make compiled`)."""
     core = find_spec("roost.placement.placer")
     is_compiled = core is not None and core.origin is not None and not core.origin.endswith(".py")
     return f"roost {_version()}{' with compiled cores' if is_compiled else ''}"
 
 
 def _version() -> str:
-    """As the folder is called in which the installer describes the package: to read on there takes longer than all the rest."""
+    """Read the version from the name of the .dist-info folder, which is much faster than importlib.metadata."""
     begin, end = "roost_serving-", ".dist-info"
     for folder in filter(os.path.isdir, sys.path):
         with os.scandir(folder) as found:
             names = [each.name for each in found if each.name.startswith(begin) and each.name.endswith(end)]
         if names:
             return names[0][len(begin) : -len(end)]
-    from importlib.metadata import version  # noqa: PLC0415 - seldom needed: the package is in an archive
+    from importlib.metadata import version  # noqa: PLC0415  # slow fallback for a package installed as an archive
 
     return version("roost-serving")

@@ -1,1 +1,1 @@
-"""`roost doctor`: what is wrong with a cluster, seen from outside, and what to do about each thing. `findings` is pure; `asking` asks."""
+"""Checks of `roost doctor`. `probes` and `monitoring` collect data; `findings` evaluates it and is pure."""

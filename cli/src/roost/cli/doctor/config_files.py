@@ -30,7 +30,7 @@ def check_local_files(*, tokens: Path | None, tenants: Path | None) -> Iterator[
 
 
 async def check_servers(addresses: Sequence[str], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
-    """Report each server whose tokens or tenants file is broken. Unreachable servers and earlier releases report nothing."""
+    """Report each server whose tokens or tenants file is broken. Unreachable servers and those without this health check are skipped."""
     limit = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
 
     async def check(address: str, service: str, kind: str) -> Finding | None:
@@ -57,5 +57,5 @@ async def check_gateways(addresses: Sequence[str], tls: TlsFiles | None, timeout
             findings += await check_servers([address], tls, timeout_s)
         else:
             fix = "check that it runs, that this is its gRPC port (--port), and that the TLS options match"
-            findings.append(Finding(Weight.BROKEN, f"the gateway at {address} does not serve: {health.status}", fix))
+            findings.append(Finding(Weight.BROKEN, f"the gateway at {address} is not serving: {health.status}", fix))
     return findings

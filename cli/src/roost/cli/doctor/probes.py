@@ -1,4 +1,4 @@
-"""Asks everybody who can be asked: deciders for their views, workers whether they answer, sidecars for their keys; and reads files."""
+"""Collect the data for `roost doctor` from schedulers, workers, sidecars and local files."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ from roost.service.tls import TlsFiles
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 
-SOON: Final = timedelta(days=14)  # a certificate that ends within it wants replacing
-AT_ONCE: Final = 32  # workers that are called at the same time
+SOON: Final = timedelta(days=14)  # warn about certificates that expire sooner
+AT_ONCE: Final = 32
 LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
 async def examined(
     connection: Connection, catalogue: Path | None, *, prometheus: str, grafana: str, timeout_s: float, gateways: Sequence[str] = ()
 ) -> AsyncGenerator[Finding]:
-    """Every finding, as it is made. `prometheus` and `grafana` are the URLs of those that watch the cluster, empty for none.
+    """Run all checks and yield the findings. `prometheus` and `grafana` are URLs; empty skips that check.
 
-    `gateways` are gRPC addresses: the cluster does not know its gateways.
+    `gateways` are gRPC addresses. They must be given because the cluster does not track its gateways.
     """
     for finding in (*_of_certificates(connection.tls), *_of_catalogue(catalogue)):
         yield finding
@@ -53,10 +53,10 @@ async def examined(
         try:
             async with Connection([target], connection.tls).client(timeout_s=timeout_s) as client:
                 views[target] = await client.state()
-        except InvalidField:  # nobody could be asked by it
+        except InvalidField:  # invalid address or TLS options
             raise
         except RoostError as error:
-            yield Finding(Weight.BROKEN, f"{target}: {error}", "see that it runs, and that this address is its gRPC port")
+            yield Finding(Weight.BROKEN, f"{target}: {error}", "check that it is running, and that this address is its gRPC port")
     for finding in await _of_config_files(connection, views, gateways, timeout_s):
         yield finding
     if not views:
@@ -87,7 +87,7 @@ async def _of_config_files(
 
 
 async def of_calls(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
-    """Whether each live worker can be called from here, as clients do."""
+    """Check that each live worker is reachable from this machine at its advertised address."""
     room = asyncio.Semaphore(AT_ONCE)
 
     async def call(worker: WorkerSnapshot) -> Finding | None:
@@ -96,15 +96,15 @@ async def of_calls(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, time
             health = await asyncio.to_thread(check_health, address, tls=tls, deadline_s=timeout_s)
         if health.is_serving or (health.status == "NOT_SERVING" and worker.state.is_draining):
             return None
-        do = "clients call workers themselves: start it with --advertise HOST:PORT as they reach it, or let them call a gateway"
-        return Finding(Weight.BROKEN, f"{name} cannot be called from here at {address}: {health.status}", do)
+        do = "clients call workers directly: start it with an --advertise HOST:PORT they can reach, or use a gateway"
+        return Finding(Weight.BROKEN, f"{name} is unreachable from this machine at {address}: {health.status}", do)
 
     live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
     return [finding for finding in await asyncio.gather(*map(call, live)) if finding is not None]
 
 
 async def fingerprints_of(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> dict[str, Mapping[str, str]]:
-    """Of each live worker that has a model ready which another one has, too, what it says of its models. Nothing of one that is silent."""
+    """Fetch engine fingerprints from each live worker that shares a model with another. An unreachable worker gets an empty map."""
     live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
     holders = Counter(model for worker in live for model in worker.state.ready_models)
     room = asyncio.Semaphore(AT_ONCE)
@@ -120,7 +120,7 @@ async def fingerprints_of(workers: Sequence[WorkerSnapshot], tls: TlsFiles | Non
 
 
 async def _of_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[Finding]:
-    """Whether all sidecars seal with one key; nothing where there are none."""
+    """Check that all sidecars encrypt with the same key. Yields nothing without sidecars."""
     in_use: dict[str, str] = {}
     try:
         async with connection.sidecars(timeout_s=timeout_s) as client:
@@ -128,7 +128,7 @@ async def _of_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[F
         for member in members:
             async with Connection([member.grpc_address], connection.tls).sidecars(timeout_s=timeout_s) as client:
                 in_use[member.node_id] = next((key.key_id for key in await client.keys() if key.is_in_use), "none")
-    except RoostError:  # no sidecar, one that has gone, or one that shows keys to operators only
+    except RoostError:  # no sidecar, an unreachable one, or the caller is not an operator
         return
     for finding in of_keys(in_use):
         yield finding
@@ -141,30 +141,30 @@ def _of_certificates(tls: TlsFiles | None) -> Iterator[Finding]:
         try:
             ends = min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
         except (OSError, ValueError) as error:
-            yield Finding(Weight.BROKEN, f"{path} cannot be read as a certificate: {error}", "name a PEM file")
+            yield Finding(Weight.BROKEN, f"{path} cannot be read as a certificate: {error}", "give a PEM file")
             continue
         left = ends - datetime.now(UTC)
         if left < SOON:
-            when = "has ended" if left < timedelta() else f"ends in {left.days} days"
+            when = "has expired" if left < timedelta() else f"expires in {left.days} days"
             weight = Weight.BROKEN if left < timedelta() else Weight.WARNING
             yield Finding(
-                weight, f"{path} {when} ({ends:%Y-%m-%d})", "`roost certs add` makes a new one; servers take it over without a restart"
+                weight, f"{path} {when} ({ends:%Y-%m-%d})", "renew it with `roost certs add`; servers reload it without a restart"
             )
 
 
 def _of_catalogue(path: Path | None) -> Iterator[Finding]:
-    """Whether it can be read, and the files that it names are there."""
+    """Check that a catalogue parses and that its absolute `path:` sources exist."""
     if path is None:
         return
     try:
         catalogue = read_catalogue(path, "--models")
     except (CannotStart, RoostError) as error:
-        yield Finding(Weight.BROKEN, f"{path}: {error}", "mend the line that it names")
+        yield Finding(Weight.BROKEN, f"{path}: {error}", "fix the reported line")
         return
     for spec in catalogue:
         kind, _, where = spec.source.partition(":")
         file = Path(where).expanduser()
         if kind == "path" and file.is_absolute() and not file.exists():
             yield Finding(
-                Weight.BROKEN, f"{path}: {spec.name} is to be read from {file}, which is not there", "bring the file, or name another"
+                Weight.BROKEN, f"{path}: {spec.name} refers to {file}, which does not exist", "provide the file, or correct the source"
             )

@@ -1,1 +1,1 @@
-"""A whole cluster as processes of this machine: planned, started, watched and stopped."""
+"""Plan, start, monitor and stop a cluster of local processes, for `roost up`."""

@@ -1,4 +1,4 @@
-"""A local cluster from its first process to a view that has every worker, and what happens to it afterwards."""
+"""Start a local cluster and wait until it is ready."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from roost.cluster.worker_state import Liveness
 from roost.service.files import write_file
 from roost.service.process.addresses import is_here_only, join
 
-POLL_S = 0.1  # between looks at a cluster that is starting
+POLL_S = 0.1  # poll interval during startup
 
 
 class StartFailed(RoostError):
-    """The cluster did not come up; the message says which process, and shows the end of its log where it has one."""
+    """The local cluster failed to start. The message names the process; `log_tail` holds the end of its log, if any."""
 
     reason = "START_FAILED"
 
@@ -34,9 +34,9 @@ class StartFailed(RoostError):
 
 
 async def start(processes: Processes, plans: Sequence[ProcessPlan], host: str) -> None:
-    """Starts every process; sidecars that other machines reach have a key.
+    """Start all planned processes. Sidecars reachable from other machines get a new gossip encryption key.
 
-    Raises StartFailed, before the first one, if a port cannot be had.
+    Raises StartFailed, before starting anything, if a port is unavailable.
     """
     problem = unusable_port(host, plans)
     if problem:
@@ -45,14 +45,14 @@ async def start(processes: Processes, plans: Sequence[ProcessPlan], host: str) -
     if not is_here_only(host):
         write_file(key_file, base64.b64encode(secrets.token_bytes(32)).decode(), 0o600)
     for plan in plans:
-        if plan.module == ETCD_MODULE:  # whoever led a cluster that is no more does not matter
+        if plan.module == ETCD_MODULE:  # discard the election state of any previous run
             await asyncio.to_thread(shutil.rmtree, processes.log_dir / plan.name, ignore_errors=True)
         is_reached = plan.module == "roost.gossip" and not is_here_only(host)
         await processes.start(replace(plan, arguments=(*plan.arguments, "--key-file", str(key_file))) if is_reached else plan)
 
 
 async def wait_registered(processes: Processes, client: RoostClient, *, bound_s: float, on_progress: Callable[[int], None]) -> ClusterState:
-    """The first view in which every worker is live. Raises StartFailed if a process ends before, or the time is up."""
+    """Wait until all workers are live and return that state. Raises StartFailed on timeout or if a process exits."""
     names = {child.plan.name for child in processes.children if child.plan.is_worker}
     live: set[str] = set()
     try:
@@ -74,7 +74,7 @@ async def wait_registered(processes: Processes, client: RoostClient, *, bound_s:
 
 
 async def wait_listening(processes: Processes, address: tuple[str, int], *, bound_s: float) -> None:
-    """Returns when somebody takes connections there. Raises StartFailed if a process ends before, or the time is up."""
+    """Wait until `address` accepts TCP connections. Raises StartFailed on timeout or if a process exits."""
     try:
         async with asyncio.timeout(bound_s):
             while True:
@@ -86,11 +86,11 @@ async def wait_listening(processes: Processes, address: tuple[str, int], *, boun
                     return
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
-        raise StartFailed(f"nobody listens on {join(*address)} after {bound_s:g} s; the logs are in {processes.log_dir}") from error
+        raise StartFailed(f"nothing is listening on {join(*address)} after {bound_s:g} s; the logs are in {processes.log_dir}") from error
 
 
 async def state_or_none(client: RoostClient) -> ClusterState | None:
-    """The view, or None while nobody answers."""
+    """Return the cluster state, or None if the cluster is unreachable."""
     try:
         return await client.state()
     except ClusterUnreachable:

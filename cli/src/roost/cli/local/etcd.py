@@ -1,4 +1,4 @@
-"""Etcd's own program as one process of a local cluster: `python -m roost.cli.local.etcd ARGUMENTS` becomes it."""
+"""Run etcd as a local cluster process: `python -m roost.cli.local.etcd ARGUMENTS` execs it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ import sys
 from typing import Final
 
 PROGRAM: Final = "etcd"
-HOW_TO_GET_IT: Final = "etcd is not installed; several coordinators agree through it (Debian and Ubuntu: apt install etcd-server)"
+HOW_TO_GET_IT: Final = (
+    "etcd is not installed; several coordinators need it for leader election (Debian and Ubuntu: apt install etcd-server)"
+)
 
 
 def is_installed() -> bool:
@@ -16,4 +18,4 @@ def is_installed() -> bool:
 
 
 if __name__ == "__main__":
-    os.execvp(PROGRAM, [PROGRAM, *sys.argv[1:]])  # noqa: S606 - no shell is wanted
+    os.execvp(PROGRAM, [PROGRAM, *sys.argv[1:]])  # noqa: S606  # deliberately no shell

@@ -6,5 +6,5 @@ from roost.service.process.addresses import reachable_host
 
 
 def advertised_host(host: str, wanted: str = "") -> str:
-    """How workers that listen on `host` are to be called: `wanted`, else `host`, else (where that is every address) this machine's own."""
+    """Return the host that workers advertise: `override` if set, else `host`, or this machine's address if `host` is a wildcard."""
     return wanted or reachable_host(host)

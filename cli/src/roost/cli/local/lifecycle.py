@@ -1,4 +1,4 @@
-"""The life of a local cluster as `roost up` tells it: start, first request, watching, stop, summary."""
+"""Lifecycle of `roost up`: start the cluster, send the first request, monitor, stop, and print a summary."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from roost.client.transport.targets import DEFAULT_TARGET
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join
 
-WATCH_S = 1.0  # between looks at a running cluster
-FIRST_MODEL = "smollm2-135m"  # of the catalogue that ships
-ANSWER_S = 1.0  # a local decider that takes longer to answer is shown as not answering
-LAST_ANSWER_S = 0.5  # Ctrl-C waits for this one; without it the summary shows the last state that was seen, a second old
+WATCH_S = 1.0  # poll interval while the cluster runs
+FIRST_MODEL = "smollm2-135m"  # in the built-in catalogue
+ANSWER_S = 1.0  # a slower local scheduler is shown as unreachable
+LAST_ANSWER_S = 0.5  # final state query on shutdown; on timeout, the summary uses the last polled state
 
 
 @dataclass(frozen=True, slots=True)
 class UpOptions:
-    """What `roost up` does beside the cluster itself. `duration_s` 0.0: until Ctrl-C. `model` empty: no first request."""
+    """Run options of `roost up`. `duration_s` 0.0 runs until Ctrl-C. An empty `model` skips the first request."""
 
     duration_s: float
     start_timeout_s: float
@@ -52,7 +52,7 @@ class UpOptions:
 
 @dataclass(slots=True)
 class Narrator:
-    """What has happened so far, for the summary."""
+    """Data collected during a run of `roost up` for its final summary."""
 
     started_at: float = 0.0
     ended_at: float = 0.0
@@ -62,10 +62,7 @@ class Narrator:
 
 
 class Interruption:
-    """Ctrl-C, SIGTERM and SIGHUP. The first ends the watching and begins the stop; from the second on everything is killed.
-
-    State: how many came, and whether the watching (which the first one cancels) is still going on.
-    """
+    """Handle SIGINT, SIGTERM and SIGHUP. The first signal starts a graceful stop; any further one kills all processes."""
 
     def __init__(self, watching: asyncio.Task[None], processes: Processes) -> None:
         self._watching = watching
@@ -81,7 +78,7 @@ class Interruption:
 
 
 def example_model(state: ClusterState) -> str:
-    """A model to try: the one that needs nothing but the hub, or one that really generates, if the cluster knows any."""
+    """Pick a model for the example command: the built-in default, else a real model, else a simulated one."""
     by_worth = sorted(state.models, key=lambda snapshot: (snapshot.model.name != FIRST_MODEL, snapshot.model.is_simulated))
     names = [snapshot.model.name for snapshot in by_worth]
     return names[0] if names else "MODEL"
@@ -89,7 +86,7 @@ def example_model(state: ClusterState) -> str:
 
 @contextmanager
 def handled_by(interruption: Interruption) -> Iterator[None]:
-    """Signals go to `interruption` inside the block."""
+    """Install a handler for SIGINT, SIGTERM and SIGHUP while the block runs."""
     loop = asyncio.get_running_loop()
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     for number in numbers:
@@ -102,29 +99,27 @@ def handled_by(interruption: Interruption) -> Iterator[None]:
 
 
 def make_log_dir(wanted: Path | None) -> Path:
-    """The folder for logs, made if it is not there. Raises StartFailed."""
+    """Create and return the log folder, a temporary one by default. Raises StartFailed."""
     if wanted is not None:
         return made_folder(wanted, "log-dir")
     try:
         place = Path(tempfile.gettempdir())
-    except OSError as error:  # TMPDIR, /tmp and the working folder alike
-        raise StartFailed(
-            f"log-dir: no folder for temporary files can be written ({error.strerror or error}); name one by --log-dir"
-        ) from error
+    except OSError as error:  # none of TMPDIR, /tmp and the working directory is writable
+        raise StartFailed(f"log-dir: no writable temporary folder ({error.strerror or error}); choose one with --log-dir") from error
     return made_folder(place / f"roost-up-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}", "log-dir", PRIVATE_FOLDER)
 
 
 def made_folder(folder: Path, option: str, mode: int = FOLDER) -> Path:
-    """Makes it if it is not there. Raises StartFailed, which names the option."""
+    """Create a folder if needed and return its resolved path. Raises StartFailed, naming `option`."""
     try:
         make_folder(folder, mode)
     except OSError as error:
-        raise StartFailed(f"{option}: the folder {folder} cannot be made: {error.strerror}") from error
+        raise StartFailed(f"{option}: the folder {folder} cannot be created: {error.strerror}") from error
     return folder.resolve()
 
 
 class ClusterLifecycle:
-    """Owns the story; everything else is passed in."""
+    """Run a planned local cluster from startup to the final summary."""
 
     def __init__(self, cluster: ClusterOptions, plans: tuple[ProcessPlan, ...], options: UpOptions) -> None:
         self._cluster = cluster
@@ -134,7 +129,7 @@ class ClusterLifecycle:
         self._console = console_for(sys.stderr if options.as_json else sys.stdout)
 
     async def run(self) -> ExitCode:
-        """From the first process to the summary. Raises StartFailed and what the first request fails with, all stopped."""
+        """Run the cluster and return the exit code. On StartFailed or a failed first request, stop all processes and re-raise."""
         log_dir = make_log_dir(self._options.log_dir)
         if self._cluster.record_dir:
             made_folder(Path(self._cluster.record_dir), "record")
@@ -176,7 +171,7 @@ class ClusterLifecycle:
         return f"http://{host}:{first_port + 1}/metrics (worker-1) and up{sidecars}"
 
     def _where_the_console_is(self, first_port: int) -> str:
-        """Of whoever decides: the coordinator, or the first sidecar."""
+        """Return the console URL of the coordinator, or of the first sidecar in gossip mode."""
         port = first_port if self._cluster.mode.has_coordinator else first_port + SIDECAR_METRICS_OFFSET + 1
         return f"http://{join(self._cluster.dialled_host, port)}/console/"
 
@@ -222,14 +217,14 @@ class ClusterLifecycle:
             address = (self._cluster.dialled_host, self._cluster.gateway_port)
             await wait_listening(processes, address, bound_s=self._options.start_timeout_s)
         self._story.started_at = time.monotonic()
-        self._line(f"Ready: {workers} of {workers} workers have registered. The cluster is called at {self._cluster.coordinator_address}")
+        self._line(f"Ready: {workers} of {workers} workers have registered. Cluster address: {self._cluster.coordinator_address}")
         if self._cluster.host in WILDCARDS:
             port = self._cluster.calling_port
-            self._line(f"Other machines call it at {join(self._cluster.advertised_host, port)}; nobody is asked who they are")
+            self._line(f"Address for other machines: {join(self._cluster.advertised_host, port)}; authentication is off")
         if self._cluster.gateway_port:
-            self._line(f"OpenAI's clients call it at http://{self._cluster.gateway_address}/v1")
+            self._line(f"OpenAI API: http://{self._cluster.gateway_address}/v1")
         if self._cluster.metrics_port is not None:
-            self._line(f"Watch it in a browser: {self._where_the_console_is(self._cluster.metrics_port)}")
+            self._line(f"Web console: {self._where_the_console_is(self._cluster.metrics_port)}")
             self._line(f"Metrics: {self._where_metrics_are(self._cluster.metrics_port)}")
         if not self._options.model:
             self._line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")
@@ -245,23 +240,23 @@ class ClusterLifecycle:
             is_explained=True,
         )
         self._tell_others(self._options.model, self._options.prompt, self._options.max_tokens)
-        self._line(f"Call it again: {self.command_line('generate', self._options.model, self._options.prompt)}")
+        self._line(f"Repeat it: {self.command_line('generate', self._options.model, self._options.prompt)}")
 
     def _tell_others(self, model: str, prompt: str, max_tokens: int) -> None:
         gateway = self._cluster.gateway_address
         if gateway:
             python = from_here(sys.executable)
             self._line(f"With curl: {curl_line(gateway, model, prompt, max_tokens)}")
-            self._line(f"With OpenAI's client: {openai_line(python, gateway, model, prompt, max_tokens)}")
+            self._line(f"With the OpenAI client: {openai_line(python, gateway, model, prompt, max_tokens)}")
 
     async def _watch(self, processes: Processes, client: RoostClient, screen: Screen) -> None:
-        """Until the duration is over or nothing is left running."""
+        """Display the cluster state until the duration ends or all processes have exited."""
         ends_at = self._story.started_at + (self._options.duration_s or float("inf"))
         while (now := time.monotonic()) < ends_at:
             for child in processes.sweep():
                 self._note_end(child, screen)
             if self._is_deserted:
-                screen.line("Nothing is left running.")
+                screen.line("All processes have exited.")
                 return
             state = await state_or_none(client)
             self._story.state = state or self._story.state
@@ -269,12 +264,12 @@ class ClusterLifecycle:
             await asyncio.sleep(min(WATCH_S, max(0.0, ends_at - time.monotonic())))
 
     def _note_end(self, child: Child, screen: Screen) -> None:
-        text = f"{child.plan.name} {child.ending()}; it is not started again; the log is {child.log}"
+        text = f"{child.plan.name} {child.ending()}; it will not be restarted; the log is {child.log}"
         self._story.ended_early.append(text)
         screen.line(text)
 
     def command_line(self, *words: str) -> str:
-        """The command as this shell would call it again."""
+        """Build a `roost` command line that reaches this cluster from the current directory."""
         called = from_here(sys.argv[0])
         own = called if Path(called).name == "roost" and not Path(called).is_absolute() else "roost"
         address = self._cluster.coordinator_address
@@ -316,7 +311,7 @@ class ClusterLifecycle:
 
 
 def from_here(program: str) -> str:
-    """How this shell would call `program` from where it is; as it was called where that folder is gone."""
+    """Return `program` relative to the working directory if it is inside it, otherwise unchanged."""
     called = Path(program)
     with suppress(OSError):
         here = Path.cwd()

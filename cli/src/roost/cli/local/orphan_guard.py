@@ -1,7 +1,7 @@
-"""Outlives a `roost up` that dies without warning (kill -9, a crash) and ends the processes it leaves.
+"""Kill the processes that `roost up` leaves behind if it crashes or gets SIGKILL.
 
-Run by path as a process of its own, with nothing but the standard library. It reads "+GROUP" and "-GROUP" lines (process groups
-that live, and that have ended) from stdin; at the end of stdin it ends the groups that are left: SIGTERM, then SIGKILL.
+Runs as a separate process and uses only the standard library. Reads "+GROUP" and "-GROUP" lines from stdin as process groups start and
+exit. At EOF, sends the remaining groups SIGTERM, then SIGKILL.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import signal
 import sys
 import time
 
-TERM_BOUND_S = 3.0  # after this the groups that are left are killed
+TERM_BOUND_S = 3.0  # between SIGTERM and SIGKILL
 POLL_S = 0.05
 
 
 def signal_group(group: int, number: int) -> bool:
-    """Whether a process of that group was there to be told."""
+    """Send a signal to a process group. Return False if the group is gone or cannot be signalled."""
     try:
         os.killpg(group, number)
     except (ProcessLookupError, PermissionError):
@@ -25,7 +25,7 @@ def signal_group(group: int, number: int) -> bool:
 
 
 def end_groups(groups: set[int]) -> None:
-    """SIGTERM to all, SIGKILL to those that are left after the bound."""
+    """Send SIGTERM to all groups, then SIGKILL to those still alive after the grace period."""
     left = {group for group in groups if signal_group(group, signal.SIGTERM)}
     deadline = time.monotonic() + TERM_BOUND_S
     while left and time.monotonic() < deadline:
@@ -37,7 +37,7 @@ def end_groups(groups: set[int]) -> None:
 
 def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # it ends when its stdin does, and not before
+        signal.signal(number, signal.SIG_IGN)  # exit only at EOF on stdin
     groups: set[int] = set()
     for line in sys.stdin:
         group = int(line[1:])

@@ -1,4 +1,4 @@
-"""Which processes a local cluster has, with which ports and arguments. Nothing is started here."""
+"""Plan a local cluster's processes, ports and arguments, without starting anything."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from roost.client.transport.targets import SCHEME
 from roost.cluster.errors import InvalidField
 from roost.service.process.addresses import join
 
-MAX_WORKERS = 64  # more processes than this are a mistake on one machine
-WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104 - what to dial where a service listens everywhere
+MAX_WORKERS = 64  # sanity limit for one machine
+WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1"}  # noqa: S104  # address to dial for each wildcard bind address
 LOOPBACK = "127.0.0.1"
 COORDINATOR = "coordinator"
 WORKER_MODULE = "roost.worker"
 GATEWAY_METRICS_OFFSET = 80  # beyond the workers' metrics ports
 GATEWAY_GRPC_OFFSET = 1000  # 9080 beside 8080
 SIDECAR_METRICS_OFFSET = 100  # beyond the workers' metrics ports
-COORDINATOR_METRICS_OFFSET = 80  # of the second and further ones, and their number
+COORDINATOR_METRICS_OFFSET = 80  # coordinator i >= 2 serves metrics on metrics_port + this + i
 MAX_COORDINATORS = 9
 ETCD_MODULE = "roost.cli.local.etcd"
-ETCDS = 3  # as few as outlive the loss of one
-FOLDER = "\0"  # in an argument: the folder of the cluster's logs. No argument of a user's can hold it
-MAX_SEEDS = 3  # a few members that all others ask first; after that anybody knows everybody
+ETCDS = 3  # smallest cluster that survives one failure
+FOLDER = "\0"  # placeholder for the log folder in arguments; user input cannot contain NUL
+MAX_SEEDS = 3  # sidecars that the others contact first to join
 
 
 class Mode(enum.StrEnum):
-    """Who decides."""
+    """Scheduling mode of a local cluster."""
 
     CENTRAL = "central"
     GOSSIP = "gossip"
@@ -44,14 +44,16 @@ class Mode(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    """What `roost up` was asked for. Worker i (from 1) listens on base_worker_port + i and measures on metrics_port + i; in gossip and
-    hybrid mode a sidecar beside it gossips on base_gossip_port + i and serves on base_sidecar_port + i; in gossip mode nobody else decides.
+    """Settings of a local cluster. Empty strings select the service's default.
 
-    `metrics_port` None: any free ports. Texts are handed to the services as they are; empty: the service's default. `advertised_host`
-    is where clients, wherever they are, reach the workers; empty: `host`. `record_dir`: where each decider records its decisions, as
-    coordinator.jsonl or sidecar-1.jsonl, ...; empty: nowhere. `aging_s`: for the deciders' waiting requests and the workers' alike.
-    `gateway_port`: where a gateway speaks HTTP, and 1000 above it gRPC; 0: there is none. Coordinator i (from 1) listens on
-    coordinator_port + i - 1; several agree through three etcd, which have two ports each from base_etcd_port on.
+    Ports, with i counted from 1:
+    - Worker i: base_worker_port + i, with metrics on metrics_port + i. `metrics_port` None uses arbitrary free ports.
+    - Sidecar i (gossip and hybrid modes): gossip on base_gossip_port + i, gRPC on base_sidecar_port + i.
+    - Coordinator i: coordinator_port + i - 1. Several coordinators need 3 etcd members, with 2 ports each from base_etcd_port.
+    - Gateway: HTTP on gateway_port, gRPC 1000 above it. 0 disables the gateway.
+
+    `advertised_host` is where clients reach the workers (default: `host`). `record_dir`, if set, receives each scheduler's decision
+    recording. `aging_s` applies to both scheduler and worker queues.
     """
 
     workers: int
@@ -80,7 +82,7 @@ class ClusterOptions:
         if not 1 <= self.coordinators <= MAX_COORDINATORS:
             raise InvalidField("coordinators", f"must be 1-{MAX_COORDINATORS} (got {self.coordinators})")
         if self.coordinators > 1 and not self.mode.has_coordinator:
-            raise InvalidField("coordinators", "there is none with --mode gossip; leave it out, or choose central or hybrid")
+            raise InvalidField("coordinators", "--mode gossip has no coordinator; omit this option, or choose central or hybrid")
         if not 1 <= self.workers <= MAX_WORKERS:
             raise InvalidField("workers", f"must be 1-{MAX_WORKERS} (got {self.workers})")
         for name, port, highest in (
@@ -93,7 +95,7 @@ class ClusterOptions:
             ("base-sidecar-port", self.base_sidecar_port + 1, self.base_sidecar_port + self.workers),
         ):
             if port < 1 or highest > 65535:
-                raise InvalidField(name, f"needs the ports {port}-{highest}, and ports are 1-65535")
+                raise InvalidField(name, f"needs ports {port}-{highest}, but valid ports are 1-65535")
 
     @property
     def _highest_metrics_offset(self) -> int:
@@ -101,24 +103,22 @@ class ClusterOptions:
 
     @property
     def dialled_host(self) -> str:
-        """The host by which this machine reaches the services."""
+        """Return the host at which this machine reaches the services."""
         return WILDCARDS.get(self.host, self.host)
 
     @property
     def calling_port(self) -> int:
-        """Where the cluster is called: the coordinator's port, or the first sidecar's."""
+        """Return the port for clients: the coordinator's, or the first sidecar's in gossip mode."""
         return self.coordinator_port if self.mode.has_coordinator else self.base_sidecar_port + 1
 
     @property
     def coordinator_address(self) -> str:
-        """HOST:PORT on this machine: of the coordinator, or of the first sidecar."""
+        """Return the local HOST:PORT of the coordinator, or of the first sidecar in gossip mode."""
         return join(self.dialled_host, self.calling_port)
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """Where the cluster can be called on this machine, as a client takes it: in hybrid mode it learns of the sidecars, too, but is told
-        of them here in case the coordinator is gone before it answers.
-        """
+        """Return the targets for a local client. Hybrid mode includes the sidecars, in case the coordinator dies before naming them."""
         sidecars = tuple(self.sidecar_address(number) for number in range(1, self.workers + 1)) if self.mode.has_sidecars else ()
         if self.mode is Mode.HYBRID:
             return (f"{SCHEME}{','.join(self.coordinator_addresses)}/{','.join(sidecars)}",)
@@ -126,7 +126,7 @@ class ClusterOptions:
 
     @property
     def coordinator_addresses(self) -> tuple[str, ...]:
-        """HOST:PORT of each, on this machine."""
+        """Return each coordinator's local HOST:PORT."""
         return tuple(join(self.dialled_host, self.coordinator_port + further) for further in range(self.coordinators))
 
     @property
@@ -138,18 +138,18 @@ class ClusterOptions:
 
     @property
     def gateway_address(self) -> str:
-        """HOST:PORT on this machine at which the gateway speaks HTTP; empty where there is none."""
+        """Return the gateway's local HTTP HOST:PORT, or "" without a gateway."""
         return join(self.dialled_host, self.gateway_port) if self.gateway_port else ""
 
     @property
     def seeds(self) -> str:
-        """Sidecars that the others ask first."""
+        """Return the comma-separated gossip seed addresses."""
         return ",".join(join(self.dialled_host, self.base_gossip_port + number) for number in range(1, min(self.workers, MAX_SEEDS) + 1))
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedPort:
-    """A port a process will listen on, and the option of `roost up` that moves it."""
+    """A port that a process will listen on, and the `roost up` option that sets it."""
 
     port: int
     option: str
@@ -157,7 +157,7 @@ class PlannedPort:
 
 @dataclass(frozen=True, slots=True)
 class ProcessPlan:
-    """One process: its name, the module it runs and its arguments."""
+    """A process to start: its name, Python module, arguments and ports."""
 
     name: str
     module: str
@@ -170,11 +170,7 @@ class ProcessPlan:
 
 
 def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
-    """Etcd where it is needed, the coordinators, sidecar-1, sidecar-2, ..., as the mode has them, then worker-1, worker-2, ...,
-    then the gateway.
-
-    Raises InvalidField if two of their ports are the same.
-    """
+    """Plan the processes in start order: etcd, coordinators, sidecars, workers, gateway. Raises InvalidField on a port conflict."""
     numbers = range(1, options.workers + 1)
     etcds = tuple(_etcd(options, number) for number in range(1, ETCDS + 1)) if options.has_etcd else ()
     coordinators = (
@@ -189,14 +185,14 @@ def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
             if planned.port in owners:
                 raise InvalidField(
                     planned.option.removeprefix("--"),
-                    f"gives {plan.name} the port {planned.port}, which {owners[planned.port]} has already",
+                    f"gives {plan.name} the port {planned.port}, which {owners[planned.port]} already uses",
                 )
             owners[planned.port] = plan.name
     return plans
 
 
 def _flags(**values: str | float | None) -> list[str]:
-    """--name value for each that says something."""
+    """Build `--name value` arguments, skipping empty and None values."""
     return [text for name, value in values.items() if value not in {"", None} for text in (f"--{name.replace('_', '-')}", str(value))]
 
 
@@ -212,11 +208,11 @@ def _recording(options: ClusterOptions, decider: str) -> list[str]:
 
 
 def _etcd(options: ClusterOptions, number: int) -> ProcessPlan:
-    """Only this machine reaches it, for it asks nobody who they are."""
+    """Plan an etcd member. It listens only on loopback, because it has no authentication."""
     name, ports = f"etcd-{number}", [_etcd_port(options, each) for each in range(1, ETCDS + 1)]
     port = ports[number - 1]
     arguments = [
-        *_flags(name=name, data_dir=f"{FOLDER}/{name}", log_level="warn", initial_cluster_token="roost"),  # noqa: S106 - no secret
+        *_flags(name=name, data_dir=f"{FOLDER}/{name}", log_level="warn", initial_cluster_token="roost"),  # noqa: S106  # not a secret
         *_flags(listen_client_urls=f"http://{LOOPBACK}:{port}", advertise_client_urls=f"http://{LOOPBACK}:{port}"),
         *_flags(listen_peer_urls=f"http://{LOOPBACK}:{port + 1}", initial_advertise_peer_urls=f"http://{LOOPBACK}:{port + 1}"),
         *_flags(initial_cluster=",".join(f"etcd-{each}=http://{LOOPBACK}:{first + 1}" for each, first in enumerate(ports, 1))),
@@ -259,7 +255,7 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
 
 
 def _told_where(options: ClusterOptions, number: int) -> list[str]:
-    """Whom a worker reports to."""
+    """Build the arguments that point a worker at its coordinators and sidecar."""
     coordinator = _flags(coordinator_host=options.dialled_host, coordinator_port=options.coordinator_port)
     return [
         *(coordinator if options.mode.has_coordinator else ["--coordinator-host", ""]),

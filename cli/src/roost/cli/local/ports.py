@@ -1,4 +1,4 @@
-"""Ports that nobody listens on."""
+"""Find free TCP ports."""
 
 from __future__ import annotations
 
@@ -8,11 +8,8 @@ import socket
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` neighbouring ports that nobody listens on now, below those that outgoing connections take.
-
-    Raises OSError where there are none.
-    """
-    start = random.randrange(20_000, 31_000)  # noqa: S311 - keeps callers apart, guards nothing
+    """Return the first of `count` consecutive free ports below the ephemeral range. Raises OSError if there are none."""
+    start = random.randrange(20_000, 31_000)  # noqa: S311  # only spreads concurrent callers apart
     for first in range(start, start + 1_000):
         with contextlib.ExitStack() as probes, contextlib.suppress(OSError):
             for port in range(first, first + count):
@@ -20,4 +17,4 @@ def free_ports(count: int) -> int:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(("127.0.0.1", port))
             return first
-    raise OSError(f"no {count} neighbouring ports are free")
+    raise OSError(f"no {count} consecutive ports are free")

@@ -1,4 +1,4 @@
-"""Makes a model's file ready while the cluster starts: what takes long the first time is seen, and no request waits for it unseen."""
+"""Download or build a model's file while the cluster starts, so that the user sees progress instead of a stalled first request."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from roost.service.process.startup import python_module
 
 @asynccontextmanager
 async def preparing(model: str, models: str) -> AsyncIterator[AsyncIterator[str]]:
-    """Begins it, as `roost prepare` does with the workers' settings, and gives what is said of it, a line each, to its end.
+    """Run `roost prepare` in a subprocess and yield an iterator over its output lines.
 
-    `models` is the catalogue's path, or "" for the one that ships. What goes wrong is told to whoever asks for the model. The block ends
-    when the making does, or ends it by an exception.
+    `models` is the catalogue path, or "" for the built-in one. Errors are ignored here; a request for the model reports them. Leaving the
+    block waits for the subprocess, or terminates it on an exception.
     """
     process = await asyncio.create_subprocess_exec(
         *python_module("roost.worker", "prepare", model, *(("--models", models) if models else ())),

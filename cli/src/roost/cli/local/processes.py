@@ -1,4 +1,4 @@
-"""The processes of a local cluster: each in a group of its own with a log file of its own, and none left behind."""
+"""Supervise a local cluster's processes. Each has its own process group and log file, and none outlives the cluster."""
 
 from __future__ import annotations
 
@@ -19,17 +19,15 @@ from roost.service.files import PRIVATE, open_file
 from roost.service.process.addresses import join
 from roost.service.process.startup import python_module
 
-WORKERS_STOP_S = 2.0  # between SIGTERM and SIGKILL; with the next, and 0.5 s for a last look at the state, the whole stop stays under 4.5 s
+WORKERS_STOP_S = 2.0  # SIGTERM to SIGKILL; with the next timeout and the final state query, shutdown stays under 4.5 s
 DECIDERS_STOP_S = 1.4
-KILL_S = 1.0  # a killed process is gone in milliseconds; the bound is for a machine that is stuck
-TAIL_LINES = 15  # of a log that are worth showing
+KILL_S = 1.0  # only matters on a stalled machine
+TAIL_LINES = 15  # log lines shown on failure
 TAIL_BYTES = 8192
 
 
 class Child:
-    """One process. State: its exit status (None while it runs), and whether its group was ended after that: such a group's number
-    may belong to others by now and is never signalled again.
-    """
+    """A child process. Once it has exited and its group has been killed, the group is never signalled again: the ID may be reused."""
 
     def __init__(self, plan: ProcessPlan, process: asyncio.subprocess.Process, log: Path) -> None:
         self.plan = plan
@@ -39,7 +37,7 @@ class Child:
 
     @property
     def group(self) -> int:
-        """Its process group, which has the processes it started too. Equal to its own number."""
+        """Return the process group ID, which equals the PID and covers all descendants."""
         return self._process.pid
 
     @property
@@ -54,37 +52,37 @@ class Child:
         return await self._process.wait()
 
     def end(self) -> None:
-        """Asks it to stop."""
+        """Send SIGTERM if the process is running."""
         if self.is_running:
             self._process.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Ends it and whatever it started, now."""
+        """Send SIGKILL to the whole process group."""
         if not self._is_swept:
             is_over = not self.is_running
             signal_group(self.group, signal.SIGKILL)
             self._is_swept = is_over
 
     def tail(self) -> str:
-        """The last lines of its log."""
+        """Return the last lines of the process's log, indented for display."""
         with self.log.open("rb") as file:
             file.seek(max(0, self.log.stat().st_size - TAIL_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
         return "\n".join(f"  | {line}" for line in lines[-TAIL_LINES:])
 
     def ending(self) -> str:
-        """How it ended, in words."""
+        """Describe the process's exit status."""
         status = self.exit_status
         if status is None:
-            return "runs"
-        return f"was killed by signal {-status}" if status < 0 else f"ended with exit status {status}"
+            return "is running"
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
     def __repr__(self) -> str:
         return f"<Child {self.plan.name} pid={self.group} {self.ending()}>"
 
 
 class Processes:
-    """State: the children of this cluster, in the order they were started. Each is known to the guard while its group may live."""
+    """The child processes of a local cluster, in start order. Each is registered with the orphan guard while its group may be alive."""
 
     def __init__(self, log_dir: Path, guard_process: asyncio.subprocess.Process) -> None:
         self.children: list[Child] = []
@@ -93,7 +91,7 @@ class Processes:
         self._guard = guard_process
 
     async def start(self, plan: ProcessPlan) -> Child:
-        """Starts one. Its output goes to LOG_DIR/NAME.log."""
+        """Start a process, with its output appended to LOG_DIR/NAME.log."""
         log = self.log_dir / f"{plan.name}.log"
         with os.fdopen(open_file(log, os.O_WRONLY | os.O_APPEND, PRIVATE), "ab") as output:
             process = await asyncio.create_subprocess_exec(
@@ -102,7 +100,7 @@ class Processes:
                 stdout=output,
                 stderr=asyncio.subprocess.STDOUT,
                 env=os.environ | {"PYTHONUNBUFFERED": "1"},
-                process_group=0,  # Ctrl-C reaches only us, and we end them in order
+                process_group=0,  # Ctrl-C reaches only the parent, which stops the children in order
             )
         child = Child(plan, process, log)
         self.children.append(child)
@@ -110,7 +108,7 @@ class Processes:
         return child
 
     def sweep(self) -> list[Child]:
-        """Children that have ended since the last sweep; what they had started is ended too."""
+        """Return the children that exited since the last call, and kill their remaining descendants."""
         ended = [child for child in self.children if not child.is_running and child not in self._ended]
         for child in ended:
             child.kill()
@@ -119,7 +117,7 @@ class Processes:
         return ended
 
     async def stop(self) -> None:
-        """Workers first, so that they can say goodbye; then the coordinator or the sidecars; then whoever is left, by force. Under 4 s."""
+        """Stop the workers first, so that they can deregister, then the other services. Kill any that remain. Takes under 4 s."""
         workers = [child for child in self.children if child.plan.is_worker]
         await _end(workers, WORKERS_STOP_S)
         await _end([child for child in self.children if not child.plan.is_worker], DECIDERS_STOP_S)
@@ -128,7 +126,7 @@ class Processes:
         self.sweep()
 
     def kill(self) -> None:
-        """Ends every process and whatever they started, now."""
+        """Send SIGKILL to every child's process group."""
         for child in self.children:
             child.kill()
 
@@ -147,7 +145,7 @@ async def _end(children: Sequence[Child], bound_s: float) -> None:
 
 
 async def _exited(children: Sequence[Child], bound_s: float) -> None:
-    """Returns when all have exited, or the time is up."""
+    """Wait until all children have exited or the timeout passes."""
     waits = [asyncio.ensure_future(child.wait()) for child in children if child.is_running]
     if waits:
         _, pending = await asyncio.wait(waits, timeout=bound_s)
@@ -157,7 +155,7 @@ async def _exited(children: Sequence[Child], bound_s: float) -> None:
 
 @asynccontextmanager
 async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
-    """Processes that have all ended when the block does, and soon after if this process dies in it."""
+    """Yield a process supervisor that stops all children on exit. If this process dies first, the orphan guard stops them."""
     guard_process = await asyncio.create_subprocess_exec(
         sys.executable, "-I", "-S", str(Path(orphan_guard.__file__)), stdin=asyncio.subprocess.PIPE, start_new_session=True
     )
@@ -176,7 +174,7 @@ async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
 
 
 def unusable_port(host: str, plans: Sequence[ProcessPlan]) -> str:
-    """Why the first planned port that cannot be had cannot, in one sentence; empty if all can be had."""
+    """Return an error message for the first planned port that cannot be bound, or "" if all can."""
     for plan in plans:
         for planned in plan.ports:
             problem = _problem_with(host, planned)
@@ -186,15 +184,15 @@ def unusable_port(host: str, plans: Sequence[ProcessPlan]) -> str:
 
 
 def _problem_with(host: str, planned: PlannedPort) -> str:
-    """What stands in the way, and what to do about it; empty for nothing."""
+    """Try to bind a port. Return the cause of failure and a fix, or "" on success."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, planned.port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port that only waits out its last connections is free
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT counts as free
             probe.bind(address)
     except (OSError, UnicodeError) as error:
         number, why = (error.errno, error.strerror or str(error)) if isinstance(error, OSError) else (0, "no such host")
         if number in (errno.EADDRINUSE, errno.EACCES):
-            return f"{'the port is taken' if number == errno.EADDRINUSE else why}; choose another with {planned.option}"
+            return f"{'the port is in use' if number == errno.EADDRINUSE else why}; choose another with {planned.option}"
         return f"{why}; give an address of this machine with --host"
     return ""

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Output formats of the CLI: tables, JSON, and the status display of `roost up`."""

@@ -1,4 +1,4 @@
-"""What --json prints: fixed names, every field present, numbers as numbers."""
+"""Output of --json. Field names are stable, and every field is always present."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from roost.cluster.worker_state import CacheCounters, CacheResult
 
 
 def decision_json(decision: Decision) -> dict[str, Json]:
-    """ScheduleResponse's own field names; the action and the plane without their prefixes."""
+    """Convert a decision to JSON, with ScheduleResponse's field names and enum names without their prefixes."""
     return {
         "worker_id": decision.worker_id,
         "action": decision.action.name,
@@ -28,7 +28,7 @@ def decision_json(decision: Decision) -> dict[str, Json]:
 
 
 def cache_json(cache: CacheResult | None) -> str:
-    """hit, cold_start or join; unknown where the worker did not say."""
+    """Return "hit", "cold_start" or "join", or "unknown" if the worker reported no result."""
     return cache.value if cache is not None else "unknown"
 
 

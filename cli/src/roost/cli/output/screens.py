@@ -1,4 +1,4 @@
-"""What `roost up` shows while it runs: a live table on a terminal, a line now and then anywhere else."""
+"""Status display of `roost up`: a live table on a terminal, periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from rich.text import Text
 from roost.cli.output.tables import state_view, totals_line
 from roost.client.results import ClusterState
 
-NOBODY = "nobody answers"
-LINE_EVERY_S = 3.0  # a log that follows the cluster is not to be flooded
+NOBODY = "cluster unreachable"
+LINE_EVERY_S = 3.0  # avoids flooding a log
 
 
 class Screen(Protocol):
-    """Where `roost up` says things."""
+    """Output target for the status of `roost up`."""
 
     def line(self, text: str) -> None:
-        """Something happened."""
+        """Print an event message."""
 
     def show(self, state: ClusterState | None, now: float, /) -> None:
-        """The cluster's state at `now` (seconds, any monotonic clock); None: nobody answers."""
+        """Display the cluster state, or that it is unreachable (None). `now` is monotonic time in seconds."""
 
     def __enter__(self) -> Self: ...
 
@@ -35,7 +35,7 @@ def screen_for(console: Console) -> Screen:
 
 
 class TerminalScreen:
-    """A table that is drawn over itself, with the lines above it."""
+    """A table redrawn in place, with event messages printed above it."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -56,7 +56,7 @@ class TerminalScreen:
 
 
 class PlainScreen:
-    """One line when something has changed, and not more often than every few seconds."""
+    """Print the cluster totals when they change, at most every LINE_EVERY_S seconds."""
 
     def __init__(self, console: Console) -> None:
         self._console = console

@@ -1,4 +1,4 @@
-"""What people see of the cluster: Rich tables that keep their width where nobody looks at a terminal."""
+"""Rich tables for cluster state."""
 
 from __future__ import annotations
 
@@ -18,17 +18,15 @@ from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, 
 from roost.cluster.names import printable
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase
 
-PIPED_WIDTH = 200  # columns of a table that is read by a program: nothing is folded
+PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
 
 _ANY_WIDTH: Final = 10_000
-_BETWEEN: Final = 3  # two columns of such a box
+_BETWEEN: Final = 3  # characters between two columns
 _STYLE_OF = {Liveness.LIVE: "green", Liveness.SUSPECT: "yellow", Liveness.DEAD: "red"}
 
 
 class Output(Console):
-    """A console whose reader may go away: that is an error like others, and not the end of the process, where something is still to be
-    stopped.
-    """
+    """A Rich console that raises BrokenPipeError instead of exiting, so that cleanup code still runs."""
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
@@ -36,17 +34,17 @@ class Output(Console):
 
 
 def console_for(stream: TextIO) -> Console:
-    """A console on `stream`; a pipe is given room enough not to fold names."""
+    """Create a console on `stream`. A pipe gets a fixed large width, so that names do not wrap."""
     return Output(file=stream, width=None if stream.isatty() else PIPED_WIDTH, highlight=False)
 
 
 def console_for_stdout() -> Console:
-    """A console on the stdout of now."""
+    """Create a console on the current `sys.stdout`."""
     return console_for(sys.stdout)
 
 
 def size_text(size_bytes: int) -> str:
-    """Bytes as people write them: 253.1 MB, 13.5 GB; a dash for 0, which means none or not known."""
+    """Format bytes as "253.1 MB" or "13.5 GB". 0 (none or unknown) becomes "-"."""
     if size_bytes == 0:
         return "-"
     for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
@@ -65,9 +63,9 @@ def table(*columns: str, right: Sequence[str] = ()) -> Table:
 
 @dataclass(frozen=True, slots=True)
 class Fitting:
-    """A table that leaves out what a narrow terminal has no room for, the first of `dispensable` first, and says so.
+    """A table that drops `optional_columns`, in order, until it fits the terminal, and lists the dropped ones.
 
-    Left to itself, a table cuts every column.
+    By default, Rich would truncate every column instead.
     """
 
     table: Table
@@ -80,11 +78,11 @@ class Fitting:
             fitting = _without(self.table, self.dispensable[:gone])
         yield fitting
         if gone:
-            yield Text(f"not in {options.max_width} columns: {', '.join(self.dispensable[:gone])}", style="dim")
+            yield Text(f"hidden to fit {options.max_width} columns: {', '.join(self.dispensable[:gone])}", style="dim")
 
 
 def _least_width(made: Table, console: Console, options: ConsoleOptions) -> int:
-    """Where only lists are folded, between their entries."""
+    """Return the table's minimum width if only list cells wrap, and only between entries."""
     roomy = options.update(max_width=_ANY_WIDTH)
     columns = 0
     for column in made.columns:
@@ -102,7 +100,7 @@ def _without(made: Table, headers: Sequence[str]) -> Table:
 
 
 def totals_line(state: ClusterState) -> str:
-    """The cluster in one line."""
+    """Summarize the cluster in one line."""
     return (
         f"{state.active_workers} active of {len(state.workers)} workers · {state.total_requests} requests · "
         f"hit rate {state.cache_hit_rate:.1%} · {state.cold_starts} cold starts · {state.joins} joins · "
@@ -124,7 +122,7 @@ def _liveness(worker: WorkerSnapshot) -> Text:
 
 
 def workers_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
-    """One row a worker: what it holds and how busy it is."""
+    """Build a table with each worker's resident models and load."""
     numbers = ("AGE", "SLOTS", "QUEUE", "GPU")
     made = table("WORKER", "LIVENESS", "AGE", "MODELS", "SLOTS", "QUEUE", "GPU", "MEMORY", "ADDRESS", right=numbers)
     for worker in workers:
@@ -144,12 +142,12 @@ def workers_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
 
 
 def state_view(state: ClusterState) -> Group:
-    """Totals, then the workers."""
+    """Render the totals line and the worker table."""
     return Group(Text(totals_line(state)), workers_table(state.workers))
 
 
 def models_table(models: Sequence[ModelSnapshot]) -> Fitting:
-    """One row a model. What has no weights behind it says so, and where it fails, if it does anywhere."""
+    """Build a table with one row per model. It marks simulated models and lists workers on which a model fails."""
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
     made = table("MODEL", "ENGINE", "SIZE", "READY ON", "LOADING ON", *fails, right=("SIZE",))
     for snapshot in models:
@@ -168,13 +166,13 @@ def models_table(models: Sequence[ModelSnapshot]) -> Fitting:
 
 
 def passed_over_text(worker: PassedOverWorker) -> str:
-    """Who, why, and for how long."""
-    when = f"is asked again in {worker.retry_in_s:.1f} s" if worker.retry_in_s else "is being tried with one request at a time"
+    """Describe a worker in backoff: its name, when it is retried, and the cause."""
+    when = f"will be retried in {worker.retry_in_s:.1f} s" if worker.retry_in_s else "is being probed with one request at a time"
     return f"{worker.worker_id} {when}: {printable(worker.why)}"
 
 
 def summary_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
-    """One row a worker: what it has done since it started."""
+    """Build a table of each worker's request and cache counters since it started."""
     counts = ("REQUESTS", "HITS", "COLD", "JOINS", "LOADS", "EVICTED")
     made = table("WORKER", "LIVENESS", *counts, "READY MODELS", right=counts)
     for worker in workers:
@@ -190,7 +188,7 @@ def summary_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
 
 
 def planned_table(steps: Sequence[PlannedStep]) -> Table:
-    """One row a step: what is done where, and why; what came of it, where it was to be done."""
+    """Build a table of planned steps, with their reasons and any results."""
     made = table("PLAN", "WORKER", "STEP", "WHY", "RESULT")
     for step in steps:
         if step.failure:
@@ -198,7 +196,7 @@ def planned_table(steps: Sequence[PlannedStep]) -> Table:
         elif step.elapsed_s is not None:
             result = f"done in {step.elapsed_s:.2f} s"
         else:
-            result = "is done by itself" if step.is_automatic else "with --do"
+            result = "runs automatically" if step.is_automatic else "needs --do"
         made.add_row(
             step.plan,
             Text(printable(step.worker_id)),

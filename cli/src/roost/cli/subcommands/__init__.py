@@ -1,1 +1,1 @@
-"""The verbs of the `roost` command, one module a family."""
+"""Subcommands of `roost`, one module per related group."""

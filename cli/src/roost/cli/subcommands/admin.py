@@ -1,4 +1,4 @@
-"""The verbs of an operator: state, load, unload, unpin, drain, plan."""
+"""Operator subcommands: state, load, unload, unpin, drain, plan."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def state(
     *,
     connection: Connection,
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", metavar="", help="Show every change until Ctrl-C; with --json one object a line.")
+        bool, typer.Option("--watch", "-w", metavar="", help="Show every change until Ctrl-C; with --json one object per line.")
     ] = False,
-    interval: Annotated[float, typer.Option("--interval", metavar="S", callback=positive, help="Seconds between changes shown.")] = 1.0,
+    interval: Annotated[float, typer.Option("--interval", metavar="S", callback=positive, help="Minimum seconds between updates.")] = 1.0,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Show the cluster: its workers, what they hold, how busy they are, and the hit rate."""
+    """Show the workers, their resident models, their load, and the cache hit rate."""
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
@@ -68,7 +68,7 @@ def _show(cluster: ClusterState, *, as_json: bool) -> None:
 
 
 async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> None:
-    """Ends only by an error on the first answer; later losses are said once and waited out."""
+    """Print state updates until cancelled. Raise if the first call fails; report later disconnects once and reconnect."""
     console = console_for_stdout()
     with Live(console=console, auto_refresh=False, screen=False) as live:
         has_answered = is_lost = False
@@ -85,7 +85,7 @@ async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> No
                 if not has_answered:
                     raise
                 if not is_lost:
-                    say(f"roost: {error_text(error)} Waiting for it.")
+                    say(f"roost: {error_text(error)} Reconnecting.")
                 is_lost = True
                 await asyncio.sleep(RECONNECT_S)
 
@@ -95,13 +95,13 @@ def load(
     model: Model,
     *,
     connection: Connection,
-    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", help="Workers that should have it; 1 by default.")] = None,
+    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", help="Number of replicas; default 1.")] = None,
     worker: Worker = "",
-    pin: Annotated[bool, typer.Option("--pin", metavar="", help="Never evict it to make room.")] = False,
+    pin: Annotated[bool, typer.Option("--pin", metavar="", help="Protect the model from eviction.")] = False,
     timeout: LongTimeout = 600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Make MODEL ready on a worker, or on several; returns when it is. Ctrl-C calls the load off."""
+    """Load MODEL on one or more workers and wait until it is ready. Ctrl-C cancels the load."""
     if replicas is not None and worker:
         raise typer.BadParameter("give --replicas or --worker, not both")
     if replicas is not None and replicas < 1:
@@ -110,7 +110,7 @@ def load(
     async def main() -> None:
         async with connection.client(long_timeout_s=timeout) as client:
             outcomes = await client.load_model(model, replicas=replicas or 0, worker_id=worker, pin=pin)
-        _show_outcomes(model, outcomes, done="ready", unchanged="was ready", as_json=as_json)
+        _show_outcomes(model, outcomes, done="ready", unchanged="already loaded", as_json=as_json)
 
     run(main, as_json=as_json)
 
@@ -122,24 +122,24 @@ def unload(
     connection: Connection,
     worker: Worker = "",
     when_free: Annotated[
-        bool, typer.Option("--when-free", metavar="", help="Wait until no request uses it; without this, it is refused while one does.")
+        bool, typer.Option("--when-free", metavar="", help="Wait until the model is idle instead of failing if it is in use.")
     ] = False,
     timeout: LongTimeout = 600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Put MODEL out on a worker, or everywhere. A load of it that no request waits for is stopped."""
+    """Unload MODEL from one worker or from all. A load in progress is cancelled if no request is waiting for it."""
 
     async def main() -> None:
         async with connection.client(long_timeout_s=timeout) as client:
             outcomes = await client.unload_model(model, worker_id=worker, when_free=when_free)
-        _show_outcomes(model, outcomes, done="put out", unchanged="did not have it", as_json=as_json)
+        _show_outcomes(model, outcomes, done="unloaded", unchanged="was not loaded", as_json=as_json)
 
     run(main, as_json=as_json)
 
 
 @calls_cluster
 def unpin(model: Model, *, connection: Connection, worker: Worker = "", timeout: Timeout = 10.0, as_json: AsJson = False) -> None:
-    """Let MODEL be evicted again, on a worker or everywhere. It stays loaded until room is needed."""
+    """Make MODEL evictable again, on one worker or on all. It stays loaded until its memory is needed."""
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
@@ -167,20 +167,20 @@ def drain(
     worker: WorkerName,
     *,
     connection: Connection,
-    resume: Annotated[bool, typer.Option("--resume", metavar="", help="Let it take requests again.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", metavar="", help="Stop draining and accept requests again.")] = False,
     grace: Annotated[
         float,
         typer.Option(
             "--grace",
             metavar="S",
             callback=finite,
-            help="Seconds for what runs there; then other workers go on with it from its last token.",
+            help="Seconds for running requests to finish; the rest then migrate to other workers.",
         ),
     ] = 30.0,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Let WORKER take nothing new, and finish what it has or hand it over."""
+    """Stop routing to WORKER, and let its requests finish or migrate."""
 
     async def main() -> ExitCode:
         async with connection.client(timeout_s=timeout) as client:
@@ -188,7 +188,7 @@ def drain(
         if as_json:
             print_json({"worker_id": worker, "draining": not resume, "unfinished": unfinished})
         else:
-            print(f"{worker} takes requests again" if resume else f"{worker} is draining; {unfinished} requests to finish")
+            print(f"{worker} accepts requests again" if resume else f"{worker} is draining; {unfinished} requests to finish")
         return ExitCode.OK
 
     run(main, as_json=as_json)
@@ -199,11 +199,11 @@ def plan(
     plans: Annotated[list[str] | None, typer.Argument(metavar="[PLAN]...", help="Only these plans.", show_default=False)] = None,
     *,
     connection: Connection,
-    do: Annotated[bool, typer.Option("--do", metavar="", help="Have it done; returns when it is.")] = False,
+    do: Annotated[bool, typer.Option("--do", metavar="", help="Execute the steps and wait for them.")] = False,
     timeout: LongTimeout = 600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Show what plans would have workers load or hand over now, and why."""
+    """Show the model loads and migrations that the background plans propose, and why."""
 
     async def main() -> ExitCode:
         async with connection.client(long_timeout_s=timeout) as client:
@@ -213,7 +213,7 @@ def plan(
         elif steps:
             console_for_stdout().print(planned_table(steps))
         else:
-            print("there is nothing to do")
+            print("nothing to do")
         return ExitCode.FAILED if any(step.failure for step in steps) else ExitCode.OK
 
     run(main, as_json=as_json)

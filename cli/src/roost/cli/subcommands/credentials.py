@@ -1,4 +1,4 @@
-"""`roost certs` and `roost token`: who may do what in a cluster that asks."""
+"""`roost certs` and `roost token`: create TLS certificates and bearer tokens."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from roost.service.files import open_file, write_file
 HERE: Final = ("localhost", "127.0.0.1", "::1")
 CALLED: Final = (Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.GATEWAY)
 OPERATOR: Final = "operator"
-TOKENS: Final = "tokens"  # the file of hashes for --tokens
+TOKENS: Final = "tokens"  # file of token hashes, for --tokens
 FIRST: Final = (Holder(Role.OPERATOR, OPERATOR), Holder(Role.CLIENT, "client"))
-LONGEST_DAYS: Final = 825  # what others' TLS libraries take
+LONGEST_DAYS: Final = 825  # longest validity that common TLS libraries accept
 
-Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the authority and what it signs are kept.", show_default=False)]
-TrustDomain = Annotated[str, typer.Option("--trust-domain", metavar="NAME", help="As the processes say it.")]
+Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder for the CA and its certificates.", show_default=False)]
+TrustDomain = Annotated[str, typer.Option("--trust-domain", metavar="NAME", help="SPIFFE trust domain; must match the services' setting.")]
 Hosts = Annotated[
     list[str] | None,
-    typer.Option("--host", metavar="HOST", help="A name or address by which others call it; repeat it for several.", show_default=False),
+    typer.Option("--host", metavar="HOST", help="DNS name or IP address of the server; repeatable.", show_default=False),
 ]
-Days = Annotated[int, typer.Option("--days", min=1, max=LONGEST_DAYS, metavar="N", help="How long it is good for.")]
+Days = Annotated[int, typer.Option("--days", min=1, max=LONGEST_DAYS, metavar="N", help="Validity in days.")]
 RoleName = Annotated[Role, typer.Argument(metavar="ROLE", help=f"One of {', '.join(role.value for role in Role)}.", show_default=False)]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Whose it is; for a worker its --node-id.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Holder's name; for a worker, its --node-id.", show_default=False)]
 
 
 def register(app: typer.Typer) -> None:
-    certs = typer.Typer(no_args_is_help=True, help="Make an authority for a cluster, and certificates that say who their holders are.")
+    certs = typer.Typer(no_args_is_help=True, help="Create a cluster CA and sign certificates that carry a role and a name.")
     certs.command(name="init", epilog=examples("roost certs init certs --host gpu-1"))(init)
     certs.command(name="add", epilog=examples("roost certs add certs worker worker-1 --host gpu-1"))(add)
     app.add_typer(certs, name="certs", rich_help_panel=OPERATE)
@@ -44,7 +44,7 @@ def register(app: typer.Typer) -> None:
 
 
 def init(folder: Folder, *, trust_domain: TrustDomain = "roost", host: Hosts = None, days: Days = 90) -> None:
-    """Make an authority, certificates for a coordinator, an operator and a client, and a token for the operator's browser."""
+    """Create a CA, certificates for a coordinator, an operator and a client, and an operator token for the console."""
 
     async def main() -> None:
         coordinator = Holder(Role.COORDINATOR, "coordinator", (*HERE, *(host or ())))
@@ -54,16 +54,16 @@ def init(folder: Folder, *, trust_domain: TrustDomain = "roost", host: Hosts = N
         secret = new_token()
         write_file(folder / TOKENS, f"{line_for(secret, Role.OPERATOR, OPERATOR)}\n", SECRET)
         write_file(folder / f"{OPERATOR}.token", f"{secret}\n", SECRET)
-        say(f"The console asks for {folder / OPERATOR}.token: start coordinators, sidecars and gateways with --tokens {folder / TOKENS}")
-        say(f"Keep {folder / AUTHORITY}.key: whoever has it can be anybody in {trust_domain}.")
-        say("Each worker needs a certificate of its own: roost certs add --help")
+        say(f"Console token: {folder / OPERATOR}.token. Start coordinators, sidecars and gateways with --tokens {folder / TOKENS}")
+        say(f"Keep {folder / AUTHORITY}.key secret: it can sign any identity in {trust_domain}.")
+        say("Each worker needs its own certificate; see roost certs add --help")
         print(folder / f"{AUTHORITY}.pem")
 
     run(main)
 
 
 def add(folder: Folder, role: RoleName, name: Name, *, trust_domain: TrustDomain = "roost", host: Hosts = None, days: Days = 90) -> None:
-    """Sign a certificate, or renew one: processes that use it read the new one without a restart."""
+    """Sign or renew a certificate. Running services reload it without a restart."""
 
     async def main() -> None:
         hosts = (*HERE, *(host or ())) if role in CALLED else tuple(host or ())
@@ -76,10 +76,10 @@ def token(
     role: RoleName,
     name: Name,
     *,
-    file: Annotated[Path, typer.Option("--file", metavar="FILE", help="The servers' --tokens, which gets its hash.", show_default=False)],
-    tenant: Annotated[str, typer.Option("--tenant", metavar="TENANT", help="Whose requests it makes; see --tenants.")] = "",
+    file: Annotated[Path, typer.Option("--file", metavar="FILE", help="The servers' --tokens file, for the hash.", show_default=False)],
+    tenant: Annotated[str, typer.Option("--tenant", metavar="TENANT", help="Tenant that owns its requests; see --tenants.")] = "",
 ) -> None:
-    """Print a new token, once; the file of the servers gets a hash by which they know it, within a second."""
+    """Print a new token once and append its hash to the tokens file. Servers reload the file within 1 s."""
 
     async def main() -> None:
         if not name.isprintable() or len(name.split()) != 1 or "#" in name:

@@ -1,4 +1,4 @@
-"""`roost doctor`: what is wrong, and what to do about it."""
+"""`roost doctor`: diagnose a cluster and suggest fixes."""
 
 from __future__ import annotations
 
@@ -37,9 +37,7 @@ def register(app: typer.Typer) -> None:
 def doctor(
     *,
     connection: Connection,
-    models: Annotated[
-        Path | None, typer.Option("--models", metavar="FILE", help="A catalogue to look at as well.", show_default=False)
-    ] = None,
+    models: Annotated[Path | None, typer.Option("--models", metavar="FILE", help="A catalogue file to check.", show_default=False)] = None,
     tokens: Annotated[Path | None, typer.Option("--tokens", metavar="FILE", help="A tokens file to check.", show_default=False)] = None,
     tenants: Annotated[Path | None, typer.Option("--tenants", metavar="FILE", help="A tenants file to check.", show_default=False)] = None,
     gateway: Annotated[
@@ -47,20 +45,21 @@ def doctor(
         typer.Option("--gateway", metavar="HOST:PORT", help="gRPC address of a gateway to check; repeatable.", show_default=False),
     ] = None,
     prometheus: Annotated[
-        str, typer.Option("--prometheus", metavar="URL", help="A Prometheus that should know this cluster.", show_default=False)
+        str, typer.Option("--prometheus", metavar="URL", help="Prometheus server that should scrape this cluster.", show_default=False)
     ] = "",
     grafana: Annotated[
-        str, typer.Option("--grafana", metavar="URL", help="A Grafana whose boards should show this cluster.", show_default=False)
+        str, typer.Option("--grafana", metavar="URL", help="Grafana server that should show this cluster.", show_default=False)
     ] = "",
     timeout: Timeout = 3.0,
     as_json: AsJson = False,
 ) -> None:
-    """Look for what is wrong with a cluster, from where you are, and say what to do about it. Ends with 1 if something is broken.
+    """Diagnose a cluster from this machine and suggest fixes. Exits with 1 if something is broken.
 
-    Asks every decider that is named, calls every worker as clients do, and looks at clocks, addresses, memory, models, certificates, keys.
-    Reports servers whose tokens or tenants file is broken.
-    A Prometheus tells whether it hears of all workers, whether versions differ, and what fires; a Grafana, whether its boards do.
-    One that wants a login is shown the service account's token in GRAFANA_SERVICE_ACCOUNT_TOKEN.
+    Queries each given scheduler and calls each worker as a client would. Checks clocks, addresses, memory, models, certificates, gossip
+    keys, and the servers' tokens and tenants files.
+
+    --prometheus checks that all workers are scraped, that versions match, and which alerts fire. --grafana checks that the dashboards' data
+    source has the workers' metrics. If Grafana needs a login, set GRAFANA_SERVICE_ACCOUNT_TOKEN.
     """
 
     async def main() -> ExitCode:
@@ -76,7 +75,7 @@ def doctor(
             for weight, what, do in findings:
                 console.print(Text.assemble((weight.value, _STYLE[weight]), ": ", what, ("\n  → ", "dim"), do), soft_wrap=True)
             if not findings:
-                console.print("nothing is wrong that can be seen from here")
+                console.print("no problems found from this machine")
         return ExitCode.FAILED if any(each.weight is Weight.BROKEN for each in findings) else ExitCode.OK
 
     run(main, as_json=as_json)

@@ -1,4 +1,4 @@
-"""`roost explain`: why a request went where it did, and which were the last ones."""
+"""`roost explain`: list recent requests, or show why a request was routed to its worker."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from roost.client.explain import ConsideredWorker, ExplainedDecision
 from roost.cluster.worker_state import CacheResult
 
 OUTCOMES = {
-    CacheResult.HIT: "it found the model ready there",
-    CacheResult.COLD_START: "it made the worker load the model",
-    CacheResult.JOIN: "it waited there for a load that was under way",
-    CacheResult.REFUSED: "the worker turned it away",
+    CacheResult.HIT: "the model was already loaded",
+    CacheResult.COLD_START: "the request caused a cold start",
+    CacheResult.JOIN: "the request joined a load in progress",
+    CacheResult.REFUSED: "it rejected the request",
 }
 
 
@@ -49,7 +49,7 @@ def explain(
         str,
         typer.Argument(
             metavar="[REQUEST_ID]",
-            help="The name the request was given, or got (generate --json tells it). Without one the last requests are listed.",
+            help="Request ID (see `roost generate --json`). Omit it to list recent requests.",
             show_default=False,
             autocompletion=requests,
         ),
@@ -58,18 +58,18 @@ def explain(
     connection: Connection,
     file: Annotated[
         Path | None,
-        typer.Option("--file", metavar="FILE", help="Explain from a recording (--record) instead of asking.", show_default=False),
+        typer.Option("--file", metavar="FILE", help="Read a recording (--record) instead of the cluster.", show_default=False),
     ] = None,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Tell why a request went where it did: what was considered, at what cost, and what became of it.
+    """Show why a request was routed to its worker: the candidates, their costs, and the outcome.
 
-    Deciders remember their last decisions (1,000 if not told otherwise: --remember). Each sidecar remembers its own; all that are named
-    are asked. Where one records its decisions, its file tells of more, and when the decider has gone, too.
+    Each scheduler keeps its own recent decisions (1,000 by default; see --remember). All given schedulers are queried. A recording holds
+    more decisions and outlives its scheduler.
     """
     if file is not None and not request_id:
-        raise typer.BadParameter("is needed with --file", param_hint="REQUEST_ID")
+        raise typer.BadParameter("is required with --file", param_hint="REQUEST_ID")
 
     async def main() -> None:
         decisions = await _asked(connection, request_id, timeout) if file is None else _replayed(file, request_id)
@@ -104,8 +104,8 @@ def _replayed(file: Path, request_id: str) -> Sequence[ExplainedDecision]:
 
 
 def latest_table(decisions: Sequence[ExplainedDecision]) -> Table:
-    """One line for each, the latest last."""
-    shown = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "FOUND", right=("WAITED",))
+    """Build a table with one row per decision, newest last."""
+    shown = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",))
     for each in decisions:
         at = datetime.fromtimestamp(each.decided_at, UTC).strftime("%H:%M:%S")
         went = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, each.decision.action.name)
@@ -115,26 +115,26 @@ def latest_table(decisions: Sequence[ExplainedDecision]) -> Table:
 
 
 def story(explained: ExplainedDecision, number: int, count: int) -> str:
-    """One decision in words."""
+    """Describe one decision in prose."""
     at = datetime.fromtimestamp(explained.decided_at, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     asked = f"priority {explained.priority}"
     if explained.asked_priority:
-        asked += f" instead of {explained.asked_priority}, which is more than its tenant may have"
+        asked += f" (lowered from {explained.asked_priority} by its tenant's limit)"
     if explained.tenant:
         asked += f", for tenant {explained.tenant}"
     if explained.deadline_s:
         asked += f", deadline {explained.deadline_s:g} s"
     if explained.excluded:
-        asked += f", without {', '.join(explained.excluded)}"
-    head = f"Decision {number} of {count} on {explained.request_id} at {at} UTC: {explained.model}, {asked}."
+        asked += f", excluding {', '.join(explained.excluded)}"
+    head = f"Decision {number} of {count} for {explained.request_id} at {at} UTC: {explained.model}, {asked}."
     if explained.waited_s:
-        head += f"\nIt had waited {explained.waited_s:.3f} s here until there was a worker for it."
+        head += f"\nThe request was queued in the scheduler for {explained.waited_s:.3f} s."
     decision = explained.decision
-    head += "".join(f"\nPassed over: {passed_over_text(each)}." for each in explained.passed_over)
+    head += "".join(f"\nSkipped: {passed_over_text(each)}." for each in explained.passed_over)
     if decision is None:
-        return f"{head}\nRefused: {explained.refusal} [{explained.refusal_reason}]"
+        return f"{head}\nRejected: {explained.refusal} [{explained.refusal_reason}]"
     chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s: {decision.reason}."
-    by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from news {decision.view_age_s:.1f} s old."
+    by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
     return f"{head}\n{chosen}\n{by} {_outcome(explained)}"
 
 
@@ -142,12 +142,12 @@ def _outcome(explained: ExplainedDecision) -> str:
     if explained.decision is not None and explained.decision.is_dry_run:
         return "This was a dry run: nothing was reserved or counted."
     if explained.outcome is None:
-        return "The worker has not told what became of it: the request has not reached it (yet), or nobody sent it there."
-    return f"{explained.settled_after_s:.2f} s later the worker told that {OUTCOMES[explained.outcome]}."
+        return "The worker has reported no outcome: the request has not arrived yet, or was never sent."
+    return f"{explained.settled_after_s:.2f} s later the worker reported that {OUTCOMES[explained.outcome]}."
 
 
 def considered_table(explained: ExplainedDecision) -> Table:
-    """The workers that were considered, the chosen one first."""
+    """Build a table of the candidate workers, the chosen one first."""
     numbers = ("QUEUE", "SLOTS", "GPU", "RESERVED", "AGE", "WAIT FOR SLOT", "LOAD", "MEMORY WAIT", "EVICTION", "CROWDING", "TOTAL")
     columns = ("WORKER", "MODEL", "QUEUE", "SLOTS", "GPU", "RESERVED", "MEMORY", "AGE")
     has_costs = any(worker.cost is not None for worker in explained.considered)
@@ -166,7 +166,7 @@ def _state_cells(worker: ConsideredWorker, *, is_chosen: bool) -> list[str]:
         str(worker.queue_depth),
         f"{worker.busy_slots}/{worker.slots}",
         f"{worker.gpu_utilization:.0%}",
-        f"{worker.reserved} ({worker.reserved_for_model} of it)" if worker.reserved else "0",
+        f"{worker.reserved} ({worker.reserved_for_model} for this model)" if worker.reserved else "0",
         f"{size_text(used)} / {size_text(capacity)}",
         f"{worker.view_age_s:.1f} s",
     ]
@@ -180,7 +180,7 @@ def _cost_cells(worker: ConsideredWorker) -> list[str]:
 
 
 def explained_json(explained: ExplainedDecision) -> dict[str, Json]:
-    """Every field; the decision as `roost schedule --json` prints it."""
+    """Convert a decision record to JSON. The `decision` field has the format of `roost schedule --json`."""
     return {
         "request_id": explained.request_id,
         "decided_at": explained.decided_at,

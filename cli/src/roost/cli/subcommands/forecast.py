@@ -1,4 +1,4 @@
-"""`roost forecast`: what a decider expects of each model."""
+"""`roost forecast`: show the scheduler's demand forecast for each model."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def register(app: typer.Typer) -> None:
 
 @calls_cluster
 def forecast(*, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson = False) -> None:
-    """Show what is expected of each model, by how it was asked for.
+    """Show each model's demand forecast.
 
-    COPIES: workers that have it, of those that should by its last peak. BOUNDS: what the catalogue says. GOES: when its
-    last copy is no longer worth its memory; it stays for as long as nobody needs that. LOADS: when loading it before the next request pays,
-    which the plan `prewarm` does. PREWARMED: of all such loads, those that somebody asked for in time.
+    REPLICAS: current replicas, of those needed at the last peak. BOUNDS: the catalogue's replica limits. EXPIRES: when the last replica is
+    no longer worth its memory; it stays until that memory is needed. PREWARM: when the `prewarm` plan would load the model ahead of the
+    next request. PREWARMED: prewarm loads that a request used in time, of all prewarm loads.
     """
 
     async def main() -> None:
@@ -40,13 +40,13 @@ def forecast(*, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson
         elif models:
             console_for_stdout().print(_table(models))
         else:
-            print("no model was asked for yet")
+            print("no model has been requested yet")
 
     run(main, as_json=as_json)
 
 
 def _table(models: Sequence[ModelForecast]) -> Table:
-    shown = table("MODEL", "REQUESTS/MIN", "COPIES", "BOUNDS", "GOES", "LOADS", "PREWARMED", right=("REQUESTS/MIN",))
+    shown = table("MODEL", "REQUESTS/MIN", "REPLICAS", "BOUNDS", "EXPIRES", "PREWARM", "PREWARMED", right=("REQUESTS/MIN",))
     for model in models:
         loads_ahead = model.prewarmed_used + model.prewarmed_wasted
         shown.add_row(
@@ -71,12 +71,12 @@ def _goes(model: ModelForecast) -> str:
     if not model.copies_held:
         return "-"
     if model.copies_held <= model.min_copies:
-        return "stays"
+        return "never"
     return "in use" if model.held_for_s is None else _in(model.held_for_s)
 
 
 def _in(seconds: float) -> str:
-    """A moment that may be now."""
+    """Format a delay as "now", "in 30 s" or "in 5 min"."""
     if seconds < 1.0:
         return "now"
     return f"in {seconds:.0f} s" if seconds < 120.0 else f"in {seconds / 60.0:.0f} min"

@@ -1,4 +1,4 @@
-"""The verbs that ask for work: schedule and generate."""
+"""`roost generate` and `roost schedule`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.flow.effects import Pause
 
-WORTH_SAYING_S = 1.0  # since the question; less may be what the connection took
+WORTH_SAYING_S = 1.0  # shorter waits may be only connection setup
 
 
 def register(app: typer.Typer) -> None:
@@ -51,20 +51,18 @@ def schedule(
     connection: Connection,
     priority: Priority = 0,
     request_id: RequestId = "",
-    exclude: Annotated[list[str] | None, typer.Option("--exclude", metavar="WORKER", help="A worker not to choose; repeatable.")] = None,
+    exclude: Annotated[list[str] | None, typer.Option("--exclude", metavar="WORKER", help="Worker to exclude; repeatable.")] = None,
     deadline: Annotated[
         float,
-        typer.Option(
-            "--deadline", metavar="S", callback=finite, help="Seconds you can wait for the first token; 0: no bound.", show_default=False
-        ),
+        typer.Option("--deadline", metavar="S", callback=finite, help="TTFT deadline in seconds; 0: none.", show_default=False),
     ] = 0.0,
     reserve: Annotated[
-        bool, typer.Option("--reserve", metavar="", help="Reserve a place there and count the decision, as for a request that follows.")
+        bool, typer.Option("--reserve", metavar="", help="Reserve capacity and count the decision, as for a real request.")
     ] = False,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """Ask where a request for MODEL would run, and why. Nothing is run, reserved or counted."""
+    """Show which worker a request for MODEL would be routed to, and why. This is a dry run unless --reserve is given."""
 
     async def main() -> None:
         async with connection.client(timeout_s=timeout) as client:
@@ -78,7 +76,7 @@ def schedule(
             print(decision.reason)
             print(what_was_done(decision))
         if not (reserve or decision.is_dry_run):
-            say("roost: the scheduler is of an earlier version, which knows no dry run: it reserved a place and counted the decision")
+            say("roost: this scheduler version does not support dry runs; it reserved capacity and counted the decision")
 
     run(main, as_json=as_json)
 
@@ -89,11 +87,9 @@ def generate(
     prompt: Annotated[str, typer.Argument(metavar="PROMPT", help='The text to continue; "-" reads it from stdin.', show_default=False)],
     *,
     connection: Connection,
-    chat: Annotated[
-        bool, typer.Option("--chat", metavar="", help="PROMPT is a question or an order, for a model that chats; it is answered.")
-    ] = False,
+    chat: Annotated[bool, typer.Option("--chat", metavar="", help="Send PROMPT as a user message to a chat model.")] = False,
     max_tokens: Annotated[
-        int, typer.Option("--max-tokens", metavar="N", help="Tokens at most; 0: the model's default.", show_default=False)
+        int, typer.Option("--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", show_default=False)
     ] = 0,
     temperature: Annotated[
         float,
@@ -101,31 +97,29 @@ def generate(
             "--temperature",
             metavar="T",
             callback=finite,
-            help="0-2; 0, the default, takes the most likely token each time.",
+            help="Sampling temperature, 0-2; 0 (the default) is greedy.",
             show_default=False,
         ),
     ] = 0.0,
     top_p: Annotated[
-        float, typer.Option("--top-p", metavar="P", callback=finite, help="Nucleus sampling, 0-1; 0: no cut.", show_default=False)
+        float, typer.Option("--top-p", metavar="P", callback=finite, help="Nucleus sampling, 0-1; 0: off.", show_default=False)
     ] = 0.0,
-    top_k: Annotated[int, typer.Option("--top-k", metavar="K", help="Only the K most likely tokens; 0: no cut.", show_default=False)] = 0,
-    seed: Annotated[int | None, typer.Option("--seed", metavar="N", help="Seed of the sampler.", show_default=False)] = None,
-    stop: Annotated[list[str] | None, typer.Option("--stop", metavar="TEXT", help="End before this text; repeatable.")] = None,
+    top_k: Annotated[int, typer.Option("--top-k", metavar="K", help="Sample from the top K tokens; 0: off.", show_default=False)] = 0,
+    seed: Annotated[int | None, typer.Option("--seed", metavar="N", help="Sampling seed.", show_default=False)] = None,
+    stop: Annotated[list[str] | None, typer.Option("--stop", metavar="TEXT", help="Stop sequence; repeatable.")] = None,
     priority: Priority = 0,
     request_id: RequestId = "",
-    max_attempts: Annotated[int, typer.Option("--max-attempts", metavar="N", help="Workers to ask at most.")] = 4,
+    max_attempts: Annotated[int, typer.Option("--max-attempts", metavar="N", help="Maximum number of workers to try.")] = 4,
     resume: Annotated[
         ResumePolicy,
         typer.Option(
             "--resume",
-            help="When its worker is lost: go on elsewhere with the very text that it would have been (exact), exactly where that is quick "
-            "(fast), or not at all (never).",
+            help="Failover when the worker is lost: resume with identical output (exact), with identical output only if that is quick "
+            "(fast), or fail (never).",
         ),
     ] = ResumePolicy.FAST,
     timeout: LongTimeout = 600.0,
-    verbose: Annotated[
-        bool, typer.Option("--verbose", "-v", metavar="", help="Say on stderr which worker was chosen and why, and the timings.")
-    ] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Print the routing decision and timings on stderr.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Generate text with MODEL and stream it. Only the text is printed on stdout."""
@@ -151,25 +145,25 @@ def generate(
         if as_json:
             print_json(generation_json(generation))
         elif not (generation.text or chat):
-            say("roost: the model took the text for whole and added nothing; one that chats answers with --chat")
+            say("roost: the model generated no text; for a chat model, use --chat")
         return ExitCode.OK
 
     run(main, as_json=as_json)
 
 
 def what_was_done(decision: Decision) -> str:
-    """Whether the decision left anything behind."""
+    """Describe whether the decision was a dry run or made a reservation."""
     if decision.is_dry_run:
-        return "a dry run: nothing is reserved or counted (--reserve does both)"
+        return "dry run: nothing is reserved or counted (--reserve does both)"
     return f"reserved and counted as {decision.decision_id}"
 
 
 def read_prompt(prompt: str) -> str:
-    """The prompt itself, or stdin for "-". Raises InvalidField if stdin is no text."""
+    """Return the prompt, reading stdin if it is "-". Raises InvalidField if stdin is not UTF-8."""
     if prompt != "-":
         return prompt
     try:
-        return sys.stdin.buffer.read().decode("utf-8-sig")  # some editors and shells begin with a mark
+        return sys.stdin.buffer.read().decode("utf-8-sig")  # some editors and shells prepend a BOM
     except UnicodeDecodeError as error:
         raise InvalidField("prompt", f"on stdin is not UTF-8 text: {error}") from error
 
@@ -177,9 +171,9 @@ def read_prompt(prompt: str) -> str:
 async def stream_text(
     client: RoostClient, model: str, prompt: Prompt, options: GenerateOptions, *, is_shown: bool, is_explained: bool
 ) -> Generation:
-    """Generates, with the text on stdout as it comes (one newline at its end) and the explanations on stderr."""
+    """Run a generation. Optionally stream its text to stdout, with a final newline, and explain its routing on stderr."""
     gathering, asked_at = EventCollector(), time.monotonic()
-    has_text, is_seen = False, sys.stdout.isatty()  # a program gets the text as it is
+    has_text, is_seen = False, sys.stdout.isatty()  # piped output is not sanitized
     if is_shown:
         options = {**options, "on_pause": Waits(say).note}
     try:
@@ -205,14 +199,14 @@ async def stream_text(
 
 
 class Waits:
-    """Says why a request waits, once for each reason in a row. State: the last one."""
+    """Report why a request is waiting, suppressing consecutive duplicates."""
 
     def __init__(self, say_it: Callable[[str], None]) -> None:
         self._say_it = say_it
         self._last = ""
 
     def note(self, pause: Pause) -> None:
-        if pause.cause is None:  # a worker did not do it: `attempt` lines tell of that
+        if pause.cause is None:  # worker failures are reported by the `attempt` lines
             return
         if isinstance(pause.cause, ClusterUnreachable):
             line = f"roost: waiting for a scheduler: {pause.cause}"
@@ -226,24 +220,24 @@ class Waits:
 def _explain_choice(event: Scheduled, waited_s: float) -> None:
     if event.previous:
         say(f"attempt {event.attempt}, because {event.previous}")
-    waited = f" ({waited_s:.1f} s after it was asked for)" if waited_s >= WORTH_SAYING_S else ""
+    waited = f" ({waited_s:.1f} s after submission)" if waited_s >= WORTH_SAYING_S else ""
     say(header(event.decision) + waited)
 
 
 def resumed_line(event: Resumed) -> str:
-    """Who goes on for whom, why, and whether the text may differ."""
+    """Describe a failover or migration: both workers, the token index, and whether the output may differ."""
     how = f" (approximately: {event.approximate_because})" if event.exactness is Exactness.APPROXIMATE else ""
-    why = "handed it over" if event.was_handed_over else "was lost"
-    return f"roost: {event.from_worker} {why}; {event.to_worker} goes on from token {event.index}{how}"
+    why = "migrated the request" if event.was_handed_over else "was lost"
+    return f"roost: {event.from_worker} {why}; {event.to_worker} resumes from token {event.index}{how}"
 
 
 def header(decision: Decision) -> str:
-    """Which worker, what it will do, and why."""
+    """Format the chosen worker, the action and the scheduling reason."""
     return f"→ {decision.worker_id}  {decision.action.name}: {decision.reason}"
 
 
 def footer(generation: Generation) -> str:
-    """How fast it was, and where the time went."""
+    """Format a generation's token counts, speed and latency breakdown."""
     timings, tokens = generation.timings, generation.usage.completion_tokens
     rate = f" at {(tokens - 1) / timings.decode_s:.1f} tokens/s" if tokens > 1 and timings.decode_s > 0 else ""
     return (
@@ -251,5 +245,5 @@ def footer(generation: Generation) -> str:
         f"prompt {generation.usage.prompt_tokens} tokens; "
         f"queued {timings.queued_s:.3f} s, load {timings.load_s:.3f} s, prefill {timings.prefill_s:.3f} s, "
         f"decode {timings.decode_s:.3f} s; "
-        f"ended by {generation.finish_reason.value}"
+        f"finish reason {generation.finish_reason.value}"
     )

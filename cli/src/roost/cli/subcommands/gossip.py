@@ -1,4 +1,4 @@
-"""The verbs of the gossip plane: members, and the keys of its sidecars."""
+"""`roost members` and `roost keys`: gossip membership and encryption keys."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField, RoostError
 
 KEY_BYTES = 32
-MAX_KEY_BYTES = 1024  # of a file that should have 44
+MAX_KEY_BYTES = 1024  # a valid key file has 44 bytes
 
 Here = Annotated[
     bool,
-    typer.Option("--here", metavar="", help="Only the sidecar that is called, not every one that is alive.", show_default=False),
+    typer.Option("--here", metavar="", help="Apply only to the called sidecar, not to all live ones.", show_default=False),
 ]
-KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Name of a key (see `roost keys list`).", show_default=False)]
+KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Key ID (see `roost keys list`).", show_default=False)]
 
 
 def register(app: typer.Typer) -> None:
@@ -51,14 +51,14 @@ def register(app: typer.Typer) -> None:
 def members(
     *,
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", metavar="", help="Show every change until Ctrl-C; with --json one object a line.")
+        bool, typer.Option("--watch", "-w", metavar="", help="Show every change until Ctrl-C; with --json one object per line.")
     ] = False,
-    interval: Annotated[float, typer.Option("--interval", metavar="S", callback=positive, help="Seconds between changes shown.")] = 1.0,
+    interval: Annotated[float, typer.Option("--interval", metavar="S", callback=positive, help="Minimum seconds between updates.")] = 1.0,
     timeout: Timeout = 10.0,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
-    """Show the sidecars of a gossip cluster and what one of them (127.0.0.1:7846 if not given) believes of each."""
+    """Show the gossip cluster's members as seen by one sidecar (default: 127.0.0.1:7846)."""
 
     async def main() -> None:
         async with connection.sidecars(timeout_s=timeout) as client:
@@ -71,7 +71,7 @@ def members(
 
 
 async def _watch(client: GossipClient, interval_s: float, *, as_json: bool) -> None:
-    """Until Ctrl-C; a sidecar that went away is waited for."""
+    """Print membership updates until cancelled, reconnecting if the sidecar is unreachable."""
     while True:
         try:
             async with aclosing(client.watch_members(interval_s)) as changes:
@@ -94,9 +94,9 @@ def _member_json(member: MemberSnapshot) -> dict[str, Json]:
 
 
 def _members_table(membership: Membership) -> Table:
-    shown = table("MEMBER", "STATUS", "ADDRESS", "CALLED AT", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
+    shown = table("MEMBER", "STATUS", "ADDRESS", "GRPC ADDRESS", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
     for member in membership.members:
-        name = f"{member.node_id} (asked)" if member.is_self else member.node_id
+        name = f"{member.node_id} (self)" if member.is_self else member.node_id
         age = f"{member.age_s:.1f} s" if member.worker.value != "none" else "-"
         shown.add_row(name, member.status.value, member.address, member.grpc_address or "-", member.worker.value, age, str(member.epoch))
     return shown
@@ -112,7 +112,7 @@ def generate_key() -> None:
 
 @calls_cluster
 def list_keys(*, here: Here = False, timeout: Timeout = 10.0, as_json: AsJson = False, connection: Connection) -> None:
-    """Show which keys each sidecar has, and which it seals with. The keys themselves are never shown."""
+    """List each sidecar's key IDs and the key it encrypts with. Key material is never shown."""
 
     async def names(client: GossipClient) -> str:
         return ", ".join(f"{key.key_id}{' (in use)' if key.is_in_use else ''}" for key in await client.keys()) or "not encrypted"
@@ -124,7 +124,7 @@ def list_keys(*, here: Here = False, timeout: Timeout = 10.0, as_json: AsJson = 
 def install(
     file: Annotated[
         typer.FileBinaryRead,
-        typer.Argument(metavar="FILE", help="What `roost keys generate` wrote; - for stdin.", show_default=False),
+        typer.Argument(metavar="FILE", help="Output of `roost keys generate`; - for stdin.", show_default=False),
     ],
     *,
     here: Here = False,
@@ -132,7 +132,7 @@ def install(
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
-    """Let every sidecar accept the key in FILE, too: first step of a rotation."""
+    """Add the key in FILE to every sidecar (rotation step 1)."""
     key = file.read(MAX_KEY_BYTES)
 
     async def change(client: GossipClient) -> str:
@@ -143,7 +143,7 @@ def install(
 
 @calls_cluster
 def use(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_json: AsJson = False, connection: Connection) -> None:
-    """Let every sidecar seal with a key that all have: second step."""
+    """Make every sidecar encrypt with an installed key (rotation step 2)."""
 
     async def change(client: GossipClient) -> str:
         return _saved(await client.use_key(key_id))
@@ -153,7 +153,7 @@ def use(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_json: 
 
 @calls_cluster
 def remove(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_json: AsJson = False, connection: Connection) -> None:
-    """Let no sidecar accept a key that is not in use any more: last step."""
+    """Remove an unused key from every sidecar (rotation step 3)."""
 
     async def change(client: GossipClient) -> str:
         return _saved(await client.remove_key(key_id))
@@ -164,19 +164,19 @@ def remove(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_jso
 def _key(written: bytes) -> bytes:
     try:
         key = base64.b64decode(decoded(written).strip(), validate=True)
-    except ValueError as error:  # also for what is no text
-        raise InvalidField("key", "is no base64; make one with: roost keys generate") from error
+    except ValueError as error:  # includes UnicodeDecodeError
+        raise InvalidField("key", "is not base64; create one with: roost keys generate") from error
     if len(key) != KEY_BYTES:
-        raise InvalidField("key", f"has {len(key)} bytes; a key has {KEY_BYTES}. Make one with: roost keys generate")
+        raise InvalidField("key", f"must be {KEY_BYTES} bytes (got {len(key)}); create one with: roost keys generate")
     return key
 
 
 def _saved(is_saved: bool) -> str:
-    return "done" if is_saved else "done, but its key file could not be written: lost when it restarts"
+    return "done" if is_saved else "done, but the key file could not be written; the change is lost on restart"
 
 
 def _on_each(act: Callable[[GossipClient], Awaitable[str]], connection: Connection, *, here: bool, timeout_s: float, as_json: bool) -> None:
-    """The same on every sidecar that is alive; what became of it on each is shown, and any failure is the exit code."""
+    """Run an action on every live sidecar and print each result. Exit with 1 if any fails."""
 
     async def main() -> ExitCode:
         results: dict[str, str] = {}
@@ -201,7 +201,7 @@ def _on_each(act: Callable[[GossipClient], Awaitable[str]], connection: Connecti
 
 
 async def _sidecars(connection: Connection, *, here: bool, timeout_s: float) -> Mapping[str, Connection]:
-    """By name: the one called, or every one it believes to be alive."""
+    """Return connections by sidecar name: the called sidecar if `here`, otherwise all alive or suspect members."""
     async with connection.sidecars(timeout_s=timeout_s) as client:
         known = (await client.members()).members
     if here:

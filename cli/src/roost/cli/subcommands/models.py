@@ -1,4 +1,4 @@
-"""`roost models`: what the cluster knows, and what a catalogue file lists."""
+"""`roost models`: list the cluster's models, and edit a catalogue file."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ Source = Annotated[
 ]
 File = Annotated[
     Path,
-    typer.Option("--models", metavar="FILE", help="The catalogue to change. Processes that run with it take it over within two seconds."),
+    typer.Option("--models", metavar="FILE", help="Catalogue file to edit. Running services reload it within 2 s."),
 ]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="What requests call the model.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Model name used in requests.", show_default=False)]
 
 
 def register(app: typer.Typer) -> None:
@@ -41,7 +41,7 @@ def register(app: typer.Typer) -> None:
 
 @calls_cluster
 def models(context: typer.Context, *, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson = False) -> None:
-    """List every model the cluster knows, and where it is ready. Simulated ones say so."""
+    """List the cluster's models and the workers that have them loaded. Simulated models are marked."""
     if context.invoked_subcommand is not None:
         return
 
@@ -61,15 +61,15 @@ def add(
     *,
     source: Source,
     alias: Annotated[
-        list[str] | None, typer.Option("--alias", metavar="NAME", help="Another name for it; repeat it for several.", show_default=False)
+        list[str] | None, typer.Option("--alias", metavar="NAME", help="Alias for the model; repeatable.", show_default=False)
     ] = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Anything else of its entry, such as limits.parallel=8.", show_default=False),
+        typer.Option("--set", metavar="KEY=VALUE", help="Any other catalogue field, such as limits.parallel=8.", show_default=False),
     ] = None,
     file: File = Path("models.toml"),
 ) -> None:
-    """Add a model to a catalogue file, which is made if it is not there."""
+    """Add a model to a catalogue file, creating the file if needed."""
 
     async def main() -> None:
         text = _read(file) if _target(file).exists() else ""
@@ -80,7 +80,7 @@ def add(
 
 
 def remove(name: Name, *, file: File = Path("models.toml")) -> None:
-    """Take a model out of a catalogue file. Workers put it out once nothing uses it; its file stays."""
+    """Remove a model from a catalogue file. Workers unload it once it is idle; its weights stay on disk."""
 
     async def main() -> None:
         _write(file, without_model(_read(file), str(file), name))
@@ -90,18 +90,18 @@ def remove(name: Name, *, file: File = Path("models.toml")) -> None:
 
 
 def _target(file: Path) -> Path:
-    """What a link leads to. Raises InvalidField for what is no file: a pipe would be waited for, and a device replaced."""
+    """Resolve symlinks. Raises InvalidField unless the path is a regular file or absent: a pipe would block, a device be replaced."""
     try:
         target = file.resolve()
         is_circle, is_other = target.is_symlink(), target.exists() and not target.is_file()
-    except RuntimeError:  # from Python 3.13 on it is no error
+    except RuntimeError:  # symlink loop; Python 3.13+ does not raise
         is_circle = is_other = True
     except OSError as error:
         raise InvalidField("models", f"{file} cannot be read: {error.strerror}") from error
     if is_circle:
-        raise InvalidField("models", f"{file} cannot be read: its links lead round in circles")
+        raise InvalidField("models", f"{file} cannot be read: symlink loop")
     if is_other:
-        raise InvalidField("models", f"{file} is no file that can be changed")
+        raise InvalidField("models", f"{file} is not a regular file")
     return target
 
 
@@ -113,7 +113,7 @@ def _read(file: Path) -> str:
 
 
 def _write(file: Path, text: str) -> None:
-    """Whole or not at all, whoever reads it meanwhile; a link goes on leading where it did."""
+    """Replace the file atomically. A symlink is kept and its target replaced."""
     target = _target(file)
     try:
         make_folder(target.parent)

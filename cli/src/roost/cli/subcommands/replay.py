@@ -1,4 +1,4 @@
-"""`roost replay`: recorded decisions again, by the policy that made them or by another."""
+"""`roost replay`: re-run recorded decisions with the same policy or another one."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from roost.placement.recording.replay import Difference, Verified
 from roost.placement.recording.summary import Compared, PolicySummary, by_model, summary
 from roost.placement.registry import policy_names
 
-MODELS_SHOWN = 20  # in the table; --json has all
+MODELS_SHOWN = 20  # table rows; --json lists all models
 OPEN_LOOP = (
-    "Open loop: the workers' reports are those of the cluster that followed the recorded decisions. This tells how both policies judge the "
-    "same situations, not what the cluster would have come to under the other one; roost simulate tells that."
+    "Open loop: the worker reports come from the cluster that followed the recorded decisions. This compares both policies on the same "
+    "inputs. To see how the cluster would behave under the other policy, use roost simulate."
 )
 
 
@@ -37,16 +37,16 @@ def register(app: typer.Typer) -> None:
 
 def replay(
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="What --record has written; FILE.1 is read first if it is there.", show_default=False)
+        Path, typer.Argument(metavar="FILE", help="Recording written by --record; FILE.1 is read first if it exists.", show_default=False)
     ],
     policy: Annotated[
         str, typer.Option("--policy", metavar="NAME", help=f"Compare with another policy: {', '.join(policy_names())}.", show_default=False)
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Make recorded decisions again, and tell whether they come out the same; or what another policy would have decided.
+    """Replay recorded decisions and check that they are reproduced, or compare them with another policy.
 
-    Ends with 1 if a decision comes out otherwise with the policy that made it: then this is another version of that policy, or a bug.
+    Exits with 1 if the recorded policy decides differently on replay, which means a different version of the policy or a bug.
     """
 
     async def main() -> ExitCode:
@@ -58,7 +58,7 @@ def replay(
     run(main, as_json=as_json)
 
 
-# --- by the same policy -------------------------------------------------------------------------------
+# --- replay with the recorded policy ---
 
 
 def _verify(files: Sequence[ReplayedFile], *, as_json: bool) -> ExitCode:
@@ -78,8 +78,8 @@ def _verify(files: Sequence[ReplayedFile], *, as_json: bool) -> ExitCode:
 
 
 def difference_text(difference: Difference) -> str:
-    """The first decision that came out otherwise, in three lines."""
-    of = f" on {difference.request_id}" if difference.request_id else ""
+    """Describe the first decision that differed on replay, in 3 lines."""
+    of = f" for {difference.request_id}" if difference.request_id else ""
     return f"first difference at decision {difference.number}{of}:\n" + "\n".join(
         f"  {who:9}{_answer_text(answer)}" for who, answer in (("recorded", difference.recorded), ("replayed", difference.replayed))
     )
@@ -87,18 +87,18 @@ def difference_text(difference: Difference) -> str:
 
 def _answer_text(answer: Answer | None) -> str:
     if answer is None:
-        return "to wait"
+        return "queued"
     if isinstance(answer, Decision):
         return f"{answer.worker_id} {answer.action.name} in {answer.estimated_wait_s!r} s: {answer.reason}"
-    return f"refused: {answer.message} [{answer.reason}]"
+    return f"rejected: {answer.message} [{answer.reason}]"
 
 
 def warnings_of(replayed: ReplayedFile) -> Iterator[str]:
-    """What whoever uses a replay should know of it."""
+    """Yield warnings about an incomplete recording or a diverging replay."""
     if replayed.note:
         yield f"{replayed.path}: {replayed.note}"
     if (difference := replayed.verified.difference) is not None:
-        yield f"{replayed.path}: this version decides otherwise from decision {difference.number} on, and tells nothing of what follows"
+        yield f"{replayed.path}: this version diverges at decision {difference.number}; later decisions cannot be explained"
 
 
 def _verified_json(files: Sequence[ReplayedFile], total: Verified) -> dict[str, Json]:
@@ -129,7 +129,7 @@ def _file_json(each: ReplayedFile | ComparedFile) -> dict[str, Json]:
     return {"file": str(each.path), "policy": terms.policy, "plane": each.origin.plane, "decider": terms.decider, "note": each.note}
 
 
-# --- by another ---------------------------------------------------------------------------------------
+# --- comparison with another policy ---
 
 
 def _compare(files: Sequence[ComparedFile], policy: str, *, as_json: bool) -> ExitCode:
@@ -152,18 +152,18 @@ def _compare(files: Sequence[ComparedFile], policy: str, *, as_json: bool) -> Ex
     recorded = ", ".join(dict.fromkeys(each.terms.policy for each in files))
     console = console_for_stdout()
     share = total.elsewhere / total.asked if total.asked else 0.0
-    print(f"{total.elsewhere} of {total.asked} requests ({share:.1%}) go elsewhere with {policy} than with {recorded}")
+    print(f"{total.elsewhere} of {total.asked} requests ({share:.1%}) are routed differently with {policy} than with {recorded}")
     console.print(policies_table({f"{recorded} (recorded)": total.recorded, policy: total.other}))
     console.print(models_table(dict(list(models.items())[:MODELS_SHOWN]), recorded, policy))
     if len(models) > MODELS_SHOWN:
-        print(f"and {len(models) - MODELS_SHOWN} models more, of which fewer requests go elsewhere; --json lists them")
+        print(f"and {len(models) - MODELS_SHOWN} more models with fewer differences; --json lists them")
     print(OPEN_LOOP)
     return ExitCode.OK
 
 
 def policies_table(policies: dict[str, PolicySummary]) -> Table:
-    """One row a policy."""
-    numbers = ("SERVE", "COLD START", "REFUSED", "GAVE UP", "WAITING", "EXPECTED WAIT", "P95")
+    """Build a table with one row per policy."""
+    numbers = ("SERVE", "COLD START", "REJECTED", "GAVE UP", "WAITING", "EXPECTED WAIT", "P95")
     shown = table("POLICY", *numbers, right=numbers)
     for name, each in policies.items():
         counts = (each.served, each.cold_starts, each.refused, each.gave_up, each.still_waiting)
@@ -172,8 +172,8 @@ def policies_table(policies: dict[str, PolicySummary]) -> Table:
 
 
 def models_table(models: dict[str, Compared], recorded: str, other: str) -> Table:
-    """One row a model: what each policy made of its requests, the recorded one first."""
-    numbers = ("REQUESTS", "ELSEWHERE", "COLD STARTS", "EXPECTED WAIT", "P95")
+    """Build a table with one row per model, comparing the recorded policy with the other."""
+    numbers = ("REQUESTS", "DIFFERENT", "COLD STARTS", "EXPECTED WAIT", "P95")
     shown = table("MODEL", *numbers, right=numbers)
     shown.caption = f"{recorded} → {other}"
     for model, each in models.items():

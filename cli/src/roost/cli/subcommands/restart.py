@@ -1,4 +1,4 @@
-"""`roost restart`: workers start anew, one after the other, and nobody's request ends by it."""
+"""`roost restart`: restart workers one at a time without failing requests."""
 
 from __future__ import annotations
 
@@ -36,25 +36,27 @@ def restart(
     ] = None,
     *,
     connection: Connection,
-    rolling: Annotated[bool, typer.Option("--rolling", metavar="", help="All workers.")] = False,
+    rolling: Annotated[bool, typer.Option("--rolling", metavar="", help="Restart all live workers.")] = False,
     grace: Annotated[
         float,
         typer.Option(
             "--grace",
             metavar="S",
             callback=not_negative,
-            help="Seconds for what runs on one; then other workers go on with it from its last token.",
+            help="Seconds for a worker's running requests to finish; the rest then migrate to other workers.",
         ),
     ] = 30.0,
     timeout: Annotated[
         float,
-        typer.Option("--timeout", metavar="S", callback=positive, help="Seconds until each must be back; the rest is left alone then."),
+        typer.Option(
+            "--timeout", metavar="S", callback=positive, help="Seconds to wait for each worker; on timeout, the rest are skipped."
+        ),
     ] = 120.0,
     as_json: AsJson = False,
 ) -> None:
-    """Let workers end what they have, or hand it over, and start anew: one after the other, each when the last one is back."""
+    """Drain and restart workers one at a time, waiting for each to come back before the next."""
     if bool(workers) == rolling:
-        raise typer.BadParameter("name the workers, or say --rolling for all")
+        raise typer.BadParameter("name the workers, or use --rolling for all")
 
     async def main() -> ExitCode:
         async with connection.client() as client:
@@ -72,7 +74,7 @@ def restart(
 
 
 async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout_s: float) -> float:
-    """The seconds until it took requests again. Raises UnknownWorker, WorkerUnreachable, CallTimedOut."""
+    """Restart a worker and return the seconds until it is live again. Raises UnknownWorker, WorkerUnreachable or CallTimedOut."""
     started = time.monotonic()
     before = _worker(await client.state(), name)
     if before is None:
@@ -82,7 +84,7 @@ async def restart_one(client: RoostClient, name: str, *, grace_s: float, timeout
         await asyncio.sleep(POLL_S)
         try:
             now = _worker(await client.state(), name)
-        except ClusterUnreachable:  # whoever decides may be restarted, too
+        except ClusterUnreachable:  # the scheduler may be restarting too
             continue
         if now is not None and now.liveness is Liveness.LIVE and now.state.epoch != before.state.epoch:
             return time.monotonic() - started

@@ -1,6 +1,6 @@
-"""The verbs that become a service: coordinator, worker, gossip, gateway, prepare, simulate, experiment.
+"""Subcommands that exec another program: coordinator, worker, gossip, gateway, prepare, pull, simulate, experiment.
 
-They hand everything on, --help included.
+All arguments are passed through, including --help.
 """
 
 from __future__ import annotations
@@ -32,50 +32,50 @@ def register(app: typer.Typer) -> None:
 
 
 def coordinator(context: typer.Context) -> None:
-    """Run a coordinator here. Its own options: roost coordinator --help."""
+    """Run a coordinator (the central scheduler). Options: roost coordinator --help."""
     become("roost.coordinator", context.args)
 
 
 def worker(context: typer.Context) -> None:
-    """Run a worker here. Its own options: roost worker --help."""
+    """Run a worker. Options: roost worker --help."""
     become("roost.worker", context.args)
 
 
 def gossip(context: typer.Context) -> None:
-    """Run a gossip sidecar here, beside a worker. Its own options: roost gossip --help."""
+    """Run a gossip sidecar next to a worker. Options: roost gossip --help."""
     become("roost.gossip", context.args)
 
 
 def gateway(context: typer.Context) -> None:
-    """Run a gateway here, the one address for every client. Its own options: roost gateway --help."""
+    """Run a gateway, a single endpoint for all clients. Options: roost gateway --help."""
     become("roost.gateway", context.args)
 
 
 def prepare(context: typer.Context) -> None:
-    """Fetch or build the files of models before they are asked for. Its own options: roost prepare --help."""
+    """Download or build model files ahead of the first request. Options: roost prepare --help."""
     become("roost.worker", ["prepare", *context.args])
 
 
 def pull(context: typer.Context) -> None:
-    """Fetch a model's file, by its catalogue name or as hf:ORG/REPO. As roost prepare, whose options it has."""
+    """Download a model by catalogue name or as hf:ORG/REPO. Alias of roost prepare."""
     become("roost.worker", ["prepare", *context.args])
 
 
 def simulate(context: typer.Context) -> None:
-    """Run a whole cluster in virtual time, from a seed. Its own options: roost simulate --help."""
+    """Simulate a cluster deterministically in virtual time. Options: roost simulate --help."""
     become("roost.cli.simulate", context.args)
 
 
 def experiment(context: typer.Context) -> None:
-    """Compare the planes, simulated or on real processes, and write a report. Its own options: roost experiment --help."""
+    """Run experiments, simulated or on real processes, and write reports. Options: roost experiment --help."""
     become("roost.lab.experiments", context.args)
 
 
 def become(package: str, arguments: list[str]) -> NoReturn:
-    """Replaces this process by `python -m package`."""
+    """Replace this process with `python -m package`, or exit if its dependencies are missing."""
     extra = missing_extra(package)
     if extra is not None:
         say(advice({extra}))
         raise typer.Exit(ExitCode.FAILED)
     sys.stdout.flush()
-    os.execv(sys.executable, python_module(package, *arguments))  # noqa: S606 - no shell is wanted
+    os.execv(sys.executable, python_module(package, *arguments))  # noqa: S606  # deliberately no shell

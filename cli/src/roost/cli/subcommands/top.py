@@ -1,4 +1,4 @@
-"""`roost top`: who holds what and how busy everybody is, as it changes."""
+"""`roost top`: a live view of workers, models and load."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from roost.cli.top.view_state import ViewState
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState
 
-LOOKS_BACK_S = 2.0  # over which rates are taken
+LOOKS_BACK_S = 2.0  # window for request rates
 
 
 def register(app: typer.Typer) -> None:
@@ -35,12 +35,12 @@ def register(app: typer.Typer) -> None:
 def top(
     *,
     connection: Connection,
-    models: Annotated[bool, typer.Option("--models", metavar="", help="Begin with the models instead of the workers.")] = False,
-    once: Annotated[bool, typer.Option("--once", metavar="", help="Print one screen and end, as where there is no terminal.")] = False,
-    interval: Annotated[float, typer.Option("--interval", metavar="S", min=0.05, max=60.0, help="Seconds between two looks.")] = 1.0,
+    models: Annotated[bool, typer.Option("--models", metavar="", help="Start in the model view.")] = False,
+    once: Annotated[bool, typer.Option("--once", metavar="", help="Print one screen and exit (the default without a terminal).")] = False,
+    interval: Annotated[float, typer.Option("--interval", metavar="S", min=0.05, max=60.0, help="Refresh interval in seconds.")] = 1.0,
     timeout: Timeout = 10.0,
 ) -> None:
-    """Watch the cluster: who holds what, how busy everybody is, what each worker did since the last look. `?` shows the keys."""
+    """Show a live view of workers, resident models, load and request rates. Press `?` for the keys."""
     choices = ViewState(shows_models=models)
 
     async def main() -> None:
@@ -56,7 +56,7 @@ def top(
 
 async def _one_screen(client: RoostClient, choices: ViewState) -> RenderableType:
     before, began = await client.state(), time.monotonic()
-    await asyncio.sleep(1.0)  # what was done within it is what is told as rates
+    await asyncio.sleep(1.0)  # rates are measured over this second
     after = await client.state()
     watched = TopSnapshot(before, began)
     watched.look(after, time.monotonic())
@@ -64,7 +64,7 @@ async def _one_screen(client: RoostClient, choices: ViewState) -> RenderableType
 
 
 class TopSnapshot:
-    """State: the last look, an earlier one that rates are taken from, and what was done between them."""
+    """The latest cluster state, and each worker's request rate over a sliding window."""
 
     def __init__(self, state: ClusterState, now: float) -> None:
         self._state = state
@@ -73,7 +73,7 @@ class TopSnapshot:
         self._rate_per_s = -1.0
 
     def look(self, state: ClusterState, now: float) -> None:
-        """What the cluster is like now."""
+        """Record a new cluster state and recompute the rates."""
         while len(self._looks) > 1 and self._looks[1][0] <= now - LOOKS_BACK_S:
             self._looks.pop(0)
         at, before = self._looks[0]
@@ -86,7 +86,7 @@ class TopSnapshot:
         return model_rows(self._state) if choices.shows_models else worker_rows(self._state, self._did)
 
     def draw(self, choices: ViewState, height: int | None = None) -> RenderableType:
-        """A screen of that height, or all of it."""
+        """Render a screen of `height` lines, or all rows if `height` is None."""
         rows = self.rows(choices)
         if height is None:
             return page(self._state, rows, choices, self._rate_per_s)
@@ -94,7 +94,7 @@ class TopSnapshot:
 
 
 class Watching:
-    """State: what is chosen, and what was seen."""
+    """An interactive `roost top` session: the view settings and the latest snapshot."""
 
     def __init__(self, console: Console, choices: ViewState) -> None:
         self._console = console
@@ -103,7 +103,7 @@ class Watching:
         self._pressed = asyncio.Event()
 
     async def watch(self, client: RoostClient, interval_s: float) -> None:
-        """Until `q`."""
+        """Redraw on each state update or key press, until the user presses `q`."""
         with Live(console=self._console, screen=True, auto_refresh=False) as live, keys_from(sys.stdin.fileno(), self._press):
             looking = asyncio.create_task(self._look(client, interval_s))
             try:

@@ -1,4 +1,4 @@
-"""`roost traffic`: a bounded load, so that dashboards move and queues fill."""
+"""`roost traffic`: generate test load."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from roost.cli.runner import Json, print_json, run, say
 from roost.cli.traffic import Traffic, TrafficCounts, TrafficOptions, models_that_fit
 from roost.cluster.worker_state import CacheResult
 
-TELL_EVERY_S = 10.0  # how a run goes, on stderr
+TELL_EVERY_S = 10.0  # progress interval on stderr
 
 
 def register(app: typer.Typer) -> None:
@@ -34,34 +34,35 @@ def traffic(
     *,
     connection: Connection,
     models: Annotated[
-        str, typer.Option("--models", metavar="A,B,…", help="Models, the most popular first; if empty, all that fit a worker.")
+        str, typer.Option("--models", metavar="A,B,…", help="Models, most popular first. Default: all that fit a worker.")
     ] = "",
-    rate: Annotated[float, typer.Option("--rate", metavar="R", callback=positive, help="Requests a second on average (Poisson).")] = 2.0,
+    rate: Annotated[float, typer.Option("--rate", metavar="R", callback=positive, help="Mean requests per second (Poisson).")] = 2.0,
     duration: Annotated[
-        float, typer.Option("--duration", metavar="S", callback=not_negative, help="Seconds of new requests; 0: until Ctrl-C.")
+        float, typer.Option("--duration", metavar="S", callback=not_negative, help="Seconds to send requests for; 0: until Ctrl-C.")
     ] = 30.0,
     concurrency: Annotated[
-        int, typer.Option("--concurrency", metavar="C", help="Requests at once at most; those beyond are counted as skipped.")
+        int, typer.Option("--concurrency", metavar="C", help="Maximum requests in flight; excess arrivals count as skipped.")
     ] = 32,
-    max_tokens: Annotated[int, typer.Option("--max-tokens", metavar="N", help="Tokens of each request.")] = 16,
+    max_tokens: Annotated[int, typer.Option("--max-tokens", metavar="N", help="Maximum tokens per request.")] = 16,
     zipf: Annotated[
-        float, typer.Option("--zipf", metavar="A", callback=finite, help="The k-th model is asked for by 1/k^A; 0: all alike.")
+        float, typer.Option("--zipf", metavar="A", callback=finite, help="Zipf exponent: model k has weight 1/k^A; 0: uniform.")
     ] = 1.0,
-    seed: Annotated[int | None, typer.Option("--seed", metavar="N", help="Repeats arrivals and choices.", show_default=False)] = None,
+    seed: Annotated[int | None, typer.Option("--seed", metavar="N", help="Seed for arrivals and model choice.", show_default=False)] = None,
     request_timeout: Annotated[
-        float, typer.Option("--timeout", metavar="S", callback=positive, help="Seconds one request may take.")
+        float, typer.Option("--timeout", metavar="S", callback=positive, help="Timeout per request in seconds.")
     ] = 120.0,
     as_json: AsJson = False,
 ) -> None:
-    """Send requests at a steady rate, whether or not the cluster keeps up, and count what became of them."""
+    """Send open-loop load at a fixed mean rate and report the outcomes."""
     names = tuple(name.strip() for name in models.split(",") if name.strip())
 
     async def main() -> ExitCode:
         options = TrafficOptions(names or ("every one",), rate, duration, concurrency, max_tokens, zipf, request_timeout)
         async with connection.client() as client:
-            fitting = models_that_fit(await client.state())  # also says at once that nobody answers
-            run_of_it = Traffic(client, options if names else replace(options, models=fitting), random.Random(seed))  # noqa: S311 - arrivals, no secrets
-            with ended_by_signals(), suppress(asyncio.CancelledError):  # what was counted until then is shown
+            fitting = models_that_fit(await client.state())  # also fails fast if the cluster is unreachable
+            # not for security
+            run_of_it = Traffic(client, options if names else replace(options, models=fitting), random.Random(seed))  # noqa: S311
+            with ended_by_signals(), suppress(asyncio.CancelledError):  # still print the counts after Ctrl-C
                 async with asyncio.TaskGroup() as tasks:
                     telling = tasks.create_task(_tell(run_of_it.counts))
                     await run_of_it.run()
@@ -81,7 +82,7 @@ async def _tell(counts: TrafficCounts) -> None:
 
 @contextmanager
 def ended_by_signals() -> Iterator[None]:
-    """Ctrl-C and SIGTERM cancel the block: they are how a run without a duration ends."""
+    """Cancel the current task on SIGINT or SIGTERM while the block runs."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     numbers = (signal.SIGINT, signal.SIGTERM)
     for number in numbers:

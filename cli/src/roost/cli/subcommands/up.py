@@ -1,4 +1,4 @@
-"""`roost up`: a whole cluster on this machine, in one command."""
+"""`roost up`: run a complete cluster on this machine."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ BASE_METRICS_PORT = 9100
 BASE_GOSSIP_PORT = 7945
 BASE_SIDECAR_PORT = 7845
 BASE_ETCD_PORT = 2379
-SIMULATED_MEMORY = "80GB"  # as the accelerators have on which the published speeds were measured
+SIMULATED_MEMORY = "80GB"  # matches the GPUs on which the published speeds were measured
 PROMPT = "Once upon a time"
-MAX_TOKENS = 32  # of the first request: its answer is to be on the screen soon
-FIRST = "The first request"
+MAX_TOKENS = 32  # keeps the first request short
+FIRST = "First request"
 PLACES = "Addresses and ports"
 
 
@@ -44,7 +44,7 @@ def register(app: typer.Typer) -> None:
             "roost up --simulated --workers 8",
             "roost up --coordinators 3 --mode hybrid",
         )
-        + "\n\nCtrl-C stops everything within 5 s and exits with 0; a second one kills at once and exits with 130.",
+        + "\n\nCtrl-C stops everything within 5 s and exits with 0; a second one kills immediately and exits with 130.",
     )(up)
 
 
@@ -55,11 +55,11 @@ def up(
         Mode,
         typer.Option(
             "--mode",
-            help="Who decides: a coordinator, a gossip sidecar beside each worker, or (hybrid) the one and, while it is gone, the others.",
+            help="Scheduling mode: a coordinator (central), a sidecar per worker (gossip), or a coordinator with gossip fallback (hybrid).",
         ),
     ] = Mode.CENTRAL,
     coordinators: Annotated[
-        int, typer.Option("--coordinators", metavar="N", help="How many there are; several agree through etcd on the one that decides.")
+        int, typer.Option("--coordinators", metavar="N", help="Number of coordinators; several elect a leader through etcd.")
     ] = 1,
     duration: Annotated[
         float,
@@ -67,7 +67,7 @@ def up(
             "--duration", metavar="S", callback=not_negative, help="Seconds to run once ready; 0: until Ctrl-C.", show_default=False
         ),
     ] = 0.0,
-    policy: Annotated[str, typer.Option("--policy", metavar="NAME", help="How a worker is chosen.", show_default=False)] = "",
+    policy: Annotated[str, typer.Option("--policy", metavar="NAME", help="Placement policy.", show_default=False)] = "",
     models: Annotated[
         Path | None,
         typer.Option(
@@ -77,7 +77,7 @@ def up(
             dir_okay=False,
             readable=True,
             resolve_path=True,
-            help="Your model catalogue (models.toml), instead of the one that ships.",
+            help="Model catalogue (models.toml) to use instead of the built-in one.",
         ),
     ] = None,
     simulated: Annotated[
@@ -85,7 +85,7 @@ def up(
         typer.Option(
             "--simulated",
             metavar="",
-            help=f"Models without weights, at published speeds, on workers of {SIMULATED_MEMORY}; nothing that they say is real.",
+            help=f"Use simulated models (no weights, fake output, published speeds) on workers with {SIMULATED_MEMORY} each.",
         ),
     ] = False,
     memory: Annotated[
@@ -93,20 +93,18 @@ def up(
         typer.Option(
             "--memory",
             metavar="SIZE",
-            help="Each worker's memory for models, such as 300MB; by default they share 60% of this machine's.",
+            help="Model memory per worker, such as 300MB. By default the workers share 60% of this machine's memory.",
             show_default=False,
         ),
     ] = "",
-    slots: Annotated[
-        int | None, typer.Option("--slots", metavar="N", help="Requests each worker runs at once.", show_default=False)
-    ] = None,
+    slots: Annotated[int | None, typer.Option("--slots", metavar="N", help="Concurrent requests per worker.", show_default=False)] = None,
     aging: Annotated[
         float | None,
         typer.Option(
             "--aging",
             metavar="S",
             callback=positive,
-            help="Seconds of waiting that raise a request's priority by one, in every scheduler and on every worker.",
+            help="Seconds of waiting that raise a request's priority by 1, in every scheduler and on every worker.",
             show_default=False,
         ),
     ] = None,
@@ -116,7 +114,7 @@ def up(
             "--log-dir",
             metavar="DIR",
             file_okay=False,
-            help="Folder for one log file a process; a new temporary one if not given.",
+            help="Folder for the per-process log files. Default: a new temporary folder.",
             show_default=False,
         ),
     ] = None,
@@ -127,29 +125,31 @@ def up(
             metavar="DIR",
             file_okay=False,
             resolve_path=True,
-            help="Folder in which each decider records its decisions for `roost replay`: coordinator.jsonl, or sidecar-1.jsonl and so on.",
+            help="Folder for each scheduler's decision recording (coordinator.jsonl, sidecar-1.jsonl, ...); see `roost replay`.",
             show_default=False,
         ),
     ] = None,
     model: Annotated[
         str,
         typer.Option(
-            "--model", metavar="MODEL", help="Generate with it as soon as the cluster is ready.", show_default=False, rich_help_panel=FIRST
+            "--model",
+            metavar="MODEL",
+            help="Send a first request to this model once the cluster is ready.",
+            show_default=False,
+            rich_help_panel=FIRST,
         ),
     ] = "",
-    prompt: Annotated[
-        str, typer.Option("--prompt", metavar="TEXT", help="What the first request continues.", rich_help_panel=FIRST)
-    ] = PROMPT,
+    prompt: Annotated[str, typer.Option("--prompt", metavar="TEXT", help="Prompt of the first request.", rich_help_panel=FIRST)] = PROMPT,
     max_tokens: Annotated[
         int,
-        typer.Option("--max-tokens", metavar="N", help="Tokens of it at most; 0: the model's default.", rich_help_panel=FIRST),
+        typer.Option("--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", rich_help_panel=FIRST),
     ] = MAX_TOKENS,
     host: Annotated[
         str,
         typer.Option(
             "--host",
             metavar="ADDRESS",
-            help="Where every process listens. 0.0.0.0 lets other machines in; nobody is asked who they are.",
+            help="Bind address of all processes. 0.0.0.0 admits other machines, without authentication.",
             rich_help_panel=PLACES,
         ),
     ] = "127.0.0.1",
@@ -158,8 +158,8 @@ def up(
         typer.Option(
             "--advertise",
             metavar="HOST",
-            help="Name or address by which clients reach the workers. If not given: that of --host, "
-            "or for 0.0.0.0 this machine's address in its network.",
+            help="Name or address by which clients reach the workers. Default: --host, "
+            "or this machine's network address if that is 0.0.0.0.",
             show_default=False,
             rich_help_panel=PLACES,
         ),
@@ -169,7 +169,7 @@ def up(
         typer.Option(
             "--coordinator-port",
             metavar="PORT",
-            help="Where the cluster is called; further coordinators have the next ones.",
+            help="gRPC port of the coordinator; further coordinators use the following ports.",
             rich_help_panel=PLACES,
         ),
     ] = COORDINATOR_PORT,
@@ -178,7 +178,7 @@ def up(
         typer.Option(
             "--gateway-port",
             metavar="PORT",
-            help="Where OpenAI's clients call it; gRPC clients do at PORT + 1000. 0: no gateway. "
+            help="Gateway port for the OpenAI API; gRPC uses PORT + 1000. 0: no gateway. "
             f"Default: {GATEWAY_PORT}, or a free port if that is in use.",
             show_default=False,
             rich_help_panel=PLACES,
@@ -192,7 +192,7 @@ def up(
         typer.Option(
             "--base-metrics-port",
             metavar="PORT",
-            help="The coordinator's metrics; worker i has PORT + i, its sidecar PORT + 100 + i.",
+            help="Metrics port of the coordinator; worker i uses PORT + i, its sidecar PORT + 100 + i.",
             rich_help_panel=PLACES,
         ),
     ] = BASE_METRICS_PORT,
@@ -202,14 +202,14 @@ def up(
     ] = BASE_GOSSIP_PORT,
     base_sidecar_port: Annotated[
         int,
-        typer.Option("--base-sidecar-port", metavar="PORT", help="Sidecar i is called at PORT + i.", rich_help_panel=PLACES),
+        typer.Option("--base-sidecar-port", metavar="PORT", help="Sidecar i serves gRPC on PORT + i.", rich_help_panel=PLACES),
     ] = BASE_SIDECAR_PORT,
     base_etcd_port: Annotated[
         int,
         typer.Option(
             "--base-etcd-port",
             metavar="PORT",
-            help="Where the three etcd of several coordinators listen, and above.",
+            help="First port of the 3 local etcd members, used with several coordinators.",
             rich_help_panel=PLACES,
         ),
     ] = BASE_ETCD_PORT,
@@ -218,20 +218,20 @@ def up(
         typer.Option(
             "--metrics/--no-metrics",
             metavar="",
-            help="Metrics on those ports; --no-metrics: on any free ones, so that none is needed.",
+            help="Serve metrics on the ports above; --no-metrics uses arbitrary free ports instead.",
             show_default=False,
             rich_help_panel=PLACES,
         ),
     ] = True,
     start_timeout: Annotated[
-        float, typer.Option("--start-timeout", metavar="S", callback=positive, help="Seconds in which every worker must be ready.")
+        float, typer.Option("--start-timeout", metavar="S", callback=positive, help="Seconds to wait for all workers to be ready.")
     ] = 180.0,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Let the processes log more.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", metavar="", help="Enable verbose logging in all processes.")] = False,
     as_json: Annotated[
         bool, typer.Option("--json", metavar="", help="Print one JSON object at the end on stdout; the rest goes to stderr.")
     ] = False,
 ) -> None:
-    """Run a cluster of real processes on this machine until Ctrl-C, and show how it does."""
+    """Run a local cluster of real processes and show its status until Ctrl-C."""
     _check_installed(mode, coordinators)
     if simulated and models is not None:
         raise typer.BadParameter("give --simulated or --models, not both")

@@ -1,1 +1,1 @@
-"""`roost top`: a cluster as it is now, in a terminal. What is shown and what keys do are pure; `screen` draws and listens."""
+"""Terminal UI of `roost top`. `rows` and `view_state` are pure; `drawing` renders and `terminal` reads keys."""

@@ -1,4 +1,4 @@
-"""One screen of `roost top`: a line of totals, the rows that fit, and what the selected one holds."""
+"""Render `roost top`: a totals line, the rows that fit, and the selected row's details."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from roost.cli.top.rows import MODEL_COLUMNS, WORKER_COLUMNS, TopRow
 from roost.cli.top.view_state import HELP, ViewState
 from roost.client.results import ClusterState
 
-_FRAME_LINES = 3  # totals, headings, and the line below
+_FRAME_LINES = 3  # totals, column headers and footer
 
 
 def columns_of(choices: ViewState) -> tuple[str, ...]:
@@ -20,12 +20,12 @@ def columns_of(choices: ViewState) -> tuple[str, ...]:
 
 
 def page(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float) -> RenderableType:
-    """Every row, for whoever reads it at leisure."""
+    """Render all rows, for non-interactive output."""
     return Group(_totals(state, rate_per_s, choices), _table(choices.shown(rows), choices))
 
 
 def screen(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float, height: int) -> RenderableType:
-    """`height` lines at most: where there are more rows, those around the selected one."""
+    """Render at most `height` lines, scrolled to keep the selected row visible."""
     shown = choices.shown(rows)
     names = [row.name for row in shown]
     selected = names.index(choices.selected) if choices.selected in names else 0
@@ -53,7 +53,7 @@ def _totals(state: ClusterState, rate_per_s: float, choices: ViewState) -> Text:
 
 
 def _table(rows: Sequence[TopRow], choices: ViewState, selected: int | None = None) -> Table:
-    """It fills the screen where a row is selected."""
+    """Build the table. In interactive mode (`selected` is set) it expands to the terminal's width."""
     table = Table(box=None, pad_edge=False, expand=selected is not None, header_style="bold")
     for number, column in enumerate(columns_of(choices)):
         is_name = column in {"WORKER", "MODEL", "MODELS", "STATE"}
@@ -74,5 +74,5 @@ def _table(rows: Sequence[TopRow], choices: ViewState, selected: int | None = No
 def _foot(choices: ViewState, shown: int, there: int) -> Text:
     if choices.typed is not None:
         return Text(f"filter: {choices.typed}_", style="yellow")
-    found = f"{shown} of {there} with {choices.wanted!r} · " if choices.wanted else ""
+    found = f"{shown} of {there} match {choices.wanted!r} · " if choices.wanted else ""
     return Text(f"{found}? help · q quit", style="dim", no_wrap=True, overflow="ellipsis")

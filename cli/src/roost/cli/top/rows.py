@@ -1,4 +1,4 @@
-"""What `roost top` shows, as rows of values: of workers with what they did since the last look, and of models. Pure."""
+"""Build the worker and model rows of `roost top`. Pure."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ NO_COUNTS = CacheCounters()
 
 
 class Cell(NamedTuple):
-    """A text, and what rows are ordered by."""
+    """A table cell: its display text and its sort key."""
 
     text: str
     value: float | str
 
 
 class TopRow(NamedTuple):
-    """`cells` in the order of the columns; `details` are lines for whoever looks closer."""
+    """A table row. `cells` follow the column order; `details` are shown when the row is expanded."""
 
     name: str
     cells: tuple[Cell, ...]
@@ -33,14 +33,14 @@ MODEL_COLUMNS = ("MODEL", "READY", "LOADING", "RUNNING", "QUEUED", "SIZE", "FAIL
 
 
 class Activity(NamedTuple):
-    """What a worker did since the last look: requests a second, and the share of them that were hits; negative where nobody knows."""
+    """A worker's recent requests per second and cache hit rate. Negative values mean unknown."""
 
     rate_per_s: float = -1.0
     hits: float = -1.0
 
 
 def did_since(before: ClusterState | None, after: ClusterState, seconds: float) -> Mapping[str, Activity]:
-    """By worker; nothing of one that was not there before, or that has begun another life."""
+    """Compute each worker's activity between two states. Workers that are new or have restarted are omitted."""
     earlier = {} if before is None else {worker.state.node_id: worker.state for worker in before.workers}
     found: dict[str, Activity] = {}
     for worker in after.workers:
@@ -77,7 +77,7 @@ def _worker_row(worker: WorkerSnapshot, did: Activity) -> TopRow:
         Cell("-", -1.0) if did.hits < 0 else _percent(did.hits),
         Cell(" ".join(model.name if model.is_ready else f"({model.name})" for model in models) or "-", len(models)),
     )
-    about = f"{state.address or 'no address'} · last heard of {worker.age_s:.1f} s ago · {worker.reservations} decisions on their way"
+    about = f"{state.address or 'no address'} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
     return TopRow(state.node_id, cells, (about, *map(_resident, models)), is_unwell=worker.liveness.value != "live")
 
 

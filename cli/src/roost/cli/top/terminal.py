@@ -1,4 +1,4 @@
-"""A terminal that gives its keys one at a time, and is as it was when it is left."""
+"""Read single key presses from a terminal, and restore its settings afterwards."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _READ_BYTES = 1024
 
 @contextmanager
 def keys_from(descriptor: int, pressed: Callable[[str], None]) -> Iterator[None]:
-    """Has `pressed` called with each key, from the running loop. Needs a terminal."""
+    """Call `on_key` from the event loop for each key press while the block runs. `descriptor` must be a terminal."""
     loop, before = asyncio.get_running_loop(), termios.tcgetattr(descriptor)
 
     def read() -> None:
         typed = os.read(descriptor, _READ_BYTES)
-        if not typed:  # the terminal has gone
+        if not typed:  # the terminal was closed
             loop.remove_reader(descriptor)
             pressed("q")
         for key in keys_in(typed.decode("utf-8", "replace")):

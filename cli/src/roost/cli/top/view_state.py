@@ -1,4 +1,4 @@
-"""What the reader of `roost top` has chosen to see, and what each key changes of it. Pure."""
+"""View settings of `roost top`, and the key bindings that change them. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from roost.cli.top.rows import TopRow
 
-HELP = "w workers · m models · s r order · / filter · Space pause · ↑ ↓ Enter details"
+HELP = "w workers · m models · s sort · r reverse · / filter · Space pause · ↑ ↓ Enter details"
 UP, DOWN, ENTER, ESCAPE, BACKSPACE = "\x1b[A", "\x1b[B", "\r", "\x1b", "\x7f"
 _SAME = {"\n": ENTER, "\x08": BACKSPACE, "k": UP, "j": DOWN, "\x1bOA": UP, "\x1bOB": DOWN, "\x03": "q", "p": " ", "h": "?"}
 MAX_FILTER = 60
@@ -15,7 +15,7 @@ MAX_FILTER = 60
 
 @dataclass(frozen=True, slots=True)
 class ViewState:
-    """`sorted_by` is a column's number, `selected` a row's name, "" the first; `typed` is the filter while it is being typed."""
+    """View settings. `sorted_by` is a column index, `selected` a row name ("" for the first), `filter_draft` a filter being typed."""
 
     shows_models: bool = False
     sorted_by: int = 0
@@ -29,7 +29,7 @@ class ViewState:
     is_over: bool = False
 
     def after(self, key: str, columns: int, names: Sequence[str]) -> ViewState:
-        """What is chosen once the key was pressed, where there are so many columns and rows of these names, in this order."""
+        """Return the view after a key press, given the column count and the visible row names in order."""
         if self.typed is not None:
             return self._typing(self.typed, key)
         change = _KEYS.get(_SAME.get(key, key))
@@ -50,7 +50,7 @@ class ViewState:
         return replace(self, typed=(typed + key)[:MAX_FILTER]) if key.isprintable() else self
 
     def shown(self, rows: Sequence[TopRow]) -> list[TopRow]:
-        """Those that fit the filter, in the chosen order: names from A on, numbers from the largest on."""
+        """Filter and sort the rows. By default, text sorts ascending and numbers descending."""
         wanted = self.wanted.lower()
         found = [row for row in rows if wanted in " ".join(cell.text for cell in row.cells).lower()]
         if not found:
@@ -69,7 +69,7 @@ _KEYS: Mapping[str, Callable[[ViewState, int, Sequence[str]], ViewState]] = {
     "/": lambda it, *_: replace(it, typed=it.wanted),
     " ": lambda it, *_: replace(it, is_paused=not it.is_paused),
     "?": lambda it, *_: replace(it, helps=not it.helps),
-    UP: lambda it, _, names: it._moved(names, -1),  # noqa: SLF001  # the table is a part of the class
+    UP: lambda it, _, names: it._moved(names, -1),  # noqa: SLF001  # this table belongs to the class
     DOWN: lambda it, _, names: it._moved(names, 1),  # noqa: SLF001
     ENTER: lambda it, *_: replace(it, is_open=not it.is_open),
     ESCAPE: lambda it, *_: replace(it, is_open=False, helps=False, wanted=""),
@@ -77,10 +77,10 @@ _KEYS: Mapping[str, Callable[[ViewState, int, Sequence[str]], ViewState]] = {
 
 
 def keys_in(typed: str) -> list[str]:
-    """The keys of what a terminal sent at once."""
+    """Split a chunk of terminal input into keys."""
     keys: list[str] = []
     while typed:
-        length = 3 if typed[:2] in {"\x1b[", "\x1bO"} and len(typed) > 2 else 1  # arrows are three characters
+        length = 3 if typed[:2] in {"\x1b[", "\x1bO"} and len(typed) > 2 else 1  # arrow keys are 3-character sequences
         keys.append(typed[:length])
         typed = typed[length:]
     return keys
