@@ -1,1 +1,1 @@
-"""TODO."""
+"""Chaos tests (`roost chaos`) and scheduling experiments (`roost experiment`)."""

@@ -1,4 +1,4 @@
-"""Faults on a real local cluster under checked load: what callers lost, and for how long nothing came.
+"""Inject faults into a real local cluster under load, and measure lost tokens and recovery time.
 
-`core` decides (which faults, when, what a stream was worth, the verdict); the modules beside it start, signal and call processes.
+`core` is pure: scenarios, fault schedules, stream checks and verdicts. The other modules start, signal and call processes.
 """

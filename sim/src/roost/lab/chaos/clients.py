@@ -1,4 +1,4 @@
-"""A steady load of callers that know every token they should get."""
+"""Closed-loop clients that check every token against the expected output."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from roost.lab.chaos.core.report import Trial
 from roost.lab.chaos.core.scenario import CALL_S, INEXACT, ChaosScenario
 from roost.lab.chaos.core.stream_check import CheckedStream, Pauses, Useful
 
-REFUSALS: Final = {"NO_CAPACITY", "DEADLINE_IMPOSSIBLE"}  # what a crowd may be told
+REFUSALS: Final = {"NO_CAPACITY", "DEADLINE_IMPOSSIBLE"}  # acceptable rejection reasons under overload
 AT_ONCE_S: Final = 1.0
-AGAIN_S: Final = 0.2  # before a caller that was refused asks the next thing
+AGAIN_S: Final = 0.2  # pause after a failed request
 
 
 @dataclass
 class Callers:
-    """State: what each stream was worth so far, and how long nothing came."""
+    """The load clients of one trial, with their stream checks and stall measurements."""
 
     client: RoostClient
     model: str
@@ -34,18 +34,18 @@ class Callers:
     tokens: int = 0
 
     async def undisturbed(self, number: int) -> tuple[str, ...]:
-        """The texts of the tokens that caller `number` gets where nothing is wrong."""
+        """Return the token texts for prompt `number`. Call this before injecting faults, to get the reference output."""
         generation = self.client.generate(self.model, _prompt(number), max_tokens=self.row.tokens, timeout_s=CALL_S)
         async with aclosing(generation) as events:
             return tuple([event.text async for event in events if isinstance(event, Token)])
 
     async def call(self, number: int, expected: tuple[str, ...], is_over: asyncio.Event) -> None:
-        """Asks the same thing again and again until it is over; what runs then is heard to its end."""
+        """Repeat the same request until `is_over` is set. The last request runs to completion."""
         while not is_over.is_set():
             await self.ask(number, number, expected)
 
     async def ask(self, caller: int, number: int, expected: tuple[str, ...]) -> None:
-        """One request, with prompt `number`. Nobody else is `caller` meanwhile."""
+        """Send one request with prompt `number` and check its stream. `caller` must be unique among requests in flight."""
         stream, now = CheckedStream(expected, differs=self.row.engine == INEXACT), asyncio.get_running_loop().time
         self.streams.append(stream)
         told_at: list[float] = []

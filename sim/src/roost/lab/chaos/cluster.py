@@ -1,4 +1,4 @@
-"""The processes of a row's cluster, with what stands beside its workers, and the files and the disk that they use."""
+"""Set up a chaos scenario's cluster: process plans, helper processes, model files and disk."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from roost.worker.store.model_store import ModelStore
 
 HOST: Final = "127.0.0.1"
 MODEL: Final = "told"
-REAL: Final = "gemma-3-270m"  # its file; callers ask for MODEL
+REAL: Final = "gemma-3-270m"  # supplies the weights; clients still request MODEL
 MODELS_DIR: Final = Path("~/.cache/roost/models")
-DISK: Final = "4m"  # filled in no time
+DISK: Final = "4m"  # small enough to fill instantly
 NONSENSE: Final = b"This was a model once. " * 1_000
 SIMULATED: Final = """
 [models.told]
@@ -52,12 +52,12 @@ limits = { context_tokens = 1024 }
 
 
 class Lacking(Exception):
-    """This machine has not what the row needs; the text says what."""
+    """This machine lacks a prerequisite of the scenario. The message names it."""
 
 
 @dataclass(frozen=True)
 class Staged:
-    """What a row's faults befall. `folder` has the processes' logs and the workers' files."""
+    """A planned chaos cluster. `folder` holds the logs and the workers' files."""
 
     options: ClusterOptions
     plans: tuple[ProcessPlan, ...]
@@ -72,11 +72,11 @@ def _check(row: ChaosScenario) -> None:
     if row.coordinators > 1 and not etcd.is_installed():
         raise Lacking(etcd.HOW_TO_GET_IT)
     if row.backdrop is Backdrop.SMALL_DISK and not is_root:
-        raise Lacking("a small disk needs root")
+        raise Lacking("mounting a small disk needs root")
 
 
 async def _real_file() -> Path:
-    catalogue = parse_catalogue(default_catalogue_text(), "the catalogue that ships")
+    catalogue = parse_catalogue(default_catalogue_text(), "the built-in catalogue")
     try:
         return await ModelStore(catalogue, MODELS_DIR.expanduser()).file_of(catalogue.get(REAL))
     except ModelLoadFailed as error:
@@ -85,7 +85,7 @@ async def _real_file() -> Path:
 
 @asynccontextmanager
 async def staged(row: ChaosScenario, folder: Path) -> AsyncIterator[Staged]:
-    """Everything planned and nothing started. Raises Lacking."""
+    """Plan a scenario's cluster and write its files, without starting processes. Raises MissingPrerequisite."""
     _check(row)
     model_file = await _real_file() if row.backdrop is Backdrop.REAL else None
     async with _disk(folder, is_small=row.backdrop is Backdrop.SMALL_DISK):
@@ -110,7 +110,7 @@ def _options(row: ChaosScenario, folder: Path) -> ClusterOptions:
         base_sidecar_port=first + 2 * row.workers,
         metrics_port=None,
         models=str(_catalogue(folder, 1)),
-        policy=DEFAULT_POLICY if row.backdrop is Backdrop.REAL else "round-robin",  # which has each worker load it anew
+        policy=DEFAULT_POLICY if row.backdrop is Backdrop.REAL else "round-robin",  # round-robin makes every worker load the model
         memory="2GB",
         mode=Mode(row.mode),
         record_dir=str(folder) if row.backdrop is Backdrop.SMALL_DISK else "",
@@ -118,7 +118,7 @@ def _options(row: ChaosScenario, folder: Path) -> ClusterOptions:
 
 
 def _with_neighbours(row: ChaosScenario, plans: tuple[ProcessPlan, ...], options: ClusterOptions, folder: Path) -> tuple[ProcessPlan, ...]:
-    """Those who stand beside workers come first, for workers look for them."""
+    """Add the workers' proxies or model servers to the plans. They start first, because the workers depend on them."""
     port = options.base_sidecar_port + row.workers
     neighbours: list[ProcessPlan] = []
     changed: list[ProcessPlan] = []
@@ -140,7 +140,7 @@ def _with_neighbours(row: ChaosScenario, plans: tuple[ProcessPlan, ...], options
 
 
 def _apart_from_others(plan: ProcessPlan, options: ClusterOptions) -> ProcessPlan:
-    """Each coordinator calls etcd at an address of its own, so that it alone can be cut off."""
+    """Give each coordinator its own address for etcd, so that one coordinator can be partitioned alone."""
     ways = [way_to_etcd(coordinator.name) for coordinator in coordinators_of(plan_cluster(options))]
     if plan.module == ETCD_MODULE:
         port = plan.ports[0].port
@@ -173,7 +173,7 @@ def _own_file(made: Staged, number: int) -> Path:
 
 
 def spoil_file(act: FaultKind, made: Staged, number: int) -> None:
-    """Does to the model file of that worker what `act` says. Blocking."""
+    """Corrupt, remove or restore a worker's model file, according to `kind`. Blocking."""
     if made.model_file is None:
         return
     file = _own_file(made, number)
@@ -185,13 +185,13 @@ def spoil_file(act: FaultKind, made: Staged, number: int) -> None:
 
 
 def fill(folder: Path) -> None:
-    """Leaves no room on the disk of `folder`. Blocking."""
+    """Fill the disk that holds `folder`. Blocking."""
     with (folder / "filling").open("wb", buffering=0) as file:
         for size in (65_536, 1):
             try:
                 while file.write(b"\0" * size):
                     pass
-            except OSError:  # it is full
+            except OSError:  # the disk is full
                 continue
 
 
@@ -201,7 +201,7 @@ def free(folder: Path) -> None:
 
 @asynccontextmanager
 async def _disk(folder: Path, *, is_small: bool) -> AsyncIterator[None]:
-    """`folder` on a disk of its own for as long as the block lasts, where it is to be a small one."""
+    """Mount a small tmpfs on `folder` for the duration of the block, if `is_small`."""
     if not is_small:
         yield
         return
@@ -213,7 +213,7 @@ async def _disk(folder: Path, *, is_small: bool) -> AsyncIterator[None]:
 
 
 async def _run(*words: str) -> None:
-    """Raises OSError if the command fails."""
+    """Run a command. Raises OSError if it fails."""
     process = await asyncio.create_subprocess_exec(*words)
     if await process.wait():
         raise OSError(f"{' '.join(words)} failed")

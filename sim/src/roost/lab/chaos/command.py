@@ -1,4 +1,4 @@
-"""`roost chaos`: breaks a cluster on purpose, under load, and says what callers lost."""
+"""`roost chaos`: inject faults into a local cluster under load and report the effect on clients."""
 
 from __future__ import annotations
 
@@ -35,20 +35,20 @@ def register(app: typer.Typer) -> None:
 
 def chaos(
     *,
-    rows: Annotated[str, typer.Option("--rows", metavar="A,B", help="Which rows; all of them if not given.", show_default=False)] = "",
-    mode: Annotated[str, typer.Option("--mode", help="Only rows of this mode: central, gossip, hybrid.", show_default=False)] = "",
+    rows: Annotated[str, typer.Option("--rows", metavar="A,B", help="Scenarios to run; default: all.", show_default=False)] = "",
+    mode: Annotated[str, typer.Option("--mode", help="Only scenarios in this mode: central, gossip, hybrid.", show_default=False)] = "",
     engine: Annotated[
         str,
         typer.Option(
-            "--engine", help=f"Only rows that a real model can stand behind, and with one: {' or '.join(ENGINES)}.", show_default=False
+            "--engine", help=f"Use a real model on this engine, in scenarios that support it: {' or '.join(ENGINES)}.", show_default=False
         ),
     ] = "",
-    trials: Annotated[int, typer.Option("--trials", metavar="N", min=1, max=MAX_TRIALS, help="How often each row is played.")] = 1,
-    seed: Annotated[int, typer.Option("--seed", metavar="N", help="Draws who falls, and when.")] = 1,
+    trials: Annotated[int, typer.Option("--trials", metavar="N", min=1, max=MAX_TRIALS, help="Trials per scenario.")] = 1,
+    seed: Annotated[int, typer.Option("--seed", metavar="N", help="Seed for the faults' targets and times.")] = 1,
     duration: Annotated[
         float,
         typer.Option(
-            "--duration", metavar="S", callback=positive, help="Seconds of load from the first fault on; longer where faults are."
+            "--duration", metavar="S", callback=positive, help="Seconds of load after the first fault; extended to cover all faults."
         ),
     ] = 8.0,
     page_file: Annotated[
@@ -57,14 +57,14 @@ def chaos(
             "--page",
             metavar="FILE",
             dir_okay=False,
-            help="Write the page here; rows that are not played stay on it as they are.",
+            help="Write a Markdown report here, keeping its rows for scenarios that are not run.",
             show_default=False,
         ),
     ] = None,
-    list_only: Annotated[bool, typer.Option("--list", metavar="", help="Say which rows there are, and stop.")] = False,
+    list_only: Annotated[bool, typer.Option("--list", metavar="", help="List the scenarios and exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", metavar="", help="Print one JSON object on stdout.")] = False,
 ) -> None:
-    """Break a cluster of real processes on this machine, under load, and count what callers lost."""
+    """Inject faults into a local cluster of real processes under load, and count lost tokens and failed requests."""
 
     async def main() -> ExitCode:
         chosen = choose(rows, mode, engine)
@@ -78,7 +78,7 @@ def chaos(
             result = await run_row(row, trials=trials, seed=seed, duration_s=duration)
             say(f"{row.name}: {result.verdict}")
             results.append(result)
-            if page_file is not None:  # after each row: who ends the command keeps what was measured
+            if page_file is not None:  # write after each scenario, so that an interrupted run keeps its results
                 page_file.write_text(page(results, trials=trials, duration_s=duration, before=before))
         if as_json:
             print_json({"seed": seed, "trials": trials, "duration_s": duration, "rows": [_view(result) for result in results]})
@@ -90,13 +90,16 @@ def chaos(
 
 
 def choose(names: str, mode: str, engine: str = "") -> tuple[ChaosScenario, ...]:
-    """The rows of those names, all if empty, that have that mode, any if empty; with that engine, if there is one, where a real model can
-    stand behind them. Raises InvalidField.
+    """Select scenarios by comma-separated names and by mode; an empty value matches all. Raises InvalidField.
+
+    With `engine`, keep only scenarios that support a real model, and run them on that engine.
     """
     known = {row.name for row in ROWS}
     wanted = {name.strip() for name in names.split(",") if name.strip()}
     if wanted - known:
-        raise InvalidField("rows", f"has no row {', '.join(sorted(wanted - known))}; there are {', '.join(row.name for row in ROWS)}")
+        raise InvalidField(
+            "rows", f"unknown scenario {', '.join(sorted(wanted - known))}; choose from {', '.join(row.name for row in ROWS)}"
+        )
     modes = sorted({row.mode for row in ROWS})
     if mode and mode not in modes:
         raise InvalidField("mode", f"must be one of {', '.join(modes)} (got {mode})")
@@ -106,7 +109,7 @@ def choose(names: str, mode: str, engine: str = "") -> tuple[ChaosScenario, ...]
     if engine not in ENGINES:
         raise InvalidField("engine", f"must be one of {', '.join(ENGINES)} (got {engine})")
     if wanted and (without := [row.name for row in chosen if not has_model(row)]):
-        raise InvalidField("rows", f"has rows behind which no real model can stand: {', '.join(without)}")
+        raise InvalidField("rows", f"these scenarios cannot use a real model: {', '.join(without)}")
     return tuple(with_model(row, engine) for row in chosen if has_model(row))
 
 

@@ -1,4 +1,4 @@
-"""Does to the processes of a local cluster, and to what they depend on, what a schedule says."""
+"""Apply scheduled faults to a local cluster's processes, network and files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from roost.lab.chaos.leader_watch import coordinators_of, leading_etcd, until_le
 from roost.lab.chaos.network import Network, call_oddly, network, send_garbage
 from roost.lab.chaos.stand_ins.behaviour import Behaviour
 
-END_S: Final = 45.0  # longer than the 30 s that a worker lets its requests finish: what has not ended then never will
+END_S: Final = 45.0  # longer than a worker's 30 s drain timeout
 SIGNALS: Final = {
     FaultKind.KILL: signal.SIGKILL,
     FaultKind.END: signal.SIGTERM,
@@ -33,21 +33,21 @@ SIGNALS: Final = {
     FaultKind.MEND: Behaviour.WELL.value,
 }
 DISKS: Final = {FaultKind.FILL: fill, FaultKind.FREE: free}
-START_S: Final = 180.0  # ten Python processes on a busy machine
+START_S: Final = 180.0  # allows for 10 Python processes starting on a busy machine
 HOUR_S: Final = 3600.0
 CLOCK: Final = "roost.lab.chaos.stand_ins.clock"
 
 
 @dataclass(frozen=True)
 class Scene:
-    """What faults befall."""
+    """A running cluster that faults are injected into."""
 
     staged: Staged
     processes: Processes
     client: RoostClient
 
     async def until_whole(self) -> None:
-        """Returns when every worker is live, and one coordinator decides where several might. Raises StartFailed, TimeoutError."""
+        """Wait until all workers are live and, with several coordinators, one is leader. Raises StartFailed or TimeoutError."""
         await wait_registered(self.processes, self.client, bound_s=START_S, on_progress=lambda _: None)
         if self.staged.options.has_etcd:
             async with asyncio.timeout(START_S):
@@ -55,7 +55,7 @@ class Scene:
                 await until_led(coordinators_of(self.staged.plans))
 
     async def process(self, name: str) -> ProcessPlan:
-        """By its name, or whoever leads now."""
+        """Return a process plan by name. LEADER and ETCD_LEADER resolve to the current leader."""
         async with asyncio.timeout(START_S):
             if name == LEADER:
                 return await until_led(coordinators_of(self.staged.plans))
@@ -65,16 +65,16 @@ class Scene:
 
 
 async def carry_out(faults: Sequence[ScheduledFault], scene: Scene, rng: random.Random, begins: float) -> None:
-    """Carries out each fault at its time, or as soon after it as the ones before are done. `begins`: the loop's time of their 0.
+    """Inject each fault at its time, or once the previous one is done. `begins` is the event loop time of second 0.
 
-    Raises TimeoutError if a process that was told to end does not.
+    Raises TimeoutError if a terminated process does not exit.
     """
     loop = asyncio.get_running_loop()
     by_name: dict[str, ProcessPlan] = {}
     async with network() as disturbed:
         for fault in faults:
             await asyncio.sleep(begins + fault.at_s - loop.time())
-            if fault.process not in by_name:  # who led at the first fault is meant by the later ones
+            if fault.process not in by_name:  # resolve "leader" once, so that later faults hit the same process
                 by_name[fault.process] = await scene.process(fault.process)
             await _carry_out(fault.act, by_name[fault.process], scene, disturbed, rng)
 
@@ -105,7 +105,7 @@ async def _carry_out(act: FaultKind, plan: ProcessPlan, scene: Scene, disturbed:
 
 
 async def _signal(act: FaultKind, plan: ProcessPlan, processes: Processes) -> None:
-    """Starts, ends or signals its process."""
+    """Start, stop or signal a process, according to the fault kind."""
     match act:
         case FaultKind.START:
             await processes.start(plan)
@@ -122,7 +122,7 @@ async def _signal(act: FaultKind, plan: ProcessPlan, processes: Processes) -> No
 
 
 def _at_another_time(plan: ProcessPlan, act: FaultKind) -> ProcessPlan:
-    """The same process, as its wall clock was set."""
+    """Return the plan with its wall clock shifted by 1 hour for a clock fault, otherwise unchanged."""
     if act not in {FaultKind.AHEAD, FaultKind.BEHIND}:
         return plan
     shift_s = HOUR_S if act is FaultKind.AHEAD else -HOUR_S
@@ -130,12 +130,12 @@ def _at_another_time(plan: ProcessPlan, act: FaultKind) -> ProcessPlan:
 
 
 def _started_by(process: int) -> list[int]:
-    """Processes that any thread of it has started. Blocking."""
+    """Return the PIDs of a process's children, across all its threads. Blocking."""
     return [int(word) for file in Path(f"/proc/{process}/task").glob("*/children") for word in file.read_text().split()]
 
 
 def _child(processes: Processes, plan: ProcessPlan) -> Child:
-    """Its latest life."""
+    """Return the most recently started instance of a planned process."""
     return next(child for child in reversed(processes.children) if child.plan.name == plan.name)
 
 

@@ -1,4 +1,4 @@
-"""Which of several coordinators decides, and how long none did; which server of etcd leads the others."""
+"""Find the leading coordinator and the etcd leader, and measure how long there was no leader."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from roost.cluster.errors import RoostError
 from roost.service.health_probe import is_serving
 
 HOST: Final = "127.0.0.1"
-SCHEDULER: Final = "roost.v1.Scheduler"  # which a coordinator serves while it leads
+SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving
 ASK_AGAIN_S: Final = 0.05
-ANSWER_S: Final = 0.3  # one that answers no sooner decides for nobody
+ANSWER_S: Final = 0.3  # a slower coordinator does not count as leader
 COMMAND_S: Final = 0.5
 _CARRIED_OUT: Final = re.compile(r"command_done .*\bterm=(\d+)")
 
@@ -29,14 +29,14 @@ def coordinators_of(plans: Sequence[ProcessPlan]) -> tuple[ProcessPlan, ...]:
 
 
 async def leader_of(coordinators: Sequence[ProcessPlan]) -> ProcessPlan | None:
-    """Who says that it decides; None while nobody does."""
+    """Return the coordinator that reports itself as leader, or None."""
     asked = (asyncio.to_thread(is_serving, f"{HOST}:{plan.ports[0].port}", SCHEDULER, ANSWER_S) for plan in coordinators)
     answers = await asyncio.gather(*asked)
     return next((plan for plan, is_leading in zip(coordinators, answers, strict=True) if is_leading), None)
 
 
 async def until_led(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
-    """Waits until somebody decides."""
+    """Wait until a coordinator is leader and return it."""
     while True:
         leader = await leader_of(coordinators)
         if leader is not None:
@@ -45,7 +45,7 @@ async def until_led(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
 
 
 async def leading_etcd(plans: Sequence[ProcessPlan]) -> ProcessPlan:
-    """Waits until they agree on one."""
+    """Wait until etcd has a leader and return that member."""
     servers = [plan for plan in plans if plan.module == ETCD_MODULE]
     while True:
         for plan in servers:
@@ -66,13 +66,13 @@ def _is_leading_etcd(port: int) -> bool:
 
 @dataclass
 class LeaderWatch:
-    """State: since when nobody leads, and the longest time so far. Times are the loop's."""
+    """Track the longest interval without a leading coordinator, in seconds."""
 
     coordinators: Sequence[ProcessPlan]
     longest_s: float = 0.0
 
     async def look(self) -> None:
-        """Until it is cancelled."""
+        """Poll for a leader until cancelled."""
         clock = asyncio.get_running_loop().time
         led_at = clock()
         while True:
@@ -84,18 +84,18 @@ class LeaderWatch:
 
 
 async def command_on(client: RoostClient, workers: Sequence[str]) -> None:
-    """Has whoever leads command each worker again and again to do what it does anyway, until it is cancelled."""
+    """Send no-op commands to each worker through the leader until cancelled, to exercise fencing."""
     while True:
         for worker in workers:
             try:
                 await client.drain_worker(worker, resume=True)
-            except RoostError:  # nobody leads just now
+            except RoostError:  # no leader at the moment
                 continue
         await asyncio.sleep(COMMAND_S)
 
 
 def stale_commands(logs: Sequence[Path]) -> int:
-    """How many commands workers carried out for a leader after a later one had commanded them. Sidecars command in no term."""
+    """Count commands that workers executed with an older term than one they had seen. Sidecar commands (term 0) are ignored."""
     return sum(_stale(int(found[1]) for found in _CARRIED_OUT.finditer(log.read_text(errors="replace"))) for log in logs)
 
 

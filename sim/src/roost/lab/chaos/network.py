@@ -1,4 +1,4 @@
-"""What befalls a process from outside: packets that are lost, bytes that make no sense, callers that behave oddly."""
+"""Network faults: dropped packets, garbage bytes and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 
 HOST: Final = "127.0.0.1"
-GARBAGE_S: Final = 1.0  # for each process
+GARBAGE_S: Final = 1.0  # per process
 PACKETS_A_S: Final = 10_000
-BATCH: Final = 50  # datagrams between two looks at the clock; one connection beside them
+BATCH: Final = 50  # datagrams per port between clock checks, plus 1 TCP connection
 ODD_S: Final = 3.0
 ODD_CALLERS: Final = 4  # of each kind
-LONG: Final = 400  # tokens, so that those who do not read leave much unread
+LONG: Final = 400  # tokens; enough to leave a backlog when a client stops reading
 _TABLE: Final = "iptables"
 
 
 def way_to_etcd(coordinator: str) -> str:
-    """An address of this machine at which only that coordinator calls etcd."""
+    """Return the loopback address that only this coordinator uses to reach etcd."""
     return f"127.0.0.{10 + int(coordinator.partition('-')[2] or 1)}"
 
 
 def _rules(act: FaultKind, plan: ProcessPlan) -> list[list[str]]:
-    """What `act` drops, as arguments of iptables behind the command. A sidecar gossips on its first port, by datagrams and streams."""
+    """Return the iptables rules for a fault. A sidecar gossips on its first port, over UDP and TCP."""
     port = str(plan.ports[0].port)
     match act:
         case FaultKind.MUTE:
@@ -52,7 +52,7 @@ def _rules(act: FaultKind, plan: ProcessPlan) -> list[list[str]]:
 
 
 class Network:
-    """State: the rules that drop packets now."""
+    """The iptables DROP rules currently installed."""
 
     def __init__(self) -> None:
         self._rules: list[list[str]] = []
@@ -63,7 +63,7 @@ class Network:
             self._rules.append(rule)
 
     async def heal(self) -> None:
-        """Everything arrives again."""
+        """Remove all installed rules."""
         while self._rules:
             await _iptables("--delete", *self._rules[-1])
             self._rules.pop()
@@ -71,7 +71,7 @@ class Network:
 
 @asynccontextmanager
 async def network() -> AsyncIterator[Network]:
-    """Healed when the block ends."""
+    """Yield a NetworkFaults whose rules are removed on exit."""
     disturbed = Network()
     try:
         yield disturbed
@@ -86,15 +86,15 @@ async def _iptables(*arguments: str) -> None:
 
 
 async def send_garbage(plan: ProcessPlan, rng: random.Random) -> None:
-    """Random bytes to each of its ports for a while, by datagrams and by connections."""
+    """Send random bytes over UDP and TCP to each of a process's ports for GARBAGE_S seconds."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + GARBAGE_S
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
-        datagrams.setblocking(False)  # its only parameter
+        datagrams.setblocking(False)
         while loop.time() < ends:
             for planned in plan.ports:
                 for _ in range(BATCH):
-                    with suppress(OSError):  # a full buffer, or nobody who listens by datagrams: that is theirs to bear
+                    with suppress(OSError):  # ignore a full buffer or a port without a UDP listener
                         datagrams.sendto(rng.randbytes(rng.randrange(1, 1400)), (HOST, planned.port))
                 await _garbled_connection(planned.port, rng)
             await asyncio.sleep(BATCH * len(plan.ports) / PACKETS_A_S)
@@ -110,7 +110,7 @@ async def _garbled_connection(port: int, rng: random.Random) -> None:
 
 
 async def call_oddly(plan: ProcessPlan, model: str) -> None:
-    """Callers of that worker that vanish after the first token, others that read no further, and others that read slowly."""
+    """Call a worker with misbehaving clients that disconnect after the first message, stop reading, or read slowly."""
     ends = asyncio.get_running_loop().time() + ODD_S
     async with asyncio.TaskGroup() as tasks:
         for number in range(3 * ODD_CALLERS):
@@ -118,7 +118,7 @@ async def call_oddly(plan: ProcessPlan, model: str) -> None:
 
 
 async def _odd_caller(port: int, model: str, ends: float, *, reads_every_s: float) -> None:
-    """0.0: it vanishes at its first token."""
+    """Call a worker repeatedly, reading every `reads_every_s` seconds. 0.0 disconnects after the first message."""
     clock = asyncio.get_running_loop().time
     while clock() < ends:
         async with grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:

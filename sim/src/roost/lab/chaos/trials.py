@@ -1,4 +1,4 @@
-"""The trials of a row: a cluster for all of them, load on it, each time the faults, and what callers had of it."""
+"""Run a chaos scenario's trials: start a cluster, apply load, inject faults and measure the effect on clients."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from roost.lab.chaos.core.scenario import Backdrop, ChaosScenario, schedule
 from roost.lab.chaos.faults import Scene, carry_out
 from roost.lab.chaos.leader_watch import LeaderWatch, command_on, coordinators_of, stale_commands
 
-QUIET_S: Final = 1.0  # of load before anything happens
-PEAK_S: Final = 5.0  # of as many callers as there is room for, before a crowd comes
-AFTER_S: Final = 3.0  # of load when the last fault is over
+QUIET_S: Final = 1.0  # load before the first fault
+PEAK_S: Final = 5.0  # load at full capacity before an overload, to measure peak throughput
+AFTER_S: Final = 3.0  # load after the last fault
 
 
 async def run_row(row: ChaosScenario, *, trials: int, seed: int, duration_s: float) -> Result:
-    """The row, `trials` times, each with faults drawn from (seed, row, trial), on one cluster, or on another one after a trial that came
-    to no end. Skipped by name where this machine lacks what the row needs.
+    """Run a scenario `trials` times, with faults seeded by (seed, scenario, trial).
+
+    Trials share one cluster, which is replaced if a trial aborts. The scenario is skipped if this machine lacks a prerequisite.
     """
     done: list[Trial] = []
     broken: list[str] = []
@@ -38,20 +39,20 @@ async def run_row(row: ChaosScenario, *, trials: int, seed: int, duration_s: flo
         try:
             async with cluster_for(row) as cluster:
                 while len(done) + len(broken) < trials:
-                    rng = random.Random(f"{seed} {row.name} {len(done) + len(broken)}")  # noqa: S311 - repeatable, keeps no secret
+                    rng = random.Random(f"{seed} {row.name} {len(done) + len(broken)}")  # noqa: S311  # must be reproducible
                     done.append(await cluster.trial(rng, duration_s))
         except* Lacking as group:
             skipped = str(group.exceptions[0])
         except* RoostError as group:
             broken += map(str, group.exceptions)
         except* TimeoutError:
-            broken.append("a process did not end in time")
+            broken.append("a process did not exit in time")
     return Result(row, seed, tuple(done), skipped=skipped, broken=tuple(broken))
 
 
 @asynccontextmanager
 async def cluster_for(row: ChaosScenario) -> AsyncIterator[DisturbedCluster]:
-    """A cluster that serves, and what each caller gets of it while nothing is wrong. Raises StartFailed where it does not come up."""
+    """Start a scenario's cluster and record each client's reference output. Raises StartFailed."""
     with tempfile.TemporaryDirectory(prefix="roost-chaos-") as name:
         async with (
             staged(row, Path(name)) as made,
@@ -66,14 +67,14 @@ async def cluster_for(row: ChaosScenario) -> AsyncIterator[DisturbedCluster]:
 
 @dataclass(frozen=True)
 class DisturbedCluster:
-    """A cluster on which one trial follows the other. `expected`: for each caller the texts of its tokens."""
+    """A running cluster for consecutive trials. `expected` holds each client's reference token texts."""
 
     row: ChaosScenario
     scene: Scene
     expected: Sequence[tuple[str, ...]]
 
     async def trial(self, rng: random.Random, duration_s: float) -> Trial:
-        """Raises StartFailed where the cluster is not whole any more, TimeoutError where a process does not end."""
+        """Run one trial. Raises StartFailed if the cluster is unhealthy, or TimeoutError if a process does not exit."""
         row, callers, is_over = self.row, Callers(self.scene.client, MODEL, self.row), asyncio.Event()
         await self.scene.until_whole()
         if row.backdrop is Backdrop.REAL:
@@ -108,13 +109,13 @@ class DisturbedCluster:
         return tuple(plan.name for plan in self.scene.staged.plans if plan.is_worker)
 
     def _beside(self, watch: LeaderWatch, tasks: asyncio.TaskGroup) -> tuple[asyncio.Task[None], ...]:
-        """Where several coordinators might decide: somebody who looks whether one does, and somebody who has it command."""
+        """With several coordinators, start tasks that poll for a leader and send commands through it."""
         if self.row.coordinators == 1:
             return ()
         return tasks.create_task(watch.look()), tasks.create_task(command_on(self.scene.client, self._workers))
 
     async def _peak(self, callers: Callers, begins: float, ends: float) -> float:
-        """Tokens a second meanwhile."""
+        """Measure the tokens per second between two event loop times."""
         loop = asyncio.get_running_loop()
         await asyncio.sleep(begins - loop.time())
         before = callers.tokens
@@ -122,7 +123,7 @@ class DisturbedCluster:
         return (callers.tokens - before) / (ends - begins)
 
     async def _crowd(self, callers: Callers, tasks: asyncio.TaskGroup, *, a_second: float, ends: float) -> None:
-        """Requests that come whether or not there is room, until `ends`."""
+        """Send extra open-loop requests at `rate` per second until `ends`."""
         begins = asyncio.get_running_loop().time()
         for caller in range(self.row.callers, self.row.callers + int((ends - begins) * a_second)):
             await asyncio.sleep(begins + (caller - self.row.callers) / a_second - asyncio.get_running_loop().time())

@@ -1,4 +1,4 @@
-"""`python -m roost.lab.experiments`, which `roost experiment` becomes."""
+"""Entry point that `roost experiment` execs: `python -m roost.lab.experiments`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from roost.lab.experiments.command import experiment
 
 
 def main() -> None:
-    """Runs the command."""
     app = typer.Typer(
         name="roost experiment", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110}, add_completion=False
     )

@@ -1,4 +1,4 @@
-"""`roost experiment`: runs an experiment, writes its report, and says what it found."""
+"""`roost experiment`: run experiments, write their reports and print their conclusions."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ SIMULATOR: Final = "the simulator"
 PROCESSES: Final = "real processes of this machine"
 PROGRAM: Final = "its program alone"
 SEEDS, LIVE_SEEDS, QUICK_SEEDS = 5, 2, 2
-REALITY_SEEDS = 8  # single runs by gossip differ by two to three points of hits: a difference of two is not seen with fewer
+REALITY_SEEDS = 8  # gossip runs vary by 2 to 3 points of hit rate, so fewer seeds cannot resolve 2 points
 QUICK_S = 30.0
 
 
 class Which(enum.StrEnum):
-    """The experiments."""
+    """Values of the experiment argument."""
 
     PERFORMANCE = "1"
     FAULTS = "2"
@@ -62,7 +62,7 @@ def experiment(
         ),
     ],
     *,
-    live: Annotated[bool, typer.Option("--live", help="On real processes of this machine instead of the simulator.")] = False,
+    live: Annotated[bool, typer.Option("--live", help="Run on real local processes instead of the simulator.")] = False,
     seeds: Annotated[
         int | None,
         typer.Option(
@@ -70,27 +70,27 @@ def experiment(
             min=1,
             max=1000,
             metavar="N",
-            help=f"Runs with the seeds 1-N ({SEEDS}, {REALITY_SEEDS} for reality, or else {LIVE_SEEDS} live, if not given).",
+            help=f"Use seeds 1-N (default: {SEEDS}; {REALITY_SEEDS} for reality; otherwise {LIVE_SEEDS} with --live).",
             show_default=False,
         ),
     ] = None,
-    out: Annotated[Path, typer.Option("--out", file_okay=False, metavar="DIR", help="Where the reports go.")] = Path("experiments"),
-    policy: Annotated[str, typer.Option("--policy", metavar="NAME", help="How a worker is chosen, in both planes.")] = Setup().policy,
-    quick: Annotated[bool, typer.Option("--quick", help="A look: runs of 30 s, two seeds, no sweeps. Not for conclusions.")] = False,
+    out: Annotated[Path, typer.Option("--out", file_okay=False, metavar="DIR", help="Folder for the reports.")] = Path("experiments"),
+    policy: Annotated[str, typer.Option("--policy", metavar="NAME", help="Placement policy for both planes.")] = Setup().policy,
+    quick: Annotated[bool, typer.Option("--quick", help="Smoke test: 30 s runs, 2 seeds, no sweeps. Not for conclusions.")] = False,
     jobs: Annotated[
-        int, typer.Option("--jobs", min=1, max=64, metavar="N", help="Simulated runs at once, each in a process of its own.")
+        int, typer.Option("--jobs", min=1, max=64, metavar="N", help="Number of parallel simulation processes.")
     ] = os.cpu_count() or 1,
     traces: Annotated[
         list[Path] | None,
         typer.Option(
-            "--trace", metavar="FILE", help="For 6: recorded requests, too; may be repeated. Formats: docs/simulator.md", show_default=False
+            "--trace", metavar="FILE", help="Extra trace for experiment 6; repeatable. Formats: docs/simulator.md", show_default=False
         ),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="What was found, as one JSON object on stdout.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the conclusions as one JSON object on stdout.")] = False,
 ) -> None:
-    """Compare the planes and write a report with its plots.
+    """Compare the scheduling planes (central, gossip, hybrid) and write a report with plots.
 
-    The simulator's results are the same at every run with the same options. Real processes are this machine's, and are not.
+    Simulated results are deterministic. Results from real processes depend on this machine.
     """
     try:
         policy_factory(policy)
@@ -141,7 +141,7 @@ def experiment(
 
 @contextmanager
 def _orderly_sigterm() -> Iterator[None]:
-    """SIGTERM ends the block as Ctrl-C does, so that its processes end with it and no folder of theirs stays."""
+    """Convert SIGTERM to SystemExit while the block runs, so that child processes and temporary folders are cleaned up."""
     before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
         yield
@@ -150,13 +150,13 @@ def _orderly_sigterm() -> Iterator[None]:
 
 
 def _recorded(traces: Sequence[Path], which: Which, *, is_live: bool) -> list[demands.DemandCase]:
-    """Ends the command where they cannot be read, or this experiment takes none."""
+    """Load the --trace files. Exit with 2 if one is unreadable, or if --trace or --live does not apply to the experiment."""
     if which is Which.FORESIGHT and is_live:
-        _stop("--live: experiment 6 plays no cluster")
+        _stop("--live: experiment 6 does not run a cluster")
     if which is Which.MIGRATION and is_live:
-        _stop("--live: experiment 5 needs workers that differ in how fast they load, which are simulated ones")
+        _stop("--live: experiment 5 needs workers with different load speeds, which only the simulator has")
     if traces and which is not Which.FORESIGHT:
-        _stop("--trace: only experiment 6 takes recorded requests")
+        _stop("--trace: only experiment 6 accepts traces")
     try:
         return [demands.recorded(path, seed=1) for path in traces]
     except UnreadableTrace as error:
@@ -173,7 +173,7 @@ def _stop(why: str) -> NoReturn:
 def _outcomes(
     which: Which, setup: Setup, seeds: Sequence[int], *, is_live: bool, is_quick: bool, jobs: int, progress: Progress
 ) -> Iterator[ExperimentResult]:
-    """One after the other, so that each is written down as soon as it is there."""
+    """Run the selected experiments and yield each result as soon as it is ready."""
     is_simulated = not is_live
     planes = (CENTRAL, GOSSIP, HYBRID) if is_simulated else (CENTRAL, GOSSIP)
     has_sweeps = is_simulated and not is_quick
@@ -201,7 +201,7 @@ def _simulate(plan: RunPlan, delays: Delays, chance: int) -> RunRecord:
 
 
 def _live_carry(progress: Progress) -> Carry:
-    """Each plan once: two experiments may ask for the same."""
+    """Return a runner for real processes. It caches results, because two experiments may share a plan."""
     found: dict[RunPlan, RunRecord] = {}
 
     def carry(plan: RunPlan) -> RunRecord:
@@ -217,7 +217,7 @@ def _live_carry(progress: Progress) -> Carry:
 def _counting(total: int, progress: Progress) -> Callable[[int, RunPlan], None]:
     def done(count: int, plan: RunPlan) -> None:
         if count % max(1, total // 20) == 0 or count == total:
-            progress(f"{count} of {total} runs; the last: {plan.plane}, {plan.setup.workers} workers, seed {plan.seed}")
+            progress(f"{count} of {total} runs; latest: {plan.plane}, {plan.setup.workers} workers, seed {plan.seed}")
 
     return done
 

@@ -1,4 +1,4 @@
-"""Experiment 3, evenness: how evenly do the planes use their workers, over time and over workers?"""
+"""Experiment 3, evenness: how evenly does each scheduling plane balance load across workers?"""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from roost.sim.records import RunRecord, WorkerSample
 from roost.sim.summary import jains_index, mean_by_worker, requests_by_worker
 
 NUMBER, TITLE = 3, "Evenness"
-QUESTION = "How evenly do the two planes use their workers?"
+QUESTION = "How evenly do the two scheduling planes balance load across workers?"
 PLANES = (CENTRAL, GOSSIP)
 WARM_UP_S = 10.0
 FIELDS = (("queue_depth", "queue depth"), ("gpu_utilization", "GPU utilisation"))
@@ -27,25 +27,25 @@ MEASURES = (
 
 
 def plans(setup: Setup, seeds: Sequence[int]) -> tuple[RunPlan, ...]:
-    """Everything that `conclude` asks for."""
+    """Return all run plans that `conclude` needs."""
     return tuple(RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES)
 
 
 def conclude(carry: Carry, setup: Setup, seeds: Sequence[int]) -> ExperimentResult:
-    """What the runs say."""
+    """Evaluate the runs and return the experiment's claims, tables and figures."""
     found: dict[str, list[RunRecord]] = {plane: [carry(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
     measured = {plane: [measures_of(record) for record in records] for plane, records in found.items()}
     return ExperimentResult(NUMBER, TITLE, QUESTION, _claims(measured), (_table(measured),), _figures(found), LIMITS, {"by_seed": measured})
 
 
 LIMITS = (
-    "The workers are alike and the load is steady; unlike workers and a flash crowd are not in this experiment.",
-    "A worker without the popular models is rightly idle: a policy that loads every model everywhere scores better here and worse in 1.",
+    "Workers are identical and the load is steady. Heterogeneous workers and bursts are not tested.",
+    "A worker without the popular models should be idle. Loading every model everywhere scores better here, but worse in experiment 1.",
 )
 
 
 def measures_of(record: RunRecord) -> dict[str, float]:
-    """Every measure of one run, after its warm-up."""
+    """Compute a run's balance metrics, excluding the warm-up."""
     samples = [sample for sample in record.samples if sample.at_s >= WARM_UP_S]
     measures: dict[str, float] = {}
     for name, _ in FIELDS:
@@ -58,7 +58,7 @@ def measures_of(record: RunRecord) -> dict[str, float]:
 
 
 def _deviations(samples: Sequence[WorkerSample], name: str) -> list[float]:
-    """At each moment, the standard deviation over the workers."""
+    """Return the standard deviation of a field across workers at each sample time."""
     moments: dict[float, list[float]] = {}
     for sample in samples:
         moments.setdefault(sample.at_s, []).append(float(getattr(sample, name)))
@@ -73,16 +73,16 @@ def _claims(measured: dict[str, list[dict[str, float]]]) -> tuple[Claim, ...]:
     def claim(hypothesis: str, name: str, what: str, spec: str, sign: int) -> Claim:
         central, gossip = (interval(_column(measured, plane, name)) for plane in PLANES)
         difference = paired(_column(measured, GOSSIP, name), _column(measured, CENTRAL, name))
-        because = f"{what}: {central:{spec}} with a coordinator and {gossip:{spec}} by gossip; difference {difference:{spec}}."
+        because = f"{what}: {central:{spec}} with a coordinator and {gossip:{spec}} with gossip; difference {difference:{spec}}."
         return Claim(hypothesis, judge(difference, expected_sign=sign), because)
 
     return (
         claim(
-            "Workers are used less evenly at any moment where sidecars decide from views that are seconds old.",
+            "Instantaneous load is less balanced when sidecars schedule from views that are seconds old.",
             "deviation_gpu_utilization", "Standard deviation over workers of the GPU utilisation", ".3f", 1,
         ),
         claim(
-            "Queues differ more between workers where sidecars decide.",
+            "Queue depths differ more between workers when sidecars schedule.",
             "deviation_queue_depth", "Standard deviation over workers of the queue depth", ".3f", 1,
         ),
     )  # fmt: skip

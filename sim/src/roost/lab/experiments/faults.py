@@ -1,4 +1,4 @@
-"""Experiment 2, fault tolerance: what do clients see when the one who decides dies, or one of the many who do?"""
+"""Experiment 2, fault tolerance: what do clients see when the coordinator, a worker or a gossip node dies?"""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from roost.sim.records import RunRecord
 from roost.sim.summary import quantile, success_rate
 
 NUMBER, TITLE = 2, "Fault tolerance"
-QUESTION = "The one who decides dies, or one of many who do: what do clients see, and for how long?"
+QUESTION = "When the coordinator or one gossip node dies, what do clients see, and for how long?"
 AT_S, BACK_AFTER_S = 20.0, 10.0
 COORDINATOR = "coordinator"
 BIN_S = 1.0
@@ -21,11 +21,11 @@ BIN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """Who is killed in which plane."""
+    """A process to kill, and the scheduling plane to kill it in."""
 
     name: str
     plane: str
-    victim: str  # empty: a worker that is drawn by the seed
+    victim: str  # empty: a worker chosen by the seed
     title: str
 
     def plan(self, setup: Setup, seed: int) -> RunPlan:
@@ -42,12 +42,12 @@ SCENARIOS = (
 
 
 def plans(setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> tuple[RunPlan, ...]:
-    """Everything that `conclude` asks for. `planes`: those that the carrier can run."""
+    """Return all run plans that `conclude` needs. `planes` lists those that the runner supports."""
     return tuple(scenario.plan(setup, seed) for seed in seeds for scenario in SCENARIOS if scenario.plane in planes)
 
 
 def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> ExperimentResult:
-    """What the runs say."""
+    """Evaluate the runs and return the experiment's claims, tables and figures."""
     scenarios = tuple(scenario for scenario in SCENARIOS if scenario.plane in planes)
     found = {scenario.name: [carry(scenario.plan(setup, seed)) for seed in seeds] for scenario in scenarios}
     measured = {name: [measures_of(record) for record in records] for name, records in found.items()}
@@ -58,15 +58,17 @@ def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], planes: Sequence[
 
 
 LIMITS = (
-    "Whoever dies is started anew after ten seconds, as a supervisor would do it; without that a cluster with one coordinator stays down.",
-    "An answer whose worker dies goes on elsewhere after its last token: that costs the whole answer time, and not its first token.",
-    "Networks are not split in this experiment; docs/gossip.md has what sidecars do then.",
+    "The killed process restarts after 10 s, as under a supervisor. Without a restart, a single-coordinator cluster stays down.",
+    "A generation whose worker dies resumes elsewhere from its last token. This adds to end-to-end latency, not to TTFT.",
+    "Network partitions are not tested here; see docs/gossip.md.",
 )
 
 
 def measures_of(record: RunRecord) -> dict[str, float]:
-    """What clients saw of one run. Recovery is the time from the kill to the arrival of the last request that fared worse than any before:
-    it failed, or waited longer for its first token than the slowest of a hundred did before the kill. 0.0 if none did.
+    """Compute a run's client-side metrics.
+
+    Recovery is the time from the kill to the arrival of the last affected request, or 0.0 without any. A request is affected if it failed
+    or its TTFT exceeded twice the p99 before the kill.
     """
     before = [request.ttft_s for request in record.requests if request.is_served and request.arrival_s + request.sojourn_s < AT_S]
     usual_s = quantile(before, 0.99) if before else 0.0
@@ -95,16 +97,16 @@ def _claims(measured: dict[str, list[dict[str, float]]]) -> tuple[Claim, ...]:
     difference = paired(gossip, central)
     claims.append(
         Claim(
-            "While the dead one is away, more requests succeed by gossip (one node of many is dead) than with a coordinator (it is).",
+            "During the outage, more requests succeed with gossip (one node is down) than in central mode (the coordinator is down).",
             judge(difference, expected_sign=1),
-            f"Requests that arrived in those {BACK_AFTER_S:g} s and were served: {interval(central):.3f} with a coordinator, "
-            f"{interval(gossip):.3f} by gossip; difference {difference:.3f}.",
+            f"Success rate during those {BACK_AFTER_S:g} s: {interval(central):.3f} with a coordinator, "
+            f"{interval(gossip):.3f} with gossip; difference {difference:.3f}.",
         )
     )
     recovery = interval(_values(measured, "node", "recovery_s"))
     claims.append(
         Claim(
-            "By gossip clients are back to what they are used to within 6 s of a node's death, which is what its suspicion takes.",
+            "With gossip, latency returns to normal within 6 s of a node's death, the time that failure detection takes.",
             at_most(recovery, 6.0),
             f"Recovery took {recovery:.1f} s.",
         )
@@ -114,9 +116,9 @@ def _claims(measured: dict[str, list[dict[str, float]]]) -> tuple[Claim, ...]:
         gain = paired(hybrid, central)
         claims.append(
             Claim(
-                "Sidecars behind a coordinator save the requests that its death would cost.",
+                "Fallback sidecars save the requests that a coordinator outage would fail.",
                 judge(gain, expected_sign=1),
-                f"Served while it was away: {interval(hybrid):.3f} with sidecars behind it, {interval(central):.3f} without; "
+                f"Success rate during the outage: {interval(hybrid):.3f} with fallback sidecars, {interval(central):.3f} without; "
                 f"difference {gain:.3f}.",
             )
         )
@@ -140,7 +142,7 @@ def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, flo
             )
         )
     columns = ("scenario", "served", "served while down", "recovery, s", "p99 TTFT while down, s", "retried", "all seeds")
-    return Table(f"Killed at {AT_S:g} s, started anew {BACK_AFTER_S:g} s later; means over seeds with 95 % intervals", columns, tuple(rows))
+    return Table(f"Killed at {AT_S:g} s, restarted {BACK_AFTER_S:g} s later; means over seeds with 95 % intervals", columns, tuple(rows))
 
 
 def _figure(scenarios: Sequence[Scenario], found: dict[str, list[RunRecord]]) -> Figure:
@@ -160,9 +162,7 @@ def _figure(scenarios: Sequence[Scenario], found: dict[str, list[RunRecord]]) ->
         "faults",
         "By second of arrival, all seeds together.",
         (
-            Chart("Requests served in the end", "arrival, seconds of the run", "share", tuple(served), marks=marks),
-            Chart(
-                "Time to first token of those", "arrival, seconds of the run", "median, seconds", tuple(waits), y_scale="log", marks=marks
-            ),
+            Chart("Success rate", "arrival, seconds of the run", "share", tuple(served), marks=marks),
+            Chart("TTFT of served requests", "arrival, seconds of the run", "median, seconds", tuple(waits), y_scale="log", marks=marks),
         ),
     )

@@ -1,4 +1,4 @@
-"""Experiment 6, foresight: how long to hold a model that nobody asks for, and which to put out, if one cannot know what comes?"""
+"""Experiment 6, foresight: how close do learned keep-alive, eviction and replica rules get to a clairvoyant optimum?"""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ from roost.placement.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.eviction import EVICTIONS
 
 NUMBER, TITLE = 6, "Foresight"
-QUESTION = "How much of what a clairvoyant would save can be had by learning how models are asked for?"
+QUESTION = "How close does learning from request patterns get to a clairvoyant optimum?"
 LOAD_S: Final = 1.35  # as in the other experiments
 WORTH_S: Final = COLD_START_LOADS * LOAD_S
-MOST_COST: Final = 1.45  # times the clairvoyant's
-LEAST_WAY: Final = 0.25  # from LRU to the clairvoyant
+MOST_COST: Final = 1.45  # relative to the clairvoyant optimum
+LEAST_WAY: Final = 0.25  # share of the hit-rate gap between LRU and the clairvoyant optimum
 ROOMS: Final = (2, 4, 8, 12, 16, 20)
-SWEPT: Final = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # times WORTH_S
-KEEP_ALIVE_S: Final = 600.0  # a usual one
-SLOTS: Final = 8  # of a copy
+SWEPT: Final = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # multiples of COLD_START_COST_S
+KEEP_ALIVE_S: Final = 600.0  # a common default
+SLOTS: Final = 8  # per replica
 MOST_WITHOUT_SLOT: Final = 0.01
-MOST_COPIES: Final = 1.35  # times the clairvoyant's
+MOST_COPIES: Final = 1.35  # relative to the clairvoyant optimum
 PEAK: Final = "the most at once of late"
 OURS, OURS_AHEAD, LRU, BELADY = "learned", "learned, with loads ahead", "lru", "clairvoyant"
 
 Plays = Callable[[Asks, float], HoldingCost]
-"""By what a cold start is worth."""
+"""Evaluate a keep-alive rule, given the requests and the cost of a cold start in seconds."""
 RULES: Final[Mapping[str, Plays]] = {
     "fixed, 600 s": lambda asks, _: play(asks, Fixed(KEEP_ALIVE_S)),
     "hybrid histogram": lambda asks, _: play(asks, HybridHistogram()),
@@ -58,24 +58,26 @@ CURVES: Final[Mapping[str, Callable[[Asks], list[HoldingCost]]]] = {
     BELADY: lambda asks: [clairvoyant(asks, share * WORTH_S) for share in SWEPT],
 }
 COPY_RULES: Final[Mapping[str, Callable[[], ReplicaRule]]] = {PEAK: lambda: Peak(WORTH_S), "the mean of late": Mean}
+# Report labels for rules whose keys in results.json must stay stable.
+LABELS: Final = {"LRU, best room": "LRU, best capacity", PEAK: "recent peak", "the mean of late": "recent mean"}
 CopyShares = Mapping[str, Mapping[str, tuple[float, float]]]
-"""By recorded demand and rule: the share of requests without a slot, and copies held, times the clairvoyant's."""
+"""By trace and rule: the share of requests without a free slot, and replica-seconds relative to the clairvoyant optimum."""
 Costs = Mapping[str, Mapping[str, float]]
-"""By demand and rule, times the clairvoyant's."""
+"""By workload and rule: cost relative to the clairvoyant optimum."""
 Ways = Mapping[str, Mapping[int, Mapping[str, float]]]
-"""The share of hits by demand, room and order."""
+"""Hit rate by workload, cache capacity and eviction order."""
 
 LIMITS = (
-    "A request takes no time here, models are of one size, and there is one copy of each: no cluster is played.",
-    "Where copies are counted, each request takes as long as its tokens take an 8B model on an H100 that has nothing else to do.",
-    "The clairvoyant of the costs loads nothing ahead, so whoever does can be better than that.",
-    "Of the hybrid histogram the part by ARIMA is left out. Its bins are those of the paper, for functions that are called for days.",
-    "The two Azure traces name no models: their times are real, and who is asked for is drawn.",
+    "No cluster is simulated: requests take no time, all models have the same size, and each has 1 replica.",
+    "For the replica rules, each request takes as long as it would with an 8B model on an idle H100.",
+    "The clairvoyant keep-alive rule never prewarms, so a rule that does can beat it.",
+    "The hybrid histogram omits the ARIMA part. It uses the paper's bins, which were designed for days of function calls.",
+    "The two Azure traces name no models: their arrival times are real, and the models are assigned at random.",
 )
 
 
 def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> ExperimentResult:
-    """What they say. Nothing here hangs on a clock or a machine."""
+    """Evaluate all rules on all workloads and return the experiment's claims, tables and figures. Deterministic."""
     costs: dict[str, dict[str, float]] = {}
     cold: dict[str, dict[str, float]] = {}
     found: dict[str, dict[int, dict[str, float]]] = {}
@@ -108,16 +110,16 @@ def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> 
 def _setting(demands: Sequence[DemandCase]) -> str:
     recorded = "; ".join(f"{demand.name}: {len(demand.runs[0]):,} requests" for demand in demands if demand.is_recorded) or "none"
     return (
-        f"Recorded requests: {recorded}. A cold start is worth holding a model for {WORTH_S:.1f} s, which is {COLD_START_LOADS:g} loads of "
-        f"{LOAD_S:g} s. Nothing is loaded when a run begins, and all of it counts."
+        f"Traces: {recorded}. A cold start costs as much as holding a model for {WORTH_S:.1f} s, which is {COLD_START_LOADS:g} loads of "
+        f"{LOAD_S:g} s. Runs start with empty caches, and the warm-up is included."
     )
 
 
-# --- what is measured -----------------------------------------------------------------------------
+# --- measurements ---
 
 
 def _costs(demand: DemandCase) -> tuple[dict[str, float], dict[str, float]]:
-    """Of each rule: its cost, times the clairvoyant's, and its share of cold starts. Means over the seeds."""
+    """Return each rule's cost relative to the clairvoyant optimum, and its cold start rate, averaged over seeds."""
     best = [clairvoyant(asks, WORTH_S) for asks in demand.runs]
     costs, cold = {}, {BELADY: fmean(kept.cold_starts / len(asks) for kept, asks in zip(best, demand.runs, strict=True))}
     for name, plays in RULES.items():
@@ -128,13 +130,13 @@ def _costs(demand: DemandCase) -> tuple[dict[str, float], dict[str, float]]:
 
 
 def _found(demand: DemandCase, room: int) -> dict[str, float]:
-    """The share of hits of each order, and of the clairvoyant."""
+    """Return the hit rate of each eviction order and of the clairvoyant optimum."""
     shares = {name: fmean(hits(asks, room, make) / len(asks) for asks in demand.runs) for name, make in EVICTIONS.items()}
     return {**shares, BELADY: fmean(clairvoyant_hits(asks, room) / len(asks) for asks in demand.runs)}
 
 
 def _copies(demand: DemandCase) -> dict[str, tuple[float, float]]:
-    """Of each rule: the share of requests without a slot, and copies held, times the clairvoyant's."""
+    """Return each replica rule's share of requests without a free slot, and its replica-seconds relative to the optimum."""
     requests, best_s = sum(map(len, demand.stays.values())), sum(clairvoyant_s(stays, SLOTS, WORTH_S) for stays in demand.stays.values())
     played = {name: [play_copies(stays, make(), SLOTS) for stays in demand.stays.values()] for name, make in COPY_RULES.items()}
     return {
@@ -144,37 +146,39 @@ def _copies(demand: DemandCase) -> dict[str, tuple[float, float]]:
 
 
 def _way(shares: Mapping[str, float], order: str) -> float:
-    """How far the order goes from LRU to the clairvoyant; 0.0 where there is no way to go."""
+    """Return the share of the hit-rate gap between LRU and the optimum that an eviction order closes; 0.0 without a gap."""
     whole = shares[BELADY] - shares[LRU]
     return (shares[order] - shares[LRU]) / whole if whole > 0 else 0.0
 
 
-# --- what it says of the hypotheses ---------------------------------------------------------------
+# --- claims ---
 
 
 def _claim_of_cost(costs: Costs) -> Claim:
     worst = max(costs, key=lambda name: costs[name][OURS_AHEAD])
     most = costs[worst][OURS_AHEAD]
     return Claim(
-        f"Who learns from gaps how long to hold a model pays at most {MOST_COST:g} times what the clairvoyant does, whatever the demand.",
+        f"A keep-alive time learned from idle gaps costs at most {MOST_COST:g} times the clairvoyant optimum on every workload.",
         _verdict(is_so=most <= MOST_COST),
-        f"{min(each[OURS_AHEAD] for each in costs.values()):.2f} to {most:.2f} times; most where it is {worst}.",
+        f"{min(each[OURS_AHEAD] for each in costs.values()):.2f} to {most:.2f} times; highest on workload: {worst}.",
     )
 
 
 def _claim_of_others(costs: Costs) -> Claim:
     others = [name for name in RULES if name not in {OURS, OURS_AHEAD}]
     lost = [
-        f"{name} ({rule} {rules[rule]:.2f}, learned {rules[OURS_AHEAD]:.2f})"
+        f"{name} ({LABELS.get(rule, rule)} {rules[rule]:.2f}, learned {rules[OURS_AHEAD]:.2f})"
         for name, rules in costs.items()
         for rule in others
         if rules[rule] < rules[OURS_AHEAD]
     ]
-    means = ", ".join(f"{rule} {geometric_mean(rules[rule] for rules in costs.values()):.2f}" for rule in (*others, OURS_AHEAD))
+    means = ", ".join(
+        f"{LABELS.get(rule, rule)} {geometric_mean(rules[rule] for rules in costs.values()):.2f}" for rule in (*others, OURS_AHEAD)
+    )
     return Claim(
-        "No rule that learns nothing, and no hybrid histogram, costs less.",
+        "Neither a static rule nor the hybrid histogram costs less.",
         _verdict(is_so=not lost),
-        f"Means over the demands: {means}. {'It was beaten at: ' + '; '.join(lost) if lost else 'It was beaten nowhere'}.",
+        f"Means over the workloads: {means}. {'Beaten on: ' + '; '.join(lost) if lost else 'Never beaten'}.",
     )
 
 
@@ -183,17 +187,17 @@ def _claim_of_loads_ahead(costs: Costs, cold: Costs) -> Claim:
     best, worst = min(changes, key=changes.__getitem__), max(changes, key=changes.__getitem__)
     spared = 1.0 - cold[best][OURS_AHEAD] / cold[best][OURS]
     return Claim(
-        "Loads ahead of requests save a tenth of the cost where models are asked for by the clock, and cost at most a fiftieth elsewhere.",
+        "Prewarming saves at least 10% of the cost on periodic workloads, and adds at most 2% on others.",
         _verdict(is_so=changes[best] <= -0.1 and changes[worst] <= 0.02),
-        f"Cost {changes[best]:+.1%} and {spared:.0%} fewer cold starts where it is {best}; at worst {changes[worst]:+.1%}: {worst}.",
+        f"Cost {changes[best]:+.1%} and {spared:.0%} fewer cold starts on workload: {best}; at worst {changes[worst]:+.1%}: {worst}.",
     )
 
 
 def _claim_of_lru(found: Ways) -> Claim:
-    played = [(f"{name} with room for {room}", shares) for name, rooms in found.items() for room, shares in rooms.items()]
+    played = [(f"{name} with capacity {room}", shares) for name, rooms in found.items() for room, shares in rooms.items()]
     behind = [where for where, shares in played if shares["adaptive"] < shares[LRU]]
     return Claim(
-        "`--eviction adaptive` finds at least as many models ready as `lru`, whatever the room.",
+        "`--eviction adaptive` has at least the hit rate of `lru` at every cache capacity.",
         _verdict(is_so=not behind),
         f"In {len(played) - len(behind)} of {len(played)} cases{': not at ' + '; '.join(behind) if behind else ''}.",
     )
@@ -203,9 +207,9 @@ def _claim_of_way(found: Ways, recorded: Sequence[str]) -> Claim:
     ways = {name: fmean(_way(shares, "adaptive") for shares in rooms.values()) for name, rooms in found.items()}
     far = [name for name in recorded if ways[name] >= LEAST_WAY]
     return Claim(
-        "It goes at least a quarter of the way from `lru` to the clairvoyant, on two recorded demands of three.",
+        "`adaptive` closes at least 25% of the gap between `lru` and the clairvoyant optimum on 2 of 3 traces.",
         _verdict(is_so=3 * len(far) >= 2 * len(recorded)) if recorded else Verdict.OPEN,
-        "Mean over the rooms: " + ", ".join(f"{name} {share:.0%}" for name, share in ways.items()) + ".",
+        "Mean over the capacities: " + ", ".join(f"{name} {share:.0%}" for name, share in ways.items()) + ".",
     )
 
 
@@ -213,18 +217,18 @@ def _claim_of_copies(copies: CopyShares) -> Claim:
     found = [rules[PEAK] for rules in copies.values()]
     told = (f"{name} {rules[PEAK][0]:.2%} at {rules[PEAK][1]:.2f}" for name, rules in copies.items())
     return Claim(
-        "With copies for the most requests at once of late fewer than 1 % find no slot, for at most 1.35 times the clairvoyant's copies.",
+        "Sizing replicas for the recent peak leaves under 1 % of requests without a slot, at up to 1.35 times the optimal replica-seconds.",
         _verdict(is_so=all(without < MOST_WITHOUT_SLOT and held <= MOST_COPIES for without, held in found)) if found else Verdict.OPEN,
-        "; ".join(told) + "." if found else "Nothing was recorded.",
+        "; ".join(told) + "." if found else "No trace was given.",
     )
 
 
 def _verdict(*, is_so: bool) -> Verdict:
-    """Runs of one demand differ by little, and what was recorded is played once: the means alone decide."""
+    """Convert a comparison of means to a verdict. Intervals are not used: seeds vary little, and each trace runs once."""
     return Verdict.SUPPORTED if is_so else Verdict.CONTRADICTED
 
 
-# --- tables and pictures --------------------------------------------------------------------------
+# --- tables and figures ---
 
 
 def _table_of_costs(costs: Costs, cold: Costs) -> Table:
@@ -233,8 +237,8 @@ def _table_of_costs(costs: Costs, cold: Costs) -> Table:
         for name, rules in costs.items()
     )
     return Table(
-        "Cost of holding and of cold starts, times the clairvoyant's; in brackets the share of cold starts",
-        ("demand", *RULES, BELADY),
+        "Memory and cold start cost relative to the clairvoyant optimum (cold start rate in brackets)",
+        ("workload", *(LABELS.get(rule, rule) for rule in RULES), BELADY),
         rows,
     )
 
@@ -245,14 +249,14 @@ def _table_of_hits(found: Ways) -> Table:
         for name, rooms in found.items()
         for room, shares in rooms.items()
     )
-    return Table("Share of hits by room", ("demand", "room", *EVICTIONS, BELADY, "adaptive's way"), rows)
+    return Table("Hit rate by cache capacity", ("workload", "capacity", *EVICTIONS, BELADY, "gap closed by adaptive"), rows)
 
 
 def _table_of_copies(copies: CopyShares) -> Table:
     rows = tuple((name, *(f"{without:.2%} ({held:.2f})" for without, held in rules.values())) for name, rules in copies.items())
     return Table(
-        f"Requests that find no slot, on copies of {SLOTS}; in brackets the copies held, times the clairvoyant's",
-        ("demand", *COPY_RULES),
+        f"Requests without a free slot, with replicas of {SLOTS} slots (replica-seconds relative to the optimum in brackets)",
+        ("workload", *(LABELS[rule] for rule in COPY_RULES)),
         rows,
     )
 
@@ -261,7 +265,7 @@ def _figure_of_keeping(demands: Sequence[DemandCase]) -> Figure:
     shown = [*[demand for demand in demands if demand.is_recorded][:1], *[demand for demand in demands if not demand.is_recorded][-1:]]
     return Figure(
         "keeping",
-        "Each line is a rule with more or less patience; lower and further left is better. The clairvoyant loads nothing ahead.",
+        "Each line sweeps one rule's keep-alive setting; lower and further left is better. The clairvoyant rule never prewarms.",
         tuple(Chart(demand.name, "models held on average", "share of cold starts", _curves(demand.runs[0])) for demand in shown),
     )
 
@@ -281,10 +285,10 @@ def _figure_of_hits(found: Ways) -> Figure:
         Chart(
             name,
             "models that fit",
-            "share of hits",
+            "hit rate",
             tuple(Curve(order, rooms, tuple(found[name][room][order] for room in ROOMS)) for order in (LRU, *orders, BELADY)),
         )
         for name in dict.fromkeys((next(iter(found)), "in bursts"))
         if name in found
     )
-    return Figure("hits", "Who leaves memory first: the worker's three orders, and the clairvoyant.", charts)
+    return Figure("hits", "Hit rate of the worker's 3 eviction orders and of the clairvoyant optimum.", charts)

@@ -1,4 +1,4 @@
-"""Experiment 5, migration: memory is full of long answers, and somebody asks for a model that nobody has. Wait, load elsewhere, or move?"""
+"""Experiment 5, migration: long generations occupy all memory and a cold model is requested. Wait, load elsewhere, or migrate?"""
 
 from __future__ import annotations
 
@@ -22,31 +22,34 @@ from roost.sim.workers.worker import Tier
 from roost.sim.workload import Ask
 
 NUMBER, TITLE = 5, "Migration"
-QUESTION = "When does it pay to move running answers out of the way of a model that nobody has?"
+QUESTION = "When is it worth migrating running generations to free memory for a cold model?"
 
 FAST, SLOW = frozenset({"worker-0", "worker-1"}), frozenset({"worker-2", "worker-3"})
 SLOTS: Final = 4
-ROOM: Final = 3.0  # slow workers have so many times the memory of fast ones, which hold one model
-FACTORS: Final = (2.0, 5.0, 10.0)  # times as long as on the fast ones do loads take on the slow ones
+ROOM: Final = 3.0  # slow workers have this many times the memory of fast ones, which hold 1 model
+FACTORS: Final = (2.0, 5.0, 10.0)  # load time of slow workers relative to fast ones
 ANSWERS_S: Final = (5.0, 40.0)
-BUSY: Final = (1, 3)  # slots of each worker
-COLD: Final = 2  # requests, each for another model
-COLD_S: Final = 2.0  # each holds its slot for
+BUSY: Final = (1, 3)  # busy slots per worker
+COLD: Final = 2  # cold requests, each for a different model
+COLD_S: Final = 2.0  # service time of a cold request
 WAIT, ELSEWHERE, MOVE = "wait", "load elsewhere", "MIGRATE"
-WAYS: Final = {WAIT: SLOW, ELSEWHERE: FAST, MOVE: frozenset[str]()}  # where cold requests may not go
-MUCH: Final = 5.0  # times as long: from there on it is to win clearly
-WINS, LOSES = 0.7, 1.02  # times the better of the others
+WAYS: Final = {WAIT: SLOW, ELSEWHERE: FAST, MOVE: frozenset[str]()}  # workers excluded for cold requests, by strategy
+MUCH: Final = 5.0  # slowdown factor from which migration should win clearly
+WINS, LOSES = 0.7, 1.02  # TTFT relative to the better alternative
 
 LIMITS = (
-    "One popular model, which all workers have, and two requests for others: clusters in which many move at once were not played.",
-    f"An answer that moves is charged {PAUSE_S:g} s, as deciders expect it; that is added to what cold requests waited.",
-    "Who may only wait, or only load elsewhere, has the better worker of its half. Deciders without the plan choose by what they expect.",
+    "There is 1 popular model, resident on all workers, and 2 cold requests. Many simultaneous migrations were not tested.",
+    f"Each migration is charged {PAUSE_S:g} s, the scheduler's own estimate. This is added to the cold requests' TTFT.",
+    "Each baseline gets the better of its 2 workers. A scheduler without migration would choose between the baselines by expected cost.",
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Loads on slow workers take `factor` times as long; `busy` slots of each worker are held by answers of about `answer_s`."""
+    """Slow workers load `factor` times slower. Each worker has `busy` slots running generations of about `answer_s` seconds.
+
+    The repr seeds the workload, so renaming this class or its fields changes the results.
+    """
 
     factor: float
     answer_s: float
@@ -55,7 +58,7 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Episode:
-    """A case, played once."""
+    """One simulation: a case with a strategy, a scheduling plane and a seed."""
 
     case: Case
     way: str
@@ -65,14 +68,14 @@ class Episode:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Mean seconds to the first token of the cold requests, and how many answers were moved."""
+    """An episode's mean TTFT of cold requests in seconds, and its number of migrated generations."""
 
     first_token_s: float
     moved: int
 
     @property
     def charged_s(self) -> float:
-        """With what the moved ones lost."""
+        """Return the mean TTFT plus the pauses of migrated generations, spread over the cold requests."""
         return self.first_token_s + PAUSE_S * self.moved / COLD
 
 
@@ -81,7 +84,7 @@ Runs = Mapping[Episode, Found]
 
 
 def asks(episode: Episode) -> list[Ask]:
-    """A few answers, by which all learn how long they take; then those that fill the memory; then the cold requests, 2.5 s apart."""
+    """Build an episode's requests: warm-up requests that teach the service time, long generations, then cold requests 2.5 s apart."""
     case, rng = episode.case, random.Random(f"{episode.seed} {episode.case}")  # noqa: S311 - seeded on purpose
     begins_s = 1.1 * case.answer_s + 3 * LOAD_S * case.factor
     known = [Ask(begins_s / 2, 0, service_s=case.answer_s / 2) for _ in range(SLOTS)]
@@ -92,7 +95,7 @@ def asks(episode: Episode) -> list[Ask]:
 
 
 def play(episode: Episode) -> Found:
-    """The same episode gives the same result."""
+    """Simulate an episode. Deterministic."""
     slow = Tier(episode.case.factor, ROOM)
     simulation = Simulation(
         workers=len(FAST | SLOW),
@@ -123,18 +126,18 @@ def play(episode: Episode) -> Found:
 
 
 def conclude(seeds: Sequence[int], jobs: int, progress: Progress) -> ExperimentResult:
-    """Plays all cases in both planes."""
+    """Simulate all cases in both planes and return the experiment's result."""
     episodes = [Episode(case, way, plane, seed) for plane in (GOSSIP, CENTRAL) for case in CASES for way in WAYS for seed in seeds]
 
     def done(count: int, last: Episode) -> None:
         if count % max(1, len(episodes) // 20) == 0:
-            progress(f"{count} of {len(episodes)} episodes; the last: {last.plane}, {last.way}")
+            progress(f"{count} of {len(episodes)} episodes; latest: {last.plane}, {last.way}")
 
     return outcome(side_by_side(play, episodes, jobs, done), seeds)
 
 
 def outcome(runs: Runs, seeds: Sequence[int]) -> ExperimentResult:
-    """What the runs say."""
+    """Evaluate the runs and return the experiment's claims, tables and figures."""
     planes = (CENTRAL, GOSSIP)
     return ExperimentResult(
         NUMBER,
@@ -146,14 +149,14 @@ def outcome(runs: Runs, seeds: Sequence[int]) -> ExperimentResult:
         LIMITS,
         {plane: {_name(case): _means(runs, case, plane, seeds) for case in CASES} for plane in planes},
         setting=(
-            f"Two workers load a model in {LOAD_S:g} s and have memory for one, two take 2 to 10 times as long and have memory for three. "
-            f"All have {SLOTS} slots and a popular model, of which long answers run on each. Then two models are asked for that nobody has."
+            f"Two workers load a model in {LOAD_S:g} s and hold 1 model each. Two others take 2 to 10 times as long and hold 3 each. "
+            f"All have {SLOTS} slots and a popular model running long generations. Then 2 cold models are requested."
         ),
     )
 
 
 def _ratio(runs: Runs, case: Case, plane: str, seeds: Sequence[int]) -> float:
-    """Of moving, with its pauses, to the better of the other two."""
+    """Return the TTFT with migration, including pauses, relative to the better of the other two strategies."""
     means = _means(runs, case, plane, seeds)
     return means["with pauses"] / min(means[WAIT], means[ELSEWHERE])
 
@@ -170,10 +173,10 @@ def _claim_of_winning(runs: Runs, plane: str, seeds: Sequence[int]) -> Claim:
     ratios = interval([fmean(_ratio(runs, case, plane, [seed]) for case in cases) for seed in seeds])
     worst = max(cases, key=lambda case: _ratio(runs, case, plane, seeds))
     return Claim(
-        f"Where loads elsewhere take {MUCH:g} times as long or longer, moving brings the first token in at most {WINS:g} times the time of "
+        f"When loads elsewhere take {MUCH:g} times as long or longer, migration cuts TTFT to at most {WINS:g} times that of "
         f"the better of waiting and loading elsewhere ({plane}).",
         at_most(ratios, WINS),
-        f"{ratios:.2f} times on average, pauses charged; at worst {_ratio(runs, worst, plane, seeds):.2f} times ({_name(worst)}).",
+        f"{ratios:.2f} times on average, including pauses; at worst {_ratio(runs, worst, plane, seeds):.2f} times ({_name(worst)}).",
     )
 
 
@@ -182,14 +185,14 @@ def _claim_of_not_losing(runs: Runs, plane: str, seeds: Sequence[int]) -> Claim:
     worst = max(cases, key=lambda case: _ratio(runs, case, plane, seeds))
     ratio = _ratio(runs, worst, plane, seeds)
     return Claim(
-        f"Elsewhere it never takes more than {LOSES:g} times as long ({plane}).",
+        f"In the other cases, migration never takes more than {LOSES:g} times as long ({plane}).",
         Verdict.SUPPORTED if ratio <= LOSES else Verdict.CONTRADICTED,
         f"At worst {ratio:.2f} times ({_name(worst)}).",
     )
 
 
 def _name(case: Case) -> str:
-    return f"loads x {case.factor:g}, answers of {case.answer_s:g} s, {case.busy} of {SLOTS} slots busy"
+    return f"loads x {case.factor:g}, generations of {case.answer_s:g} s, {case.busy} of {SLOTS} slots busy"
 
 
 def _table(runs: Runs, plane: str, seeds: Sequence[int]) -> Table:
@@ -199,8 +202,8 @@ def _table(runs: Runs, plane: str, seeds: Sequence[int]) -> Table:
         shown = [f"{means[key]:.2f}" for key in (WAIT, ELSEWHERE, MOVE, "with pauses")]
         ratio = f"{_ratio(runs, case, plane, seeds):.2f}"
         rows.append((f"{case.factor:g}", f"{case.answer_s:g}", f"{case.busy} of {SLOTS}", *shown, ratio, f"{means['moved']:.1f}"))
-    columns = ("loads elsewhere, times", "answers (s)", "slots busy", "wait (s)", "load elsewhere (s)", "MIGRATE (s)", "with pauses (s)")
-    return Table(f"Mean time to the first token of cold requests: {plane}", (*columns, "to the better", "answers moved"), tuple(rows))
+    columns = ("load slowdown", "generation (s)", "slots busy", "wait (s)", "load elsewhere (s)", "MIGRATE (s)", "with pauses (s)")
+    return Table(f"Mean TTFT of cold requests: {plane}", (*columns, "ratio to best other", "migrated"), tuple(rows))
 
 
 def _figure(runs: Runs, seeds: Sequence[int]) -> Figure:
@@ -212,7 +215,7 @@ def _figure(runs: Runs, seeds: Sequence[int]) -> Figure:
     charts = tuple(
         Chart(
             f"Cold requests: {plane}",
-            "loads elsewhere take so many times as long",
+            "load slowdown on the other workers",
             "mean time to first token (s)",
             tuple(line(way, plane) for way in WAYS),
             x_scale="log",
@@ -220,4 +223,4 @@ def _figure(runs: Runs, seeds: Sequence[int]) -> Figure:
         )
         for plane in (CENTRAL, GOSSIP)
     )
-    return Figure("migration", "Means over lengths of answers and busy slots; what moved answers lose is added to MIGRATE.", charts)
+    return Figure("migration", "Means over generation lengths and busy slots. MIGRATE includes the migration pauses.", charts)

@@ -1,4 +1,4 @@
-"""Experiment 1, performance: hits and waits of both planes, how they suffer from old news, and how far each of them reaches."""
+"""Experiment 1, performance: hit rate and latency of both scheduling planes, by state staleness and by cluster size."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from roost.sim.records import RunRecord
 from roost.sim.summary import Summary
 
 NUMBER, TITLE = 1, "Performance"
-QUESTION = "Which plane serves more requests warm, and sooner? When does the global view stop paying?"
+QUESTION = "Which scheduling plane has the higher hit rate and lower latency? When does a global view stop helping?"
 PLANES = (CENTRAL, GOSSIP)
 TOLD_EVERY_S = {CENTRAL: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0), GOSSIP: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0)}
-SHORT_S = 30.0  # of the sweeps
+SHORT_S = 30.0  # run length in the staleness sweep
 SIZES = (5, 10, 30, 100, 300, 1000)
-SIZE_RUN_S = {5: 60.0, 10: 60.0, 30: 30.0, 100: 15.0, 300: 8.0, 1000: 5.0}  # about as many requests at each size, as far as time allows
+SIZE_RUN_S = {5: 60.0, 10: 60.0, 30: 30.0, 100: 15.0, 300: 8.0, 1000: 5.0}  # keeps request counts similar, as far as run time allows
 MEASURES = (
     ("hit_rate", "cache hit rate", ".3f"),
     ("ttft_p50_s", "time to first token, median, s", ".3f"),
     ("ttft_p95_s", "time to first token, p95, s", ".3f"),
     ("ttft_p99_s", "time to first token, p99, s", ".3f"),
-    ("sojourn_p50_s", "whole answer, median, s", ".3f"),
+    ("sojourn_p50_s", "end-to-end latency, median, s", ".3f"),
     ("throughput_per_s", "requests served, 1/s", ".2f"),
 )
-Sweep = dict[str, dict[float, list[Summary]]]  # plane -> value -> one a seed
+Sweep = dict[str, dict[float, list[Summary]]]  # plane -> swept value -> one summary per seed
 
 
 def plans(setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> tuple[RunPlan, ...]:
-    """Everything that `conclude` asks for. `has_sweeps`: also over the age of news and the size of the cluster."""
+    """Return all run plans that `conclude` needs. `has_sweeps` adds sweeps over the report interval and the cluster size."""
     wanted = [RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES]
     if has_sweeps:
         wanted += [_aged(setup, plane, every_s, seed) for plane in PLANES for every_s in TOLD_EVERY_S[plane] for seed in seeds]
@@ -40,7 +40,7 @@ def plans(setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> tup
 
 
 def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> ExperimentResult:
-    """What the runs say."""
+    """Evaluate the runs and return the experiment's claims, tables and figures."""
     found: dict[str, list[RunRecord]] = {plane: [carry(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
     base = {plane: [summarized(record) for record in records] for plane, records in found.items()}
     claims, tables, figures = list(_base_claims(base)), [_base_table(base)], [_base_figure(found)]
@@ -48,23 +48,25 @@ def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], *, has_sweeps: bo
     if has_sweeps:
         ages, sizes = _sweep_ages(carry, setup, seeds), _sweep_sizes(carry, setup, seeds)
         measured |= {"told_every_s": ages, "workers": sizes}
-        tables += [_sweep_table(ages, "told every, s", _age_name), _sweep_table(sizes, "workers", lambda _, size: f"{size:g}")]
-        figures += [_sweep_figure("staleness", "News that comes more rarely", ages, "seconds between news", is_age=True)]
-        figures += [_sweep_figure("sizes", "Clusters that grow, with their load and their models", sizes, "workers", is_age=False)]
-        claims += [_staleness_claim(ages, "hit_rate", "hits", -1), _staleness_claim(ages, "ttft_p95_s", "waits at the tail", 1)]
+        tables += [_sweep_table(ages, "report interval, s", _age_name), _sweep_table(sizes, "workers", lambda _, size: f"{size:g}")]
+        figures += [_sweep_figure("staleness", "Effect of the report interval", ages, "report interval, s", is_age=True)]
+        figures += [
+            _sweep_figure("sizes", "Effect of the cluster size, with load and model count scaled along", sizes, "workers", is_age=False)
+        ]
+        claims += [_staleness_claim(ages, "hit_rate", "hit rate", -1), _staleness_claim(ages, "ttft_p95_s", "tail latency", 1)]
         claims += [_size_claim(sizes)]
     return ExperimentResult(NUMBER, TITLE, QUESTION, tuple(claims), tuple(tables), tuple(figures), LIMITS, measured)
 
 
 LIMITS = (
-    "All requests are alike in length and come at a steady mean rate; real traces are replayed by `roost simulate --trace`.",
-    "What the planes cost is not in these numbers: a coordinator needs a core (make bench), sidecars pay in packets (docs/gossip.md).",
-    "Larger clusters have shorter runs, so that the cold starts of an empty cluster weigh more: compare planes at one size, not sizes.",
+    "All requests have the same length and a steady mean rate. Use `roost simulate --trace` to replay real traces.",
+    "Overhead is not included: a coordinator needs a CPU core (make bench), and sidecars send gossip traffic (docs/gossip.md).",
+    "Larger clusters have shorter runs, so initial cold starts weigh more. Compare the planes at one size, not across sizes.",
 )
 
 
 def scaled(setup: Setup, workers: int) -> Setup:
-    """The same load and the same models for each worker."""
+    """Scale a setup to `workers`, keeping the load and the number of models per worker constant."""
     share = workers / setup.workers
     models = max(2, round(setup.models * share))
     return replace(setup, workers=workers, models=models, rate=setup.rate * share, duration_s=SIZE_RUN_S[workers])
@@ -101,14 +103,14 @@ def _base_claims(base: dict[str, list[Summary]]) -> tuple[Claim, ...]:
         central, gossip = (_of(base[plane], name) for plane in PLANES)
         difference = paired(central, gossip)
         because = (
-            f"{what}: {interval(central):{spec}} with a coordinator, {interval(gossip):{spec}} by gossip; difference {difference:{spec}}."
+            f"{what}: {interval(central):{spec}} with a coordinator, {interval(gossip):{spec}} with gossip; difference {difference:{spec}}."
         )
         return Claim(hypothesis, judge(difference, expected_sign=sign), because)
 
     return (
-        claim("A global view finds the model ready more often than local ones.", "hit_rate", "Hit rate", ".3f", 1),
-        claim("A global view gives a shorter wait at the tail.", "ttft_p95_s", "p95 time to first token in seconds", ".3f", -1),
-        claim("For the median request the plane matters little, and if so the global view wins.", "ttft_p50_s",
+        claim("A global view gives a higher hit rate than local views.", "hit_rate", "Hit rate", ".3f", 1),
+        claim("A global view gives a lower tail latency.", "ttft_p95_s", "p95 time to first token in seconds", ".3f", -1),
+        claim("The plane barely affects median latency; any difference favours the global view.", "ttft_p50_s",
               "Median time to first token in seconds", ".3f", -1),
     )  # fmt: skip
 
@@ -137,14 +139,14 @@ def _base_figure(found: dict[str, list[RunRecord]]) -> Figure:
         "All requests of all seeds.",
         (
             Chart("Time to first token", "seconds", "share of requests at or below", tuple(first), x_scale="log", is_stepped=True),
-            Chart("Whole answer", "seconds", "share of requests at or below", tuple(whole), x_scale="log", is_stepped=True),
+            Chart("End-to-end latency", "seconds", "share of requests at or below", tuple(whole), x_scale="log", is_stepped=True),
         ),
     )
 
 
 def _age_name(plane: str, every_s: float) -> str:
     usual = "on change, ≤ 20/s" if plane == CENTRAL else "every 0.2 s"
-    return f"as the services do ({usual})" if every_s == 0 else f"{every_s:g}"
+    return f"default ({usual})" if every_s == 0 else f"{every_s:g}"
 
 
 def _sweep_table(sweep: Sweep, what: str, name_of: Callable[[str, float], str]) -> Table:
@@ -172,19 +174,19 @@ def _sweep_figure(name: str, caption: str, sweep: Sweep, x_label: str, *, is_age
 
 
 def _staleness_claim(ages: Sweep, name: str, what: str, worse_sign: int) -> Claim:
-    """Where the coordinator's lead over gossip at its own pace ends, if it does. `worse_sign`: of the difference where it lags."""
+    """Find the report interval at which the coordinator falls behind default gossip. `worse_sign` is the sign of a worse result."""
     fresh = _of(ages[GOSSIP][0.0], name)
     leads = {every_s: paired(_of(summaries, name), fresh) for every_s, summaries in ages[CENTRAL].items()}
     lost_at = [every_s for every_s, lead in leads.items() if judge(lead, expected_sign=worse_sign) is Verdict.SUPPORTED]
     if not lost_at:
-        found, verdict = "at no interval that was tried", Verdict.OPEN
+        found, verdict = "at none of the tested intervals", Verdict.OPEN
     elif min(lost_at) > 0:
-        found, verdict = f"when it hears every {min(lost_at):g} s or more rarely", Verdict.SUPPORTED
+        found, verdict = f"when workers report every {min(lost_at):g} s or less often", Verdict.SUPPORTED
     else:
-        found, verdict = "even with the freshest news, which therefore are not the reason", Verdict.CONTRADICTED
+        found, verdict = "even with fresh state, so staleness is not the cause", Verdict.CONTRADICTED
     shown = "; ".join(f"{f'{every_s:g} s' if every_s else 'fresh'}: {lead:+.3f}" for every_s, lead in leads.items())
-    because = f"A coordinator does worse than gossip at its own pace {found} (central minus gossip, by interval: {shown})."
-    return Claim(f"The global view stops paying in {what} when its news are old enough.", verdict, because)
+    because = f"A coordinator does worse than default gossip {found} (central minus gossip, by interval: {shown})."
+    return Claim(f"The global view loses its advantage in {what} when its state is stale enough.", verdict, because)
 
 
 def _size_claim(sizes: Sweep) -> Claim:
@@ -195,5 +197,5 @@ def _size_claim(sizes: Sweep) -> Claim:
     verdict = Verdict.SUPPORTED if grows else Verdict.CONTRADICTED if shrinks else Verdict.OPEN
     shown = "; ".join(f"{size:g}: {lead:+.3f}" for size, lead in leads.items())
     return Claim(
-        "The lead of the global view in hits grows with the cluster.", verdict, f"Hit rate, central minus gossip, by workers: {shown}."
+        "The global view's lead in hit rate grows with the cluster size.", verdict, f"Hit rate, central minus gossip, by workers: {shown}."
     )

@@ -1,6 +1,6 @@
-"""What one run of an experiment is, whoever carries it out: a cluster, the requests that come, and what is killed when.
+"""Describe one experiment run: the cluster, the requests and the faults.
 
-The simulator and the runner of real processes take the same plan, so that their results can be laid side by side.
+The simulator and the live runner take the same plan, so that their results are comparable.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, TIMES_BY_PROFI
 
 CENTRAL, GOSSIP, HYBRID = "central", "gossip", "hybrid"
 PROFILE = "8b-h100"
-SAMPLE_S = 0.5  # between looks at the workers
+SAMPLE_S = 0.5  # interval between worker samples
 TIER = "published-serverlessllm-h100"
-MODEL_BYTES = 16_060_000_000  # Llama-3.1-8B in 16 bits, which the profile was measured with
+MODEL_BYTES = 16_060_000_000  # Llama-3.1-8B at 16 bits, the model behind the profile
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The cluster and its load. The published times are stretched by `time_scale`: a load takes 0.675 s times that, a token 12 ms.
+    """A cluster and its load. `time_scale` multiplies the published times: 0.675 s per model load, 12 ms per token.
 
-    `places` is how many models each worker has memory for; all models are of one size. Popularity is Zipf's with `zipf`.
+    `places` is the number of models that fit on a worker; all have the same size. `zipf` is the popularity exponent.
     """
 
     workers: int = 10
@@ -44,7 +44,7 @@ class Setup:
 
     @property
     def model_names(self) -> tuple[str, ...]:
-        """Most popular first."""
+        """Return the model names, most popular first."""
         return tuple(f"sim-{number:02}" for number in range(1, self.models + 1))
 
     @property
@@ -53,7 +53,7 @@ class Setup:
 
     @property
     def speed(self) -> SimulatedSpeed:
-        """How fast the simulated engine is with this time scale and as many places as slots."""
+        """Return the simulated engine's speed for this time scale and slot count."""
         return SimulatedSpeed(MODEL_BYTES, BANDWIDTH_BY_TIER[TIER], TIMES_BY_PROFILE[PROFILE], self.slots, self.time_scale)
 
     @property
@@ -69,7 +69,7 @@ class Setup:
 
 @dataclass(frozen=True, slots=True)
 class PlannedRequest:
-    """One request that will come."""
+    """A request and its arrival time."""
 
     arrival_s: float
     model: str
@@ -79,7 +79,7 @@ class PlannedRequest:
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """`victim` ("coordinator", or a worker with its sidecar) is killed at `at_s` and started anew `back_after_s` later."""
+    """Kill `victim` ("coordinator", or a worker with its sidecar) at `at_s`, and restart it `restart_after_s` later."""
 
     at_s: float
     victim: str
@@ -88,10 +88,10 @@ class PlannedFault:
 
 @dataclass(frozen=True, slots=True)
 class RunPlan:
-    """One run: everything that does not depend on who carries it out.
+    """One run, independent of whether it is simulated or live.
 
-    `told_every_s`: how often workers report to the coordinator, and sidecars exchange state with each other; 0.0: as the services do, which
-    is on change, at most 20 times a second, to a coordinator, and every 0.2 s between sidecars.
+    `report_interval_s` is the interval of worker reports and of gossip rounds. 0.0 keeps the services' defaults: reports on change (at most
+    20 per second) and gossip every 0.2 s.
     """
 
     plane: str
@@ -101,7 +101,7 @@ class RunPlan:
     told_every_s: float = 0.0
 
     def asks(self) -> tuple[PlannedRequest, ...]:
-        """The requests in order of arrival; equal seeds and setups give equal requests, whatever the plane."""
+        """Generate the requests in arrival order. They depend only on the seed and the setup, not on the plane."""
         setup = self.setup
         rng = random.Random(f"asks {self.seed}")  # noqa: S311 - seeded on purpose
         popularity = ModelMix(setup.model_names, setup.zipf)

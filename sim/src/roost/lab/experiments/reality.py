@@ -1,7 +1,6 @@
-"""Experiment 4, reality: the same plan in the simulator and on real processes of this machine. How far apart are they?
+"""Experiment 4, reality: run the same plan in the simulator and on real local processes, and compare the results.
 
-What it costs a request to go from process to process is measured during the real run, and given to the simulator as a delay; nothing is
-fitted to the results.
+RPC delays are measured during the real run and passed to the simulator. Nothing is fitted to the results.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from roost.sim.records import RunRecord
 from roost.sim.summary import Summary, quantile
 
 NUMBER, TITLE = 4, "Reality"
-QUESTION = "Does the simulator say what real processes do?"
+QUESTION = "Does the simulator match real processes?"
 PLANES = (CENTRAL, GOSSIP)
 HIT_POINTS = 0.02
 TTFT_SHARE = 0.15
-CHANCES = 5  # simulated runs of each plan: what happens at once happens in another order each time, in real runs as well
+CHANCES = 5  # simulated runs per plan; the order of simultaneous events varies, as in real runs
 
 Live = Callable[[RunPlan], tuple[RunRecord, Delays]]
-Simulate = Callable[[RunPlan, Delays, int], RunRecord]  # the last tells apart runs of one plan that differ in chance alone
-Pair = tuple[RunRecord, list[RunRecord]]  # a real run, and the simulated ones of the same plan
+Simulate = Callable[[RunPlan, Delays, int], RunRecord]  # the int selects a random variant of the plan
+Pair = tuple[RunRecord, list[RunRecord]]  # a real run and the simulated runs of the same plan
 
 
 def run(
@@ -51,14 +50,14 @@ def run(
 
 
 LIMITS = (
-    "All processes and the client share this machine; where its processors are busy otherwise, real times grow and simulated ones do not.",
-    "The engine on both sides is the simulated one, whose times are slept: what is compared is placement, caches, queues and the planes.",
-    "Runs of one plan differ in what happens at once, by gossip by several points of hits; each is simulated five times, and run once.",
+    "All processes and the client share this machine. Other CPU load increases the real times but not the simulated ones.",
+    "Both sides use the simulated engine, which sleeps instead of computing. The comparison covers placement, caches, queues and planes.",
+    "Event order varies between runs, which moves gossip's hit rate by several points. Each plan is simulated 5 times and run live once.",
 )
 
 
 def _pooled(runs: Sequence[RunRecord]) -> tuple[float, float, float]:
-    """Hit rate, median and p95 time to first token of all requests of the runs."""
+    """Return the hit rate, median TTFT and p95 TTFT over all requests of the runs."""
     served = [request for run in runs for request in run.requests if request.is_served]
     first = [request.ttft_s for request in served]
     return counted_hit_rate(runs), quantile(first, 0.5), quantile(first, 0.95)
@@ -72,7 +71,7 @@ def _claim(plane: str, pairs: Sequence[Pair]) -> Claim:
     by_plan = paired([100 * counted_hit_rate([one]) for one, _ in pairs], [100 * counted_hit_rate(others) for _, others in pairs])
     because = (
         f"Hit rate {real[0]:.3f} real and {simulated[0]:.3f} simulated ({100 * points:.1f} points apart; "
-        f"real less simulated, plan by plan: {by_plan:.1f}); "
+        f"real minus simulated, paired by plan: {by_plan:.1f}); "
         f"median {real[1]:.3f} s and {simulated[1]:.3f} s ({shares[0]:+.1%}); "
         f"p95 {real[2]:.3f} s and {simulated[2]:.3f} s ({shares[1]:+.1%})."
     )
@@ -88,7 +87,7 @@ def _table(pairs: dict[str, list[Pair]]) -> Table:
                 found: Summary = summarized(run)
                 numbers = (found.hit_rate, found.ttft_p50_s, found.ttft_p95_s, found.sojourn_p50_s, found.evenness_of_requests)
                 rows.append((plane, str(run.seed), name, f"{found.served}/{found.requests}", *(f"{number:.3f}" for number in numbers)))
-    columns = ("plane", "seed", "carried out", "served", "hit rate", "median TTFT, s", "p95 TTFT, s", "median answer, s", "Jain, requests")
+    columns = ("plane", "seed", "runner", "served", "hit rate", "median TTFT, s", "p95 TTFT, s", "median latency, s", "Jain, requests")
     return Table("Each run", columns, tuple(rows))
 
 

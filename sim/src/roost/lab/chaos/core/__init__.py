@@ -1,1 +1,1 @@
-"""The pure part of chaos: rows, seeded schedules, checked streams, verdicts and the report."""
+"""Pure logic of the chaos tests: scenarios, seeded fault schedules, stream checks, verdicts and the report."""

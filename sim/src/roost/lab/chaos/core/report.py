@@ -1,4 +1,4 @@
-"""What a trial measured, the verdict on a row, and the page that says so."""
+"""Trial measurements, scenario verdicts and the Markdown report."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from typing import Final
 from roost.lab.chaos.core.scenario import ChaosScenario
 from roost.lab.chaos.core.scenarios import ENGINES, ROWS
 
-MEDIAN_S: Final = 0.5  # recovery that is hardly noticed by who reads along
+MEDIAN_S: Final = 0.5  # a stall that a reader of the stream barely notices
 GOODPUT: Final = 0.9
-WORST_S: Final = 4.0  # 3 s of silence until a worker counts as lost, and one more to go on elsewhere
+WORST_S: Final = 4.0  # 3 s to detect a silent worker, plus 1 s to fail over
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One row once. Tokens and requests are counts, times seconds; `failures` are "REASON: MESSAGE" of requests that failed.
+    """Measurements of one trial. Times are in seconds.
 
-    `refused`: requests of a crowd that were told at once that there is no room. `goodput`: tokens a second of answers that came to their
-    end, while the crowd was there, in proportion to those before it came. `leaderless_s`: the longest time in which none of several
-    coordinators decided; `stale_commands`: what workers did for a leader that another had followed.
+    - `failures`: "REASON: MESSAGE" of each failed request.
+    - `refused`: requests rejected promptly under overload.
+    - `goodput`: tokens per second of completed requests under overload, relative to the rate before it.
+    - `leaderless_s`: longest time without a leading coordinator, if there are several.
+    - `stale_commands`: commands that workers executed for a deposed leader.
     """
 
     requests: int
@@ -41,7 +43,7 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A row with its trials; `skipped` says why there are none, `broken` why some came to no end."""
+    """A scenario's trials. `skipped` is the reason why none ran; `broken` holds the errors of aborted trials."""
 
     row: ChaosScenario
     seed: int
@@ -51,8 +53,8 @@ class Result:
 
     @property
     def misses(self) -> tuple[str, ...]:
-        """Each target that was missed, in words. Empty: the row holds, or was skipped."""
-        broken = (f"{len(self.broken)} trials came to no end ({', '.join(sorted(set(self.broken)))})",) if self.broken else ()
+        """Describe each missed target. Empty if the scenario passed or was skipped."""
+        broken = (f"{len(self.broken)} trials aborted ({', '.join(sorted(set(self.broken)))})",) if self.broken else ()
         if not self.trials:
             return broken
         bad = sum(trial.lost + trial.repeated + trial.wrong for trial in self.trials)
@@ -63,16 +65,16 @@ class Result:
             (bad > 0, f"{bad} tokens lost, repeated or wrong"),
             (bool(failures), f"{len(failures)} requests failed ({', '.join(sorted(set(failures)))})"),
             (asleep > 0, f"{asleep} trials without a token"),
-            (self.goodput < GOODPUT, f"goodput {self.goodput:.2f} of what it was without the crowd"),
+            (self.goodput < GOODPUT, f"goodput {self.goodput:.2f} of the rate before the overload"),
             (self.median_s > MEDIAN_S, f"median recovery above {MEDIAN_S:g} s"),
             (self.worst_s > WORST_S, f"worst recovery above {WORST_S:g} s"),
-            (stale > 0, f"{stale} commands carried out for a leader that another had followed"),
+            (stale > 0, f"{stale} commands executed for a deposed leader"),
         )
         return (*broken, *(words for is_missed, words in checks if is_missed))
 
     @property
     def is_whole(self) -> bool:
-        """No token and no request was lost, however long it took."""
+        """Return whether no token or request was lost, regardless of recovery time."""
         return (
             bool(self.trials)
             and not self.broken
@@ -81,7 +83,7 @@ class Result:
 
     @property
     def goodput(self) -> float:
-        """Of the median trial; 1.0 where no crowd came."""
+        """Return the median goodput of the trials, or 1.0 without overload."""
         return statistics.median(1.0 if trial.goodput is None else trial.goodput for trial in self.trials)
 
     @property
@@ -94,7 +96,7 @@ class Result:
 
     @property
     def leaderless(self) -> str:
-        """Median and worst in seconds; empty where one coordinator decides alone."""
+        """Format the median and worst leaderless time in seconds, or "" with a single coordinator."""
         times = [trial.leaderless_s for trial in self.trials if trial.leaderless_s is not None]
         return f"{statistics.median(times):.1f}/{max(times):.1f}" if times else ""
 
@@ -106,13 +108,13 @@ class Result:
 
 
 def command(result: Result, *, trials: int, duration_s: float) -> str:
-    """What repeats the row."""
+    """Return the command line that reproduces a result."""
     engine = f" --engine {result.row.engine}" if result.row.engine else ""
     return f"roost chaos --rows {result.row.name}{engine} --trials {trials} --seed {result.seed} --duration {duration_s:g}"
 
 
 def cells(result: Result) -> tuple[str, ...]:
-    """What HEADINGS name."""
+    """Format a result as table cells, in the order of HEADINGS."""
     trials, row = result.trials, result.row
     says = f"{row.says} ({row.engine})" if row.engine else row.says
     if not trials:
@@ -151,9 +153,7 @@ HEADINGS: Final = (
 
 
 def page(results: Sequence[Result], *, trials: int, duration_s: float, before: str = "") -> str:
-    """The markdown page: what is meant, one line a row, and the command that repeats each. Rows that were not played keep the line that
-    they have on the page `before`.
-    """
+    """Render the Markdown report. Scenarios that were not run keep their rows from the previous report, `before`."""
     own_engine = {row.name: row.engine for row in ROWS}
     lines = {(found[1], found[2] or own_engine.get(found[1])): line for line in before.splitlines() if (found := _PLAYED.search(line))}
     for result in results:
@@ -167,26 +167,25 @@ def page(results: Sequence[Result], *, trials: int, duration_s: float, before: s
 _PLAYED: Final = re.compile(r"^\| .*`roost chaos --rows (\S+)(?: --engine (\S+))? ")
 PAGE: Final = """# Reliability
 
-Made by `roost chaos --page docs/reliability.md`: do not edit. Each row is a real cluster of processes on one machine, with simulated
-tokens unless an engine is named or the row is about others, and a steady load of callers that know every token they should get. A row's
-faults are drawn from its seed.
+Generated by `roost chaos --page FILE`: do not edit. Each row is a fault scenario on a real cluster of processes on one machine. Clients
+send a steady load and know every token they should receive. Tokens are simulated unless the row names an engine or a model server. The
+seed determines the faults.
 
-- **Lost, repeated, wrong**: tokens, each checked by index and text against an undisturbed run; those of `llama-server` by index only, for
-  what it computes beside a text may change it.
-- **Failed**: requests that ended with an error; other workers were there, so another try could have saved each.
-- **Recovery** (median and worst of the trials): the longest time after the first fault in which requests were open and none of them got
-  a token.
-- **Longest wait**: the longest that any one request waited for its next token, the first included.
-- **No leader** (median and worst), where one of several coordinators decides: the longest time in which none did. Sidecars did.
-- **Goodput**, where a crowd comes for whom there is no room: tokens a second of answers that came to their end, in proportion to those
-  before it came. What a crowd is refused at once is no failure.
+- **Lost, repeated, wrong**: tokens, checked by index and text against a run without faults. `llama-server` is checked by index only,
+  because its output depends on what else is in the batch.
+- **Failed**: requests that ended with an error. Other workers were available, so a retry could have saved each.
+- **Recovery** (median and worst trial): the longest time after the first fault in which requests were open and none received a token.
+- **Longest wait**: the longest time that any request waited for its next token, including the first.
+- **No leader** (median and worst trial), with several coordinators: the longest time without a leader. Sidecars scheduled meanwhile.
+- **Goodput**, under overload: tokens per second of completed requests, relative to the rate before the overload. A prompt rejection
+  under overload is not a failure.
 
-Times are those of the machine as it was: other work on it makes them longer. A row of few trials says little of its worst case. Workers
-take turns, so that each has requests when it falls. Rows with a real model have four callers, for it needs processors, and begin with the
-model ready on every worker; there the default policy places, for each turn of a worker that came back would be a cold start.
+Other load on the machine increases these times, and a few trials are weak evidence for the worst case. Requests are routed round-robin, so
+that every worker has some when it fails. Scenarios with a real model use 4 clients, because the model needs CPU, and start with the model
+loaded on every worker. They use the default policy, because round-robin would force a cold start on a restarted worker.
 
-Targets: no token lost, repeated or wrong, no request failed, recovery at most {median:g} s in the median and {worst:g} s at worst, goodput
-at least {goodput:g}.
+Targets: no lost, repeated or wrong token; no failed request; recovery within {median:g} s (median) and {worst:g} s (worst); goodput of at
+least {goodput:g}.
 
 {table}
 """

@@ -1,4 +1,4 @@
-"""What a row of the table is made of: acts, on whom and when; and how a seed makes faults of them."""
+"""Building blocks of a chaos scenario, and the seeded schedule that turns its steps into faults."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from roost.placement.rng import Rng
 
 
 class FaultKind(enum.Enum):
-    """What is done to a process, or to what it depends on."""
+    """A fault applied to a process, or to its network or files."""
 
     KILL = "kill -9"
     END = "SIGTERM"
@@ -21,15 +21,15 @@ class FaultKind(enum.Enum):
     RENEW = "SIGTERM and start, and it is back before anything else happens"
     AHEAD = "SIGTERM and start, its clock an hour ahead"
     BEHIND = "SIGTERM and start, its clock an hour behind"
-    SPOIL = "from now on it says nothing, or answers 500"  # a front, or a model server
+    SPOIL = "from now on it says nothing, or answers 500"  # stop responding (proxy) or return HTTP 500 (model server)
     BREAK_OFF = "from now on it says three tokens and then nothing"
     MEND = "it behaves well again"
     MOVE = "it drains, and its streams go on elsewhere at once"
     TAKE = "it takes requests again"
     STOP_ENGINE = "SIGSTOP to the engine's process that it started"
-    MUTE = "nothing that it answers arrives"  # what it reports does
+    MUTE = "nothing that it answers arrives"  # its state reports still arrive
     LOSE = "a quarter of the datagrams to it are lost"
-    DEAFEN = "nothing that is gossiped to it arrives"  # what it gossips does
+    DEAFEN = "nothing that is gossiped to it arrives"  # its outgoing gossip still arrives
     PART = "no datagram to it or from it arrives"
     CUT_STREAMS = "no stream of gossip reaches it"
     CUT_OFF = "nothing that it sends to etcd arrives"
@@ -48,7 +48,7 @@ class FaultKind(enum.Enum):
 
 
 class Backdrop(enum.Enum):
-    """What stands behind the workers' model."""
+    """The model backend of a scenario's workers."""
 
     SIMULATED = "simulated tokens"
     FRONTS = "simulated tokens; callers reach each worker through a front that can fall silent while the worker reports on"
@@ -57,16 +57,16 @@ class Backdrop(enum.Enum):
     SMALL_DISK = "simulated tokens; logs and recorded decisions are on a small disk"
 
 
-INEXACT: Final = "llama-server"  # what else it computes at the time may change a text
-CALLERS: Final = 6  # half of what two workers serve at once: a fault leaves room for all
-CALL_S: Final = 60.0  # a caller that would rather wait than fail
-TOKENS: Final = 120  # of one answer: about a second at the catalogue's pace, so that faults meet streams under way
+INEXACT: Final = "llama-server"  # its output depends on what else is in the batch
+CALLERS: Final = 6  # half the slots of 2 workers, so capacity suffices after a fault
+CALL_S: Final = 60.0  # long enough that clients wait instead of failing
+TOKENS: Final = 120  # per response; about 1 s of generation, so that faults hit running streams
 WORKERS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One act, `after_s` seconds after the row's first fault, on the drawn process of `role` or on every one."""
+    """One fault, `after_s` seconds after the first. It hits one randomly chosen process of `role`, or all if `is_on_every`."""
 
     after_s: float
     act: FaultKind
@@ -76,13 +76,13 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class ChaosScenario:
-    """A name, a sentence for people, the mode it needs and its steps in the order of their times.
+    """A named sequence of faults, in time order, with the cluster and load to run it on.
 
-    `callers` ask one thing after the other, want `tokens` of each answer and give it `call_s` seconds. `crowd`: these callers take
-    all the room there is, and from the first fault on as many requests again come as are served, so that more and more would have to wait;
-    they may be refused. `engine`: what runs a REAL model. `worker_flags` are added to those of each worker. Several `coordinators` agree
-    through etcd on who decides. All steps but those at 0 come up to `apart_s` later, so that trials meet what the first one began at
-    different moments.
+    - `callers` closed-loop clients each request `tokens` tokens with a timeout of `call_s` seconds.
+    - `is_overload`: the clients fill all slots, and extra requests then double the load. These may be rejected.
+    - `engine` runs the model of the REAL backend. `worker_flags` are passed to every worker.
+    - Several `coordinators` elect a leader through etcd.
+    - Steps after time 0 are delayed at random by up to `jitter_s`, so that trials hit different phases of the first fault.
     """
 
     name: str
@@ -103,7 +103,7 @@ class ChaosScenario:
 
 @dataclass(frozen=True, slots=True)
 class ScheduledFault:
-    """One act on one named process, `at_s` seconds after the load began."""
+    """A fault on a named process, `at_s` seconds after the load starts."""
 
     at_s: float
     act: FaultKind
@@ -111,14 +111,14 @@ class ScheduledFault:
 
 
 WORKER, SIDECAR, COORDINATOR, FRONT, SERVER = "worker", "sidecar", "coordinator", "front", "server"
-LEADER, ETCD_LEADER, ETCD = "leader", "etcd-leader", "etcd"  # the first two are whoever leads when the first fault comes
-NEXT_WORKER: Final = "next worker"  # than the drawn one
+LEADER, ETCD_LEADER, ETCD = "leader", "etcd-leader", "etcd"  # the first two resolve to the leader at the first fault
+NEXT_WORKER: Final = "next worker"  # the worker after the randomly chosen one
 
 
 def schedule(row: ChaosScenario, *, begins_s: float, rng: Rng) -> tuple[ScheduledFault, ...]:
-    """The row's faults in the order they happen. One number of its workers is drawn: a worker falls with what stands beside it.
+    """Return a scenario's faults in time order. One random index selects the worker and its sidecar, proxy or model server.
 
-    The first fault comes up to 0.5 s after `begins_s`, so that trials meet streams at different tokens.
+    The first fault comes up to 0.5 s after `begins_s`, so that trials interrupt streams at different tokens.
     """
     victim = int(rng.random() * row.workers) + 1
     begins_s += rng.random() * 0.5

@@ -1,4 +1,4 @@
-"""The rows of the table: each is one story of faults, and the mode of the cluster that it happens to."""
+"""The catalogue of chaos scenarios."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from roost.lab.chaos.core.scenario import (
 )
 
 MEANWHILE_S: Final = 0.001
-ROOM: Final = 12  # what three workers of four slots serve at once
-ENGINES: Final = ("llamacpp", INEXACT)  # that run a real model here; the first one does where nothing else is said
-REAL_CALLERS: Final = 4  # for a real model needs processors
+ROOM: Final = 12  # total slots: 3 workers with 4 each
+ENGINES: Final = ("llamacpp", INEXACT)  # engines for a real model; the first is the default
+REAL_CALLERS: Final = 4  # fewer, because a real model needs CPU
 REAL_TOKENS: Final = 24
 
 
 def _for(seconds: float, does: FaultKind, ends: FaultKind, role: str) -> tuple[Step, Step]:
-    """Something that lasts."""
+    """Return the steps for a fault that is undone after `seconds`."""
     return Step(0, does, role), Step(seconds, ends, role)
 
 
@@ -39,12 +39,12 @@ def _real(name: str, says: str, *steps: Step) -> ChaosScenario:
 
 
 def has_model(row: ChaosScenario) -> bool:
-    """Whether a real model can stand behind the row: it does, or its tokens are simulated for no other reason than that this is quick."""
+    """Return whether a scenario can run with a real model."""
     return row.backdrop in {Backdrop.SIMULATED, Backdrop.REAL} and not row.crowd
 
 
 def with_model(row: ChaosScenario, engine: str) -> ChaosScenario:
-    """The row with a real model that this engine runs."""
+    """Return the scenario changed to run a real model on `engine`."""
     return replace(row, callers=REAL_CALLERS, tokens=REAL_TOKENS, backdrop=Backdrop.REAL, engine=engine)
 
 
@@ -53,26 +53,26 @@ def _served(name: str, says: str, steps: tuple[Step, Step]) -> ChaosScenario:
 
 
 def _led(name: str, says: str, *steps: Step) -> ChaosScenario:
-    """With three coordinators."""
+    """Build a scenario with 3 coordinators."""
     return ChaosScenario(name, says, "hybrid", steps, coordinators=3)
 
 
 def _moving(whom: str, role: str) -> ChaosScenario:
-    """Streams are handed over, and somebody dies within the half second in which that takes place."""
+    """Build a scenario that kills a process during the 0.5 s in which streams migrate."""
     steps = (
         Step(0, FaultKind.MOVE, WORKER),
         Step(MEANWHILE_S, FaultKind.KILL, role),
         Step(2, FaultKind.START, role),
         Step(4, FaultKind.TAKE, WORKER),
     )
-    return ChaosScenario(f"move-{whom}-killed", f"streams move, {whom} kill -9 meanwhile", "central", steps, apart_s=0.5)
+    return ChaosScenario(f"move-{whom}-killed", f"{whom} kill -9 during migration", "central", steps, apart_s=0.5)
 
 
 ROWS: Final = (
     ChaosScenario("worker-killed", "worker kill -9 under load", "central", _for(2, FaultKind.KILL, FaultKind.START, WORKER)),
     ChaosScenario(
         "worker-ended",
-        "worker SIGTERM, requests longer than its bound",
+        "worker SIGTERM, requests longer than its drain timeout",
         "central",
         (Step(0, FaultKind.RESTART, WORKER),),
         worker_flags=("--drain-timeout", "0.2"),
@@ -81,7 +81,7 @@ ROWS: Final = (
     _moving("target", NEXT_WORKER),
     _moving("coordinator", COORDINATOR),
     ChaosScenario("worker-stopped", "worker stopped 10 s", "central", _for(10, FaultKind.STOP, FaultKind.CONTINUE, WORKER)),
-    _real("engine-stopped", "engine process stopped for good", Step(0, FaultKind.STOP_ENGINE, WORKER)),
+    _real("engine-stopped", "engine process stopped permanently", Step(0, FaultKind.STOP_ENGINE, WORKER)),
     ChaosScenario(
         "coordinator-killed", "coordinator kill -9 and restart", "central", _for(0.5, FaultKind.KILL, FaultKind.START, COORDINATOR)
     ),
@@ -91,11 +91,11 @@ ROWS: Final = (
     ChaosScenario("coordinator-stopped", "coordinator stopped 10 s", "hybrid", _for(10, FaultKind.STOP, FaultKind.CONTINUE, COORDINATOR)),
     _led("leader-killed", "leader of three coordinators kill -9", *_for(4, FaultKind.KILL, FaultKind.START, LEADER)),
     _led("leader-stopped", "leader of three coordinators stopped 10 s", *_for(10, FaultKind.STOP, FaultKind.CONTINUE, LEADER)),
-    _led("leader-cut-off", "leader of three coordinators cut from etcd 8 s", *_for(8, FaultKind.CUT_OFF, FaultKind.HEAL, LEADER)),
-    _led("etcd-leader-killed", "leader of three etcd kill -9", *_for(4, FaultKind.KILL, FaultKind.START, ETCD_LEADER)),
+    _led("leader-cut-off", "leader of three coordinators partitioned from etcd 8 s", *_for(8, FaultKind.CUT_OFF, FaultKind.HEAL, LEADER)),
+    _led("etcd-leader-killed", "etcd leader kill -9", *_for(4, FaultKind.KILL, FaultKind.START, ETCD_LEADER)),
     _led(
         "etcd-lost",
-        "all three etcd down 30 s",
+        "all etcd members down 30 s",
         Step(0, FaultKind.KILL, ETCD, is_on_every=True),
         Step(30, FaultKind.START, ETCD, is_on_every=True),
     ),
@@ -125,20 +125,20 @@ ROWS: Final = (
     ),
     ChaosScenario(
         "worker-silent",
-        "worker accepts and says nothing 8 s, and reports on",
+        "worker accepts requests but sends no tokens for 8 s, still reporting",
         "central",
         _for(8, FaultKind.SPOIL, FaultKind.MEND, FRONT),
         backdrop=Backdrop.FRONTS,
     ),
     ChaosScenario(
         "worker-breaks-off",
-        "worker says 3 tokens and nothing 8 s, and reports on",
+        "worker stalls streams after 3 tokens for 8 s, still reporting",
         "central",
         _for(8, FaultKind.BREAK_OFF, FaultKind.MEND, FRONT),
         backdrop=Backdrop.FRONTS,
     ),
     ChaosScenario(
-        "worker-mute", "nothing from a worker arrives 10 s but its reports", "central", _for(10, FaultKind.MUTE, FaultKind.HEAL, WORKER)
+        "worker-mute", "worker responses dropped 10 s, still reporting", "central", _for(10, FaultKind.MUTE, FaultKind.HEAL, WORKER)
     ),
     ChaosScenario(
         "datagrams-lost",
@@ -149,12 +149,12 @@ ROWS: Final = (
     ChaosScenario("sidecar-deaf", "one-way partition of a sidecar 8 s", "gossip", _for(8, FaultKind.DEAFEN, FaultKind.HEAL, SIDECAR)),
     ChaosScenario(
         "split",
-        "gossip split in two 8 s, and healed",
+        "gossip partition 8 s, then healed",
         "gossip",
         (Step(0, FaultKind.PART, SIDECAR), Step(0, FaultKind.CUT_STREAMS, SIDECAR, is_on_every=True), Step(8, FaultKind.HEAL, SIDECAR)),
     ),
-    ChaosScenario("crowd", "twice the capacity, callers with 90 s", "hybrid", (), callers=ROOM, crowd=True, call_s=90.0),
-    ChaosScenario("hasty-crowd", "twice the capacity, callers with 10 s", "hybrid", (), callers=ROOM, crowd=True, call_s=10.0),
+    ChaosScenario("crowd", "2x overload, 90 s client timeout", "hybrid", (), callers=ROOM, crowd=True, call_s=90.0),
+    ChaosScenario("hasty-crowd", "2x overload, 10 s client timeout", "hybrid", (), callers=ROOM, crowd=True, call_s=10.0),
     ChaosScenario(
         "garbage",
         "random bytes to every port",
@@ -166,7 +166,7 @@ ROWS: Final = (
         ),
     ),
     ChaosScenario(
-        "odd-callers", "callers that vanish, freeze or read slowly", "central", (Step(0, FaultKind.ODD, WORKER, is_on_every=True),)
+        "odd-callers", "clients that disconnect, freeze or read slowly", "central", (Step(0, FaultKind.ODD, WORKER, is_on_every=True),)
     ),
     _real(
         "model-corrupt",
@@ -184,7 +184,7 @@ ROWS: Final = (
     ),
     _served("server-down", "one of two model servers down 5 s", _for(5, FaultKind.KILL, FaultKind.START, SERVER)),
     _served("server-hung", "one of two model servers hung 8 s", _for(8, FaultKind.STOP, FaultKind.CONTINUE, SERVER)),
-    _served("server-failing", "one of two model servers answers 500 for 5 s", _for(5, FaultKind.SPOIL, FaultKind.MEND, SERVER)),
+    _served("server-failing", "one of two model servers returns 500 for 5 s", _for(5, FaultKind.SPOIL, FaultKind.MEND, SERVER)),
     ChaosScenario(
         "disk-full",
         "disk full 5 s, a worker restarted meanwhile",

@@ -1,4 +1,4 @@
-"""What callers got, token by token, beside what they should have got; and how long nothing came."""
+"""Check received tokens against the expected output, and measure stalls and goodput."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 @dataclass
 class CheckedStream:
-    """One stream. State: the next index that is due, and how many tokens were lost, repeated or wrong so far.
+    """Count one stream's lost, repeated and wrong tokens.
 
-    `expected`: the texts of its tokens, from index 0, unless it may have others (`differs`).
+    `expected` holds the token texts from index 0. If `may_differ` is set, only indexes are checked.
     """
 
     expected: Sequence[str]
@@ -21,7 +21,7 @@ class CheckedStream:
     wrong: int = 0
 
     def hear(self, index: int, text: str) -> None:
-        """A token came."""
+        """Check a received token's index and text."""
         if index < self.due:
             self.repeated += 1
             return
@@ -31,7 +31,7 @@ class CheckedStream:
             self.wrong += 1
 
     def complete(self) -> None:
-        """The stream said that this was all."""
+        """Mark the stream as complete, and count expected tokens that never arrived as lost."""
         if self.differs:
             return
         self.lost += max(0, len(self.expected) - self.due)
@@ -40,10 +40,10 @@ class CheckedStream:
 
 @dataclass
 class Pauses:
-    """How long nothing came, from `begin` on. State: open requests with when each last got something, and the last token of anybody.
+    """Measure token stalls after the first fault, in seconds.
 
-    `recovery_s`: the longest time in which requests were open and none of them got a token. `longest_s`: the longest time that any one
-    request waited for its next token, its first one included. Times before `begin` count as `begin`; times are seconds of one clock.
+    `recovery_s` is the longest time in which requests were open and none received a token. `longest_s` is the longest wait of a single
+    request for its next token, including the first. Time before `begin` is not counted.
     """
 
     begins: float | None = None
@@ -53,7 +53,7 @@ class Pauses:
     _since: float | None = None
 
     def begin(self, now: float) -> None:
-        """The first fault happens now."""
+        """Start measuring, at the first fault."""
         self.begins = now
         if self._open:
             self._since = now
@@ -68,7 +68,7 @@ class Pauses:
         self._open[request] = self._since = now
 
     def closed(self, request: int, now: float) -> None:
-        """It ended, well or not: what it waited until now counts."""
+        """Record the end of a request, successful or not, and count its final wait."""
         self._measure(request, now)
         del self._open[request]
         if not self._open:
@@ -84,14 +84,14 @@ class Pauses:
 
 @dataclass
 class Useful:
-    """State: when each token was told of an answer that came to its end, in seconds of one clock."""
+    """Arrival times of the tokens of completed requests, for computing goodput."""
 
     told_at: list[float] = field(default_factory=list)
 
     def add(self, told_at: Sequence[float]) -> None:
-        """One answer."""
+        """Add the token times of a completed request."""
         self.told_at += told_at
 
     def rate(self, begins: float, ends: float) -> float:
-        """Tokens a second between them."""
+        """Return the tokens per second between two times."""
         return sum(begins <= at < ends for at in self.told_at) / (ends - begins)

@@ -1,1 +1,1 @@
-"""Programs that stand beside the workers of a disturbed cluster, each run as a process of its own."""
+"""Helper programs for chaos scenarios, each run as a separate process."""

@@ -1,4 +1,4 @@
-"""How a program beside a worker behaves, which its signals change."""
+"""Switch a helper program's failure mode with signals."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 
 class Behaviour(enum.Enum):
-    """State: what it does with the next request."""
+    """Failure modes of a helper program. Each value is the signal that selects the mode."""
 
     WELL = signal.SIGHUP
     SPOILT = signal.SIGUSR1
@@ -19,7 +19,7 @@ BREAK_OFF_AFTER: Final = 3  # tokens
 
 
 class SignalledBehaviour:
-    """State: the mood that the last signal left."""
+    """Hold the failure mode selected by the most recent signal."""
 
     def __init__(self) -> None:
         self.mood = Behaviour.WELL
@@ -31,5 +31,5 @@ class SignalledBehaviour:
 
     @property
     def most_tokens(self) -> float:
-        """How many are said before silence."""
+        """Return how many tokens a stream may send before it stalls."""
         return {Behaviour.WELL: float("inf"), Behaviour.SPOILT: 0, Behaviour.BREAKING_OFF: BREAK_OFF_AFTER}[self.mood]

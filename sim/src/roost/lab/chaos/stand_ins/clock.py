@@ -1,4 +1,4 @@
-"""Runs a module with another wall clock: `python -m roost.lab.chaos.stand_ins.clock SECONDS MODULE ARGUMENT...`."""
+"""Run a module with a shifted wall clock: `python -m roost.lab.chaos.stand_ins.clock SECONDS MODULE ARGUMENT...`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 
 
 def main(shift_s: float, arguments: list[str]) -> None:
-    """`arguments`: the module's name, and what it is called with."""
+    """Shift `time.time` by `shift_s`, then run the module `arguments[0]` with the remaining arguments."""
     seconds, nanoseconds = time.time, time.time_ns
     vars(time).update(time=lambda: seconds() + shift_s, time_ns=lambda: nanoseconds() + int(shift_s * 1e9))
     sys.argv = arguments

@@ -1,6 +1,6 @@
-"""A model server that speaks the OpenAI completions API: `python -m roost.lab.chaos.stand_ins.model_server PORT`.
+"""A fake OpenAI completions server: `python -m roost.lab.chaos.stand_ins.model_server PORT`.
 
-Its text is decided by all that was said before, so that any of them goes on with what another began.
+Its output depends only on the preceding text, so any instance can resume another's generation.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from roost.worker.engines.simulated import SimulatedText
 
 MODEL: Final = "told"
 TOKEN_S: Final = 0.01
-PATIENCE_S: Final = 60.0  # of a silence, which whoever waits ends before
+PATIENCE_S: Final = 60.0  # length of a stall; clients time out sooner
 
 
 class MadeUpAnswers(BaseHTTPRequestHandler):
-    """Streams made-up text."""
+    """Stream simulated completions, or fail as the current failure mode dictates."""
 
     moody: SignalledBehaviour
 
@@ -54,7 +54,7 @@ class MadeUpAnswers(BaseHTTPRequestHandler):
         self.send_header("Content-Type", kind)
         self.end_headers()
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # its name there
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # the base class's parameter name
         del format, args
 
 

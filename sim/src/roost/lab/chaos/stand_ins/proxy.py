@@ -1,6 +1,6 @@
-"""Stands before a worker: `python -m roost.lab.chaos.stand_ins.proxy PORT WORKER_ADDRESS`.
+"""A gRPC proxy in front of a worker: `python -m roost.lab.chaos.stand_ins.proxy PORT WORKER_ADDRESS`.
 
-It passes generations on, and falls silent when told to, without ending anything, while its worker goes on to report that all is well.
+On a signal, it stalls Generate streams without closing them, while the worker keeps reporting as healthy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SERVICE: Final = DESCRIPTOR.services_by_name["Worker"].full_name
 
 
 class WorkerProxy:
-    """State: its mood."""
+    """Forward Generate calls to a worker, stalling them as the current failure mode dictates."""
 
     def __init__(self, worker: worker_pb2_grpc.WorkerAsyncStub) -> None:
         self._worker = worker
@@ -32,7 +32,7 @@ class WorkerProxy:
         try:
             async for response in call:
                 if tokens >= self._moody.most_tokens and not response.HasField("accepted"):
-                    await asyncio.Event().wait()  # until the caller has had enough
+                    await asyncio.Event().wait()  # stall until the client cancels
                 tokens += response.HasField("token")
                 await context.write(response)
         except grpc.aio.AioRpcError as error:

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Experiment results: statistics, plots and report files."""

@@ -1,4 +1,4 @@
-"""What an experiment found, ready to be written down: a hypothesis and its verdict, tables, and the curves of its plots."""
+"""Data types for an experiment's result: claims, tables and figures."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from roost.lab.experiments.reporting.statistics import Verdict
 from roost.sim.records import RunRecord
 
 Carry = Callable[[RunPlan], RunRecord]
-"""Carries a plan out: in the simulator, or on real processes."""
+"""Run a plan, in the simulator or on real processes."""
 
 Progress = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A hypothesis, stated before the runs, and what they say of it in one sentence with its numbers."""
+    """A hypothesis stated before the runs, its verdict, and one sentence of evidence."""
 
     hypothesis: str
     verdict: Verdict
@@ -26,7 +26,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Cells are texts, ready to be read. The same numbers, unrounded, are in the experiment's JSON."""
+    """A report table with formatted cells. The raw numbers are in results.json."""
 
     title: str
     columns: tuple[str, ...]
@@ -35,7 +35,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One curve: x and y, and low and high of a band around it where there is one. `marks` are vertical lines with a word."""
+    """A plotted line, with an optional confidence band from `low` to `high`."""
 
     label: str
     xs: tuple[float, ...]
@@ -46,7 +46,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """One panel. Scales are linear or log; `marks` are vertical lines, each with its word."""
+    """One plot panel. Scales are "linear" or "log"; `marks` are labelled vertical lines."""
 
     title: str
     x_label: str
@@ -60,7 +60,7 @@ class Chart:
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """Panels side by side, and the sentence below them."""
+    """Plot panels side by side, with a caption."""
 
     name: str
     caption: str
@@ -69,9 +69,9 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class ExperimentResult:
-    """One experiment. `measured` holds every number of the tables by name, for the JSON; `limits` says where it fails or ends.
+    """An experiment's result. `measured` holds the raw numbers for results.json; `limits` lists the caveats.
 
-    `setting`: what was played, where that was no cluster.
+    `setting` describes the setup of an experiment that does not use the standard cluster.
     """
 
     number: int
@@ -86,7 +86,7 @@ class ExperimentResult:
 
 
 def distribution(values: Sequence[float], points: int = 200) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """The cumulative distribution of `values` at `points` shares: (value, share) as two tuples."""
+    """Return the empirical CDF of `values` at `points` evenly spaced quantiles, as (values, quantiles)."""
     ordered = sorted(values)
     if not ordered:
         return (), ()

@@ -1,4 +1,4 @@
-"""Figures as SVG and PNG files, legible and the same at every run."""
+"""Draw figures as reproducible PNG files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import matplotlib as mpl
 
-mpl.use("agg")  # before pyplot: no window is wanted
+mpl.use("agg")  # headless backend; must be set before importing pyplot
 
 from matplotlib import pyplot as plt
 from matplotlib.axes import Axes
@@ -15,18 +15,18 @@ from matplotlib.ticker import LogLocator, NullFormatter
 
 from roost.lab.experiments.reporting.outcome import Chart, Figure
 
-# Okabe and Ito's colours, which colour-blind readers can tell apart; and dashes, for those who print in grey.
+# Okabe and Ito's colour-blind-safe palette, plus dash patterns for greyscale printing.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 DASHES = ("-", "--", "-.", ":", (0, (5, 1)), (0, (1, 1)))
 STYLE: dict[Any, Any] = {
-    "svg.hashsalt": "roost", "svg.fonttype": "none", "font.family": "sans-serif", "font.size": 10.0, "axes.spines.top": False,
-    "axes.spines.right": False, "axes.grid": True, "grid.alpha": 0.3, "legend.frameon": False, "figure.dpi": 110.0,
+    "font.family": "sans-serif", "font.size": 10.0, "axes.spines.top": False, "axes.spines.right": False, "axes.grid": True,
+    "grid.alpha": 0.3, "legend.frameon": False, "figure.dpi": 110.0,
 }  # fmt: skip
 PANEL_INCHES = (5.2, 3.6)
 
 
-def draw(figure: Figure, folder: Path) -> tuple[Path, Path]:
-    """Writes FOLDER/NAME.svg and FOLDER/NAME.png."""
+def draw(figure: Figure, folder: Path) -> Path:
+    """Write FOLDER/NAME.png and return its path."""
     count = len(figure.charts)
     with mpl.rc_context(STYLE):
         drawn, panels = plt.subplots(1, count, figsize=(PANEL_INCHES[0] * count, PANEL_INCHES[1]), layout="constrained", squeeze=False)
@@ -34,18 +34,17 @@ def draw(figure: Figure, folder: Path) -> tuple[Path, Path]:
             _panel(axes, chart)
         labels = list(dict.fromkeys(line.label for chart in figure.charts for line in chart.lines))
         handles, named = panels[0][0].get_legend_handles_labels()
-        if labels == named:  # the panels share their lines, so one legend serves them
+        if labels == named:  # all panels have the same lines, so share one legend
             drawn.legend(
                 handles, labels, loc="outside lower center", ncols=min(2, len(labels)) if len(labels) > 3 else len(labels), fontsize=9
             )
         else:
             for axes in panels[0]:
                 axes.legend(loc="best", fontsize=9)
-        paths = folder / f"{figure.name}.svg", folder / f"{figure.name}.png"
-        for path in paths:
-            drawn.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else {"Software": None})
+        path = folder / f"{figure.name}.png"
+        drawn.savefig(path, metadata={"Software": None})
         plt.close(drawn)
-    return paths
+    return path
 
 
 def _panel(axes: Axes, chart: Chart) -> None:

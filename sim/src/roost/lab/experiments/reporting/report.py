@@ -1,4 +1,4 @@
-"""An outcome written down: Markdown with its plots, the tables as CSV, every number as JSON. The same outcome gives the same bytes."""
+"""Write an experiment's report: Markdown, PNG plots, CSV tables and JSON numbers. The output is deterministic."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FOLDERS = {1: "1-performance", 2: "2-fault-tolerance", 3: "3-evenness", 4: "4-re
 
 
 def write(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, carried_by: str, out: Path) -> Path:
-    """Writes OUT/N-NAME/ and returns its report.md. `carried_by`: the simulator, real processes, or a program alone."""
+    """Write the folder OUT/N-NAME/ and return the path of its report.md. `runner_name` states what ran the experiment."""
     folder = out / FOLDERS[outcome.number]
     folder.mkdir(parents=True, exist_ok=True)
     for figure in outcome.figures:
@@ -35,20 +35,20 @@ def write(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command
 
 def _markdown(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, carried_by: str) -> str:
     lines = [f"# Experiment {outcome.number}: {outcome.title}", "", f"**{outcome.question}**", ""]
-    lines += [f"Made by `{command}`, carried out by {carried_by}, seeds {_span(seeds)}. {outcome.setting or describe(setup)}", ""]
-    lines += ["## What the data say", ""]
+    lines += [f"Generated with `{command}`, run by {carried_by}, seeds {_span(seeds)}. {outcome.setting or describe(setup)}", ""]
+    lines += ["## Results", ""]
     for claim in outcome.claims:
         lines += [f"- *{claim.hypothesis}* **{claim.verdict.value.capitalize()}.** {claim.because}"]
     lines += [""]
     for figure in outcome.figures:
-        lines += [f"![{'; '.join(chart.title for chart in figure.charts)}]({figure.name}.svg)", "", figure.caption, ""]
+        lines += [f"![{'; '.join(chart.title for chart in figure.charts)}]({figure.name}.png)", "", figure.caption, ""]
     for number, table in enumerate(outcome.tables, 1):
         lines += [
             f"## {table.title}",
             "",
             *_rows(table),
             "",
-            f"As numbers: [table-{number}.csv](table-{number}.csv), [results.json](results.json).",
+            f"Raw data: [table-{number}.csv](table-{number}.csv), [results.json](results.json).",
             "",
         ]
     lines += ["## Limits", "", *(f"- {limit}" for limit in outcome.limits), ""]
@@ -56,12 +56,12 @@ def _markdown(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], com
 
 
 def describe(setup: Setup) -> str:
-    """The setup in a sentence or two."""
+    """Describe a cluster and its load in prose."""
     cluster = f"{setup.workers} workers with {setup.slots} slots and memory for {setup.places} of {setup.models} models each"
-    asks = f"{setup.rate:g} requests a second (Poisson) for {setup.duration_s:g} s, by Zipf's law ({setup.zipf:g}) over the models"
-    each = f"each of {setup.prompt_tokens} tokens with an answer of {setup.output_tokens}"
-    speed = f"a load takes {setup.load_s:.2f} s, policy {setup.policy}"
-    return f"{cluster}; {asks}, {each}; {speed}. Nothing is loaded when a run begins, and all of it counts."
+    asks = f"{setup.rate:g} requests/s (Poisson) for {setup.duration_s:g} s, Zipf ({setup.zipf:g}) model popularity"
+    each = f"{setup.prompt_tokens} prompt and {setup.output_tokens} output tokens each"
+    speed = f"a model load takes {setup.load_s:.2f} s, policy {setup.policy}"
+    return f"{cluster}; {asks}, {each}; {speed}. Runs start with empty caches, and the warm-up is included."
 
 
 def _span(seeds: Sequence[int]) -> str:
@@ -84,7 +84,7 @@ def _csv(table: Table) -> str:
 
 
 def _plain(value: object) -> object:
-    """What JSON can say; numbers rounded to a tenth of a millisecond, NaN as null."""
+    """Convert a value for JSON: round floats to 4 decimals, and replace NaN and infinity with None."""
     if isinstance(value, float):
         return None if math.isnan(value) or math.isinf(value) else round(value, 4)
     if is_dataclass(value) and not isinstance(value, type):

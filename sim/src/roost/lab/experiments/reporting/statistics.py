@@ -1,7 +1,7 @@
-"""Means with intervals, and what a comparison supports. Pure.
+"""Confidence intervals and hypothesis verdicts. Pure.
 
-Intervals are Student's, at 95 %, over seeds: each seed is one independent run. Where two planes are compared, they are run with the same
-seeds and so with the same requests, and the interval is of the differences seed by seed.
+Intervals are 95% Student's t intervals over seeds; each seed is an independent run. Comparisons are paired: both planes run the same seeds,
+and so the same requests.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CONFIDENCE = 0.95
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A mean and its confidence interval; of a single value the interval is not known and NaN."""
+    """A mean and its confidence interval. The bounds are NaN for fewer than 2 values."""
 
     mean: float
     low: float
@@ -27,14 +27,14 @@ class Interval:
     count: int
 
     def __format__(self, spec: str) -> str:
-        """`spec` formats each number: 0.812 [0.801, 0.823]."""
+        """Format as "0.812 [0.801, 0.823]", applying `spec` to each number."""
         if self.count < 2:
             return format(self.mean, spec)
         return f"{self.mean:{spec}} [{self.low:{spec}}, {self.high:{spec}}]"
 
 
 def interval(values: Sequence[float]) -> Interval:
-    """Of the mean of independent values. NaNs (nothing was measured) are left out."""
+    """Return the mean of independent values with its confidence interval, ignoring NaNs."""
     known = [value for value in values if not math.isnan(value)]
     if not known:
         return Interval(math.nan, math.nan, math.nan, 0)
@@ -46,12 +46,12 @@ def interval(values: Sequence[float]) -> Interval:
 
 
 def paired(ones: Sequence[float], others: Sequence[float]) -> Interval:
-    """Of the mean of `one - other`, seed by seed. Raises ValueError if they are not equally many."""
+    """Return the mean pairwise difference `ones - others` with its interval. Raises ValueError if the lengths differ."""
     return interval([one - other for one, other in zip(ones, others, strict=True)])
 
 
 class Verdict(enum.Enum):
-    """What the data say of a hypothesis."""
+    """Whether the data support a hypothesis."""
 
     SUPPORTED = "supported"
     CONTRADICTED = "contradicted"
@@ -59,7 +59,7 @@ class Verdict(enum.Enum):
 
 
 def judge(difference: Interval, *, expected_sign: int) -> Verdict:
-    """Of the hypothesis that the difference has that sign (1 or -1): decided if its interval lies on one side of zero."""
+    """Test whether a difference has the expected sign (1 or -1). The verdict is OPEN if its interval includes 0."""
     if difference.count < 2 or difference.low <= 0.0 <= difference.high:
         return Verdict.OPEN
     sign = 1 if difference.mean > 0 else -1
@@ -67,7 +67,7 @@ def judge(difference: Interval, *, expected_sign: int) -> Verdict:
 
 
 def at_most(measured: Interval, bound: float) -> Verdict:
-    """Of the hypothesis that a mean is no more than `bound`."""
+    """Test whether a mean is at most `bound`. The verdict is OPEN if its interval straddles the bound."""
     if measured.count < 2:
         return Verdict.OPEN
     if measured.high <= bound:

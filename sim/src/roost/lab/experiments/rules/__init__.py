@@ -1,1 +1,1 @@
-"""TODO."""
+"""Workloads and the keep-alive, eviction and replica rules that experiment 6 compares."""

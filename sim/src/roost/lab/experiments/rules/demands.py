@@ -1,4 +1,4 @@
-"""How models are asked for: recorded requests, and drawn ones whose nature is known."""
+"""Workloads for experiment 6: recorded traces and synthetic request patterns."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from roost.sim.seeds import rng_for
 from roost.sim.traces import TraceRow, models_of, read_trace
 from roost.worker.core.published_speeds import DEFAULT_PROFILE, TIMES_BY_PROFILE
 
-MODELS: Final = 27  # as many as the Chatbot Arena trace has
+MODELS: Final = 27  # as in the Chatbot Arena trace
 ZIPF: Final = 0.9
 REQUESTS: Final = 3_000
 RATE: Final = 0.5
-BURST: Final = 6.0  # requests on average, within seconds
+BURST: Final = 6.0  # mean requests per burst
 MOVES_EVERY_S: Final = 1_200.0
 SHORTEST_PERIOD_S, LONGEST_PERIOD_S = 60.0, 900.0
 JITTER: Final = 0.02
@@ -28,8 +28,9 @@ SPEED: Final = TIMES_BY_PROFILE[DEFAULT_PROFILE]
 
 
 class DemandCase(NamedTuple):
-    """Requests of one nature: one list for each seed, or one alone where they were recorded. `stays`: of these, by the models that they
-    name, from when to when each request takes a slot.
+    """A workload, with one request sequence per seed (or a single one for a trace).
+
+    For a trace, `spans` maps each model named in it to the intervals in which its requests hold a slot.
     """
 
     name: str
@@ -39,7 +40,7 @@ class DemandCase(NamedTuple):
 
 
 def recorded(path: Path, seed: int) -> DemandCase:
-    """A trace that names no models, or one, is given to MODELS by Zipf's law. Raises UnreadableTrace, OSError."""
+    """Load a trace. If it names at most 1 model, spread it over MODELS by Zipf's law. Raises UnreadableTrace or OSError."""
     rows = read_trace(path, seed=seed)
     name, stays = path.name.split(".")[0], _stays(rows)
     if len(models_of(rows)) > 1:
@@ -50,7 +51,7 @@ def recorded(path: Path, seed: int) -> DemandCase:
 
 
 def _stays(rows: Iterable[TraceRow]) -> Mapping[str, Sequence[Stay]]:
-    """As long as the trace says, or as an 8B model on an H100 takes for so many tokens."""
+    """Return each request's slot interval, by model. Without a recorded service time, assume an 8B model on an H100."""
     stays: dict[str, list[Stay]] = {}
     for row in rows:
         read_s = SPEED.prefill_overhead_s + row.prompt_tokens * SPEED.prefill_s_per_token
@@ -60,7 +61,7 @@ def _stays(rows: Iterable[TraceRow]) -> Mapping[str, Sequence[Stay]]:
 
 
 def drawn(seeds: Sequence[int]) -> tuple[DemandCase, ...]:
-    """REQUESTS for MODELS, RATE a second, in four natures."""
+    """Generate the 4 synthetic workloads: steady, shifting popularity, bursty and periodic."""
     return tuple(
         DemandCase(name, is_recorded=False, runs=tuple(tuple(draw(rng_for(seed, name))) for seed in seeds))
         for name, draw in (("steady", _steady), ("moving", _moving), ("in bursts", _bursts), ("by the clock", _clock))
@@ -76,7 +77,7 @@ def _moving(rng: Random) -> Iterable[tuple[float, str]]:
 
 
 def _drawn(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
-    """Poisson, by Zipf's law; who is popular is drawn anew now and then."""
+    """Generate Poisson arrivals with Zipf popularity, reshuffling the ranking every `moves_every_s` seconds."""
     pick, names = zipf(MODELS, ZIPF).picker(rng), [_name(number) for number in range(MODELS)]
     now, moves_at = 0.0, moves_every_s
     for _ in range(REQUESTS):
@@ -88,7 +89,7 @@ def _drawn(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
 
 
 def _bursts(rng: Random) -> Iterable[tuple[float, str]]:
-    """Each request brings others for its model within a second or two."""
+    """Generate bursts of requests for one model each, 0.1 s apart."""
     pick, now = zipf(MODELS, ZIPF).picker(rng), 0.0
     asks: list[tuple[float, str]] = []
     while len(asks) < REQUESTS:
@@ -99,7 +100,7 @@ def _bursts(rng: Random) -> Iterable[tuple[float, str]]:
 
 
 def _clock(rng: Random) -> Iterable[tuple[float, str]]:
-    """Every other model by a timer of its own, the others by chance as often."""
+    """Generate periodic requests for half of the models, and Poisson requests at similar rates for the rest."""
     asks: list[tuple[float, str]] = []
     ends_s = REQUESTS / RATE
     for number in range(MODELS):

@@ -1,4 +1,4 @@
-"""Which model leaves memory first: a worker's orders, played against requests for models of one size that load at once. Pure."""
+"""Evaluate eviction orders on a request sequence, for equal-sized models that load instantly. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MakeOrder = Callable[[Callable[[str], float], int], VictimOrder]
 
 
 def hits(asks: Asks, room: int, make: MakeOrder) -> int:
-    """Requests that found their model there, where `room` models have memory and this order says who leaves it."""
+    """Count the cache hits of an eviction order with space for `capacity` models."""
     order, found = make(lambda _: 1.0, room), 0
     there: dict[str, Residency] = {}
     for number, (now, model) in enumerate(asks):
@@ -29,7 +29,7 @@ def hits(asks: Asks, room: int, make: MakeOrder) -> int:
 
 
 def clairvoyant_hits(asks: Asks, room: int) -> int:
-    """Of who puts out what is asked for last (Belady, IBM Systems Journal 1966)."""
+    """Count the hits of the optimal order, which evicts the model needed furthest in the future (Belady, IBM Systems Journal 1966)."""
     next_use = [math.inf] * len(asks)
     seen: dict[str, int] = {}
     for number in range(len(asks) - 1, -1, -1):

@@ -1,6 +1,6 @@
-"""How long to hold a model that nobody asks for: rules, played against recorded or drawn requests for the last copy of each model. Pure.
+"""Evaluate keep-alive rules for each model's last replica on a request sequence. Pure.
 
-A request takes no time here. What counts is how long models were held between requests, and how many requests found theirs gone.
+Requests take no time here. The costs are idle model-seconds in memory and cold starts.
 """
 
 from __future__ import annotations
@@ -13,40 +13,40 @@ from typing import Final, NamedTuple, Protocol
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS, KNOWN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
 
 Asks = Sequence[tuple[float, str]]
-"""Requests in order of arrival: seconds, and the model."""
+"""Requests in arrival order, as (seconds, model)."""
 
 
 class HoldingCost(NamedTuple):
-    """What came of a rule: requests whose model was not there, model-seconds held, and loads before anybody asked."""
+    """A keep-alive rule's totals: cold starts, model-seconds in memory, and prewarm loads."""
 
     cold_starts: int
     held_s: float
     loads_ahead: int = 0
 
     def cost_s(self, cold_start_s: float) -> float:
-        """In model-seconds held, where a cold start is worth so many. A load ahead costs the load itself."""
+        """Return the total cost in model-seconds. A cold start costs `cold_start_s`; a prewarm costs only the load time."""
         return self.held_s + cold_start_s * (self.cold_starts + self.loads_ahead / COLD_START_LOADS)
 
 
 class Rule(Protocol):
-    """When a model that was in use is held."""
+    """A keep-alive rule, which decides when an idle model is resident."""
 
     def ended(self, model: str, gap_s: float) -> None:
-        """It was asked for again after so long."""
+        """Record that a model was requested again after `gap_s` idle seconds."""
 
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
-        """In order, and apart from each other. A model that is held from a later moment on is loaded ahead then."""
+        """Return the ordered, disjoint idle-time windows in which the model is resident. A window starting after 0 is a prewarm."""
         ...
 
 
 class Fixed:
-    """For the same time always: `keep_alive` of most servers. With what a cold start is worth it is the break-even rule."""
+    """A fixed keep-alive time, as in most servers. Set to the cost of a cold start, it is the break-even rule."""
 
     def __init__(self, for_s: float) -> None:
         self._windows = (KeepAliveWindow(0.0, for_s),)
 
     def ended(self, model: str, gap_s: float) -> None:
-        """Learns nothing."""
+        """Ignore the gap: this rule does not learn."""
 
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
         del model
@@ -54,7 +54,7 @@ class Fixed:
 
 
 class Learned:
-    """Ours, as deciders do it; `is_ahead`: with loads before a request is expected."""
+    """Roost's rule, which learns from each model's idle gaps. `prewarms` enables loads ahead of expected requests."""
 
     def __init__(self, cold_start_s: float, *, is_ahead: bool = True) -> None:
         self._cold_start_s = cold_start_s
@@ -70,10 +70,10 @@ class Learned:
 
 
 class HybridHistogram:
-    """As Azure Functions do it (Shahrad et al., ATC 2020, section 4.2): from the 5th to the 99th percentile of a model's gaps.
+    """Azure Functions' rule (Shahrad et al., ATC 2020, section 4.2): keep a model from the 5th to the 99th percentile of its gaps.
 
-    A tenth earlier and later, in BINS that reach to `range_s`; where gaps are too few or too alike in number over the bins, for all of
-    `range_s`. What the paper does by ARIMA for models whose gaps are mostly longer is left out: they are held for `range_s`, too.
+    The window has a 10% margin on each side, and the histogram has BINS bins up to `range_s`. If gaps are too few or too uniform, the model
+    is kept for all of `range_s`. So are models with mostly longer gaps, for which the paper uses ARIMA.
     """
 
     BINS: Final = 240
@@ -103,7 +103,7 @@ class HybridHistogram:
 
 
 def _place(counts: Sequence[int], wanted: float) -> int:
-    """The bin in which that many have been counted."""
+    """Return the first bin at which the cumulative count reaches `wanted`."""
     seen = 0
     for place, count in enumerate(counts):
         seen += count
@@ -113,7 +113,7 @@ def _place(counts: Sequence[int], wanted: float) -> int:
 
 
 def play(asks: Asks, rule: Rule) -> HoldingCost:
-    """All of them, in order; what is held at the end is counted until the last request."""
+    """Evaluate a keep-alive rule on a request sequence. Memory is charged until the last request."""
     last: dict[str, float] = {}
     cold_starts, held_s, loads_ahead = 0, 0.0, 0
     for now, model in asks:
@@ -147,7 +147,7 @@ def _between(windows: Iterable[KeepAliveWindow], gap_s: float) -> HoldingCost:
 
 
 def clairvoyant(asks: Asks, cold_start_s: float) -> HoldingCost:
-    """Who knows when each model is asked for again, and holds it where that is cheaper. It loads nothing ahead."""
+    """Evaluate an oracle that knows each model's next request and keeps the model if that is cheaper. It never prewarms."""
     last: dict[str, float] = {}
     cold_starts, held_s = 0, 0.0
     for now, model in asks:
@@ -161,7 +161,7 @@ def clairvoyant(asks: Asks, cold_start_s: float) -> HoldingCost:
 
 
 def least_recently_used(asks: Asks, room: int) -> HoldingCost:
-    """Memory for so many models is always held, as far as so many were asked for."""
+    """Evaluate an LRU cache of `capacity` models, which evicts only when full."""
     there: dict[str, None] = {}
     cold_starts, held_s, before = 0, 0.0, asks[0][0]
     for now, model in asks:

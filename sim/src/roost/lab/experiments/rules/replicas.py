@@ -1,7 +1,7 @@
-"""How many copies of a model there should be: rules, played against requests that take their time. Pure.
+"""Evaluate rules for a model's replica count on requests with service times. Pure.
 
-Whoever finds no slot free has another copy at once, as if it were there. What counts is how many did, and how long copies were held. The
-last copy always stays: that is another question (`keeping`).
+A request without a free slot adds a replica instantly. The costs are the number of such requests and the replica-seconds held. The last
+replica always stays; see `keep_alive` for that decision.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from roost.placement.cost.peaks import SlidingPeak
 from roost.placement.forecast.forecaster import LOOK_EVERY_S
 
 Stay = tuple[float, float]
-"""When a request came, and when it left, in seconds."""
+"""A request's start and end time, in seconds."""
 MEAN_OVER_S: Final = 60.0
 
 
 class ReplicaCost(NamedTuple):
-    """What came of a rule: requests that found no slot free, and copy-seconds held."""
+    """A replica rule's totals: requests without a free slot, and replica-seconds held."""
 
     without_slot: int
     held_s: float
 
 
 class ReplicaRule(Protocol):
-    """Asked every LOOK_EVERY_S, and when somebody found no slot."""
+    """A rule for the replica count, evaluated at a fixed interval."""
 
     def wanted(self, in_flight: int, now: float) -> float:
-        """For how many requests at once there should be slots."""
+        """Return the number of concurrent requests to provide slots for."""
         ...
 
 
 class Peak:
-    """Ours, as deciders do it: as many as there were at once within the time that a cold start is worth."""
+    """Roost's rule: provide for the peak concurrency within a window as long as the cost of a cold start."""
 
     def __init__(self, cold_start_s: float) -> None:
         self._cold_start_s = cold_start_s
@@ -46,7 +46,7 @@ class Peak:
 
 
 class Mean:
-    """As many as there were on average lately, which is rate times service time: what most forecasts of replicas go by."""
+    """Provide for the recent mean concurrency (rate times service time), as most autoscalers do."""
 
     def __init__(self) -> None:
         self._counts: deque[tuple[float, int]] = deque()
@@ -61,7 +61,7 @@ class Mean:
 
 
 def play(stays: Sequence[Stay], rule: ReplicaRule, slots: int) -> ReplicaCost:
-    """All of them, on copies of so many slots."""
+    """Evaluate a replica rule, with `slots` slots per replica."""
     copies, in_flight, without_slot = 1, 0, 0
     held_s, before, looks_at = 0.0, stays[0][0], stays[0][0]
     for now, change in _changes(stays):
@@ -79,11 +79,11 @@ def play(stays: Sequence[Stay], rule: ReplicaRule, slots: int) -> ReplicaCost:
 
 
 def clairvoyant_s(stays: Sequence[Stay], slots: int, cold_start_s: float) -> float:
-    """The copy-seconds of who knows when each copy is wanted again, and holds it until then where that is cheaper than a load."""
+    """Return the replica-seconds of an oracle that keeps an idle replica only if that is cheaper than reloading it."""
     changes = list(_changes(stays))
     held_s, in_flight = changes[-1][0] - changes[0][0], 0
-    since: list[float] = []  # when each copy but the first came into use, of those that are
-    until: dict[int, float] = {}  # when each of the others was last
+    since: list[float] = []  # start time of each extra replica in use
+    until: dict[int, float] = {}  # time at which each idle replica was last used
     for now, change in changes:
         in_flight += change
         while (len(since) + 1) * slots < in_flight:
@@ -97,5 +97,5 @@ def clairvoyant_s(stays: Sequence[Stay], slots: int, cold_start_s: float) -> flo
 
 
 def _changes(stays: Sequence[Stay]) -> Iterator[tuple[float, int]]:
-    """When how many more run; who leaves makes room for who comes at the same time."""
+    """Yield (time, +1 or -1) for each request's start and end, in time order. Ends sort before simultaneous starts."""
     yield from sorted([(came, 1) for came, _ in stays] + [(left, -1) for _, left in stays])

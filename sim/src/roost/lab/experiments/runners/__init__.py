@@ -1,1 +1,1 @@
-"""TODO."""
+"""Run experiment plans in the simulator or on real processes."""

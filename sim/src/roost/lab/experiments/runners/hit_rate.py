@@ -1,4 +1,4 @@
-"""The hit rate as deciders count it, in simulated runs and in real ones. Pure."""
+"""Compute the hit rate as schedulers count it, for both simulated and live runs. Pure."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from dataclasses import replace
 from roost.sim.records import RunRecord
 from roost.sim.summary import Summary, hit_rate, summarize
 
-HITS, DECISIONS = "decided_hits", "decided"  # totals of a real run with a coordinator: clients cannot tell who waited there for a load
+# keys in a live central run's totals; clients cannot see that a request waited in the scheduler for a load
+HITS, DECISIONS = "decided_hits", "decided"
 
 
 def counted_hit_rate(runs: Sequence[RunRecord]) -> float:
-    """Of all runs together; NaN of none. The simulator's requests are counted as its deciders count them already."""
+    """Return the pooled hit rate of the runs, or NaN without requests. Simulated records already use the scheduler's definition."""
     decided = sum(run.totals.get(DECISIONS, 0.0) for run in runs)
     if decided:
         return sum(run.totals.get(HITS, 0.0) for run in runs) / decided
@@ -20,5 +21,5 @@ def counted_hit_rate(runs: Sequence[RunRecord]) -> float:
 
 
 def summarized(run: RunRecord) -> Summary:
-    """The run's summary, with the hit rate as its deciders counted it."""
+    """Summarize a run, with the hit rate as its schedulers counted it."""
     return replace(summarize(run), hit_rate=counted_hit_rate([run]))

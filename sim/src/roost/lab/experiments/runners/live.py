@@ -1,7 +1,6 @@
-"""A plan on real processes: a cluster on this machine, the plan's requests sent when they are due, and what a client saw of them.
+"""Run a plan on a local cluster of real processes and record what clients see.
 
-Clients are coroutines of this process and measure by its clock. Without a coordinator each request enters by the next sidecar in turn, as
-those of many clients would.
+Clients are coroutines in this process. In gossip mode, requests rotate over the sidecars, as those of many clients would.
 """
 
 from __future__ import annotations
@@ -29,21 +28,21 @@ from roost.lab.experiments.runners.hit_rate import DECISIONS, HITS
 from roost.sim.load.clients import Delays
 from roost.sim.records import COLD_START, FAILED, HIT, JOIN, REFUSED, RequestRecord, RunRecord, WorkerSample
 
-START_BOUND_S = 180.0  # as many Python processes as there are, on a busy machine
-REQUEST_BOUND_S = 60.0  # a client that has waited as long has given up
-SETTLE_S = 2.0  # after the start: what has to be told once is told
+START_BOUND_S = 180.0  # allows for many Python processes starting on a busy machine
+REQUEST_BOUND_S = 60.0  # client timeout
+SETTLE_S = 2.0  # lets the initial state propagate after startup
 HOST = "127.0.0.1"
 _RESULTS = {CacheResult.HIT: HIT, CacheResult.COLD_START: COLD_START, CacheResult.JOIN: JOIN}
 
 
 class CannotRun(RoostError):
-    """The plan cannot be carried out on real processes."""
+    """The plan cannot run on real processes."""
 
     reason = "CANNOT_RUN"
 
 
 def catalogue_file(setup: Setup, folder: Path) -> Path:
-    """A models.toml of the setup's models, for the simulated engine."""
+    """Write a models.toml with the setup's simulated models and return its path."""
     entry = (
         '[models.{name}]\nengine = "simulated"\nsource = "published"\nsize = "{size}"\nlimits = {{ parallel = {parallel} }}\n'
         'options = {{ tier = "{tier}", profile = "{profile}", time_scale = {scale} }}\n'
@@ -58,11 +57,11 @@ def catalogue_file(setup: Setup, folder: Path) -> Path:
 
 
 def free_base(count: int) -> int:
-    """A port with `count` free ones above it."""
+    """Return a free port that is followed by `count` more free ports."""
     for base in range(21_000 + random.randrange(5_000), 31_000, count + 1):  # noqa: S311 - spreads runs over ports
         if all(_is_free(port) for port in range(base, base + count + 1)):
             return base
-    raise CannotRun(f"no {count} neighbouring ports are free on {HOST}")
+    raise CannotRun(f"no {count} consecutive ports are free on {HOST}")
 
 
 def _is_free(port: int) -> bool:
@@ -75,7 +74,7 @@ def _is_free(port: int) -> bool:
 
 
 class Cluster:
-    """The processes of one run, and how they are killed and started anew."""
+    """The processes of a live run, with methods to kill and restart them."""
 
     def __init__(self, processes: Processes, plans: tuple[ProcessPlan, ...], targets: tuple[str, ...]) -> None:
         self.targets = targets
@@ -83,7 +82,7 @@ class Cluster:
         self._plans = plans
 
     def _of(self, victim: str) -> list[ProcessPlan]:
-        """The coordinator's plan, or that of a worker and of its sidecar."""
+        """Return the victim's process plans: the coordinator, or a worker and its sidecar."""
         names = {victim, victim.replace("worker", "sidecar")}
         return [plan for plan in self._plans if plan.name in names]
 
@@ -99,7 +98,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(plan: RunPlan, folder: Path) -> AsyncIterator[Cluster]:
-    """Runs while the block does. Raises StartFailed, CannotRun."""
+    """Run a plan's cluster for the duration of the block. Raises StartFailed or CannotRun."""
     if plan.plane not in (CENTRAL, GOSSIP):
         raise CannotRun(f"only {CENTRAL} and {GOSSIP} can be started as processes (got {plan.plane})")
     setup = plan.setup
@@ -129,7 +128,7 @@ async def cluster(plan: RunPlan, folder: Path) -> AsyncIterator[Cluster]:
 
 @dataclass(slots=True)
 class _Seen:
-    """What a client saw of one request so far. Times are seconds since its arrival."""
+    """The events of one request so far. Times are seconds since its arrival."""
 
     worker: str = ""
     action: str = ""
@@ -143,10 +142,10 @@ class _Seen:
 
 
 class LiveClients:
-    """Sends the plan's requests. One client a target, each with all the others behind it.
+    """Send a plan's requests, rotating over the clients, and collect their records.
 
-    State: the records so far; and of each request that went to a ready model at the first attempt, seconds from the decision to the first
-    token beyond those that the worker says it took: what it costs to go there and back under this load.
+    `round_trips_s` has one sample per first-attempt cache hit: the time from the decision to the first token, minus the time reported by
+    the worker.
     """
 
     def __init__(self, clients: list[RoostClient], clock: Callable[[], float]) -> None:
@@ -156,7 +155,7 @@ class LiveClients:
         self._clock = clock
 
     async def send(self, asks: tuple[PlannedRequest, ...], began_at: float) -> None:
-        """Returns when the last request has ended."""
+        """Send each request at its arrival time and wait for all to finish."""
         async with asyncio.TaskGroup() as requests:
             for number, ask in enumerate(asks):
                 await asyncio.sleep(max(0.0, began_at + ask.arrival_s - self._clock()))
@@ -201,18 +200,18 @@ class LiveClients:
 
 
 def rotations_of(targets: tuple[str, ...]) -> list[tuple[str, ...]]:
-    """Each target first once, with all the others behind it."""
+    """Return every rotation of `targets`, so that each target comes first once."""
     return [targets[turn:] + targets[:turn] for turn in range(len(targets))]
 
 
 async def run_live(plan: RunPlan) -> RunRecord:
-    """Carries the plan out on this machine. Raises StartFailed, CannotRun."""
+    """Run a plan on real local processes. Raises StartFailed or CannotRun."""
     record, _ = await run_measured(plan)
     return record
 
 
 async def run_measured(plan: RunPlan) -> tuple[RunRecord, Delays]:
-    """The same, and what a request cost between the processes meanwhile. Raises StartFailed, CannotRun."""
+    """Run a plan on real local processes, and also return the measured RPC delays. Raises StartFailed or CannotRun."""
     with temporary_folder() as folder:
         async with cluster(plan, folder) as running, AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(RoostClient(targets)) for targets in rotations_of(running.targets)]
@@ -243,12 +242,12 @@ async def _carry_out(plan: RunPlan, running: Cluster, clients: list[RoostClient]
 
 
 async def _decided(clients: list[RoostClient]) -> dict[str, float]:
-    """What a coordinator counted: a request that waited there for a load is no hit, though its worker found the model ready.
+    """Fetch the coordinator's hit counts. A request that waited there for a load is a miss, although its worker saw a hit.
 
-    Sidecars bind at once and hear the outcomes of their own worker alone, so there the workers' word is the whole truth.
+    Gossip mode does not need this: sidecars bind requests immediately, so the workers' results are accurate.
     """
     totals = {HITS: 0.0, DECISIONS: 0.0}
-    for client in clients:  # each asks another decider first
+    for client in clients:  # each client prefers a different scheduler
         state = await state_or_none(client)
         if state is not None:
             totals[HITS] += state.cache_hits
@@ -257,7 +256,7 @@ async def _decided(clients: list[RoostClient]) -> dict[str, float]:
 
 
 def _delays(asks_s: list[float], ways_s: list[float]) -> Delays:
-    """Medians; what there is no measurement of takes no time."""
+    """Estimate RPC delays as the medians of the samples; 0 without samples."""
     way_s = median(ways_s or [0.0])
     return Delays(ask_s=median(asks_s or [0.0]), send_s=way_s / 2, reply_s=way_s / 2)
 
@@ -265,7 +264,7 @@ def _delays(asks_s: list[float], ways_s: list[float]) -> Delays:
 async def _sample(
     client: RoostClient, samples: list[WorkerSample], asks_s: list[float], clock: Callable[[], float], began_at: float
 ) -> None:
-    """Looks at every worker twice a second, as the decider sees it; and how long asking the decider takes, where nobody has to wait."""
+    """Sample the scheduler's view of each worker every SAMPLE_S seconds, and record the latency of those calls."""
     for number in itertools.count():
         await asyncio.sleep(max(0.0, began_at + number * SAMPLE_S - clock()))
         asked_at = clock()

@@ -1,4 +1,4 @@
-"""Simulated runs side by side, each in a process of its own."""
+"""Run simulations in parallel processes."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ Found = TypeVar("Found")
 
 
 def carried_out(plans: Sequence[RunPlan], jobs: int, on_done: Callable[[int, RunPlan], None]) -> dict[RunPlan, RunRecord]:
-    """Every plan's record; see `side_by_side`."""
-    longest_first = sorted(plans, key=lambda plan: -plan.setup.workers)  # so that no core waits for one long run at the end
+    """Simulate all plans in parallel and return their records by plan."""
+    longest_first = sorted(plans, key=lambda plan: -plan.setup.workers)  # avoids one long run finishing alone
     return side_by_side(simulated.carry, longest_first, jobs, on_done)
 
 
 def side_by_side(
     carry: Callable[[Asked], Found], asked: Sequence[Asked], jobs: int, on_done: Callable[[int, Asked], None]
 ) -> dict[Asked, Found]:
-    """What `carry` makes of each. `on_done` hears how many are done, and which was the last. The result does not depend on `jobs`."""
+    """Apply `function` to each distinct item in `jobs` processes. `on_done` gets the completed count and the latest item."""
     wanted = list(dict.fromkeys(asked))
     found: dict[Asked, Found] = {}
     if jobs == 1:
@@ -36,7 +36,7 @@ def side_by_side(
         return found
     with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
         try:
-            with _ctrl_c_ignored():  # by the processes that begin now: the terminal tells them, too, and it is this one that ends them
+            with _ctrl_c_ignored():  # children inherit this, so only the parent handles Ctrl-C
                 running = {pool.submit(carry, one): one for one in wanted}
             for done in as_completed(running):
                 found[running[done]] = done.result()
@@ -44,7 +44,7 @@ def side_by_side(
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for process in multiprocessing.active_children():
-                process.terminate()  # a run may have minutes left, and nobody waits for it
+                process.terminate()  # a run may have minutes left
             raise
     return found
 

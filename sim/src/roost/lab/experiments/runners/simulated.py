@@ -1,4 +1,4 @@
-"""A plan in the simulator."""
+"""Run an experiment plan in the simulator."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from roost.sim.records import RunRecord
 from roost.sim.simulation import Simulation
 from roost.sim.workload import Ask
 
-CHANCE_STEP = 1_000_003  # beyond all seeds of plans
-TIMEOUT_S = 60.0  # as long as the clients of real runs wait
-# Of one request on loopback, by three processes of CPython on a machine that is not busy: what `roost experiment reality` measures there.
+CHANCE_STEP = 1_000_003  # larger than any plan's seed
+TIMEOUT_S = 60.0  # same as the live runner's client timeout
+# Loopback RPC delays between CPython processes on an idle machine, as measured by `roost experiment reality`.
 LOOPBACK = Delays(ask_s=0.003, send_s=0.002, reply_s=0.001)
 
 
@@ -29,9 +29,9 @@ def carry(
     granted: tuple[str, ...] = (),
     on_progress: Callable[[float], None] = lambda _: None,
 ) -> RunRecord:
-    """Carries the plan out. The same plan gives the same record; `chance` other than 0 changes all but the requests.
+    """Simulate a plan deterministically. A non-zero `variant` reseeds everything except the requests.
 
-    `granted`: what sidecars are given of a coordinator's knowledge (`roost.sim.planes.oracles`).
+    `granted` names the coordinator knowledge that sidecars get from an oracle (`roost.sim.planes.oracles`).
     """
     setup = plan.setup
     is_board = plan.plane == CENTRAL and plan.told_every_s > 0
@@ -47,7 +47,7 @@ def carry(
         warm=False,
         staleness_s=plan.told_every_s if is_board else 0.0,
         gossip_interval_s=plan.told_every_s if plan.plane == GOSSIP else 0.0,
-        reports=None if is_board else Reports(delay_s=delays.send_s),  # a message from process to process
+        reports=None if is_board else Reports(delay_s=delays.send_s),  # one inter-process message
         delays=delays,
         may_queue=True,
         timeout_s=TIMEOUT_S,
