@@ -1,7 +1,7 @@
-"""Chats of several turns on model servers that keep what they have read: Roost beside smg, whose `cache_aware` looks for the same.
+"""Compare Roost with smg's `cache_aware` policy on multi-turn chats, using mock servers with a prefix cache.
 
-`bench_chats.py [--smg PROGRAM] [--seconds 60] [--chats 0.7]`. Each gateway has four servers of its own, with four slots each, that take
-the time which reading and writing would take, and all are asked the same at the same time. Install smg in an environment of its own.
+`bench_chats.py [--smg PROGRAM] [--seconds 60] [--chats 0.7]`. Each gateway has its own 4 servers with 4 slots, which sleep for the prefill
+and decode time. All gateways get the same requests at the same time. Install smg in a separate environment.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ import asyncio, collections, json, secrets, sys, uvicorn
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
-BLOCK, MOST_BLOCKS = 64, 4_000  # characters; 64,000 tokens are kept
+BLOCK, MOST_BLOCKS = 64, 4_000  # characters; 64,000 tokens are cached
 READ_S, PIECES, PIECE_S = 1 / 1_500, 8, 0.28  # an 8B model on a small accelerator: 150 tokens of 15 ms
 HEAD = {"id": "chatcmpl-0", "created": 0, "model": "mock", "object": "chat.completion.chunk"}
 slots, kept, counts = asyncio.Semaphore(int(sys.argv[2])), collections.OrderedDict(), {"turns": 0, "read_tokens": 0}
@@ -68,13 +68,13 @@ async def other(request):
 routes = [Route("/v1/chat/completions", chat, methods=["POST"]), Route("/{path:path}", other)]
 uvicorn.run(Starlette(routes=routes), host="127.0.0.1", port=int(sys.argv[1]), log_level="error", http="httptools", loop="uvloop")
 """
-APPS, SYSTEM, QUESTION = 8, 3_200, 480  # characters, of which a token has four
+APPS, SYSTEM, QUESTION = 8, 3_200, 480  # lengths in characters; 4 per token
 TURNS, THINKING_S = 6, 3.0
 
 
 @dataclass
 class Gateway:
-    """One way to the servers behind it. State: seconds to the first token of each turn, and turns that failed."""
+    """A gateway under test, with its servers' ports, each turn's TTFT and an error count."""
 
     port: int
     servers: list[int]
@@ -82,7 +82,7 @@ class Gateway:
     errors: int = 0
 
     async def chat(self, client: httpx.AsyncClient, seed: int) -> None:
-        """All turns of one conversation, which is sent whole each time."""
+        """Run one conversation, sending the full history in each turn."""
         rng = random.Random(seed)
         letters = "abcdefghijklmnopqrstuvwxyz "
         system = "".join(random.Random(rng.randrange(APPS)).choices(letters, k=SYSTEM))
@@ -137,9 +137,9 @@ async def measure(gateways: dict[str, Gateway], seconds: float, chats_per_s: flo
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--smg", default="", help="its program; empty: left out")
-    parser.add_argument("--seconds", type=float, default=60, help="in which chats begin")
-    parser.add_argument("--chats", type=float, default=0.7, help="that begin each second")
+    parser.add_argument("--smg", default="", help="path of the smg executable; omit to skip it")
+    parser.add_argument("--seconds", type=float, default=60, help="period in which chats start")
+    parser.add_argument("--chats", type=float, default=0.7, help="new chats per second")
     options = parser.parse_args()
     with ExitStack() as running:
         folder = Path(running.enter_context(tempfile.TemporaryDirectory()))
@@ -159,7 +159,7 @@ def main() -> None:
             gateways[f"smg {policy}"] = Gateway(start_smg(options.smg, running, folder, own, policy=policy), own)
         for gateway in gateways.values():
             await_listening(gateway.port)
-        time.sleep(5)  # smg asks its servers who they are
+        time.sleep(5)  # smg needs time to discover its servers
         uvloop.run(measure(gateways, options.seconds, options.chats))
 
 

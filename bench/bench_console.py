@@ -1,7 +1,7 @@
-"""What an open console costs a decider. `python bench/bench_console.py [--json]`.
+"""Measure the scheduler overhead of an open web console: `python bench/bench_console.py [--json]`.
 
-scheduler_beside_echo.py, with a view of 1,000 reporting workers, is asked by Schedule in turns, with a console open and without. Told are
-the medians over the rounds of what was reached with it divided by what was reached without it in the turn beside.
+Calls Schedule on scheduler_beside_echo.py with 1,000 reporting workers, alternately with and without a console. Reports the median ratio
+between adjacent runs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CONCURRENCY = 32
 
 @contextmanager
 def open_console(port: int) -> Iterator[None]:
-    """Reads its stream, as a browser does, in another thread."""
+    """Read the console's event stream in a thread, as a browser would."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     connection.request("GET", "/console/events")
     stream = connection.getresponse()
@@ -41,7 +41,7 @@ def open_console(port: int) -> Iterator[None]:
     try:
         yield
     finally:
-        stream.fp.raw._sock.shutdown(2)  # type: ignore[attr-defined]  # noqa: SLF001  # else it reads until the next picture
+        stream.fp.raw._sock.shutdown(2)  # type: ignore[attr-defined]  # noqa: SLF001  # unblocks the reader before the next event
         reader.join()
         connection.close()
 
@@ -74,20 +74,18 @@ def _p99(turn: Turn) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Schedule with an open console, beside Schedule without one.")
+    parser = argparse.ArgumentParser(description="Measure Schedule with and without an open console.")
     parser.add_argument("--json", action="store_true", help="one JSON object")
     parser.add_argument("--workers", type=int, default=1000, help="workers in the view (default 1000)")
-    parser.add_argument("--rounds", type=int, default=8, help="turns of each (default 8)")
-    parser.add_argument("--turn", type=float, default=3.0, help="seconds of a turn (default 3)")
+    parser.add_argument("--rounds", type=int, default=8, help="runs per variant (default 8)")
+    parser.add_argument("--turn", type=float, default=3.0, help="seconds per run (default 3)")
     options = parser.parse_args()
     result = asyncio.run(measure(options))
     if options.json:
         print(json.dumps(result))
         return
-    print(
-        f"Schedule over {options.workers} workers, with an open console beside without: {result['rate_ratio']:.2f} of the calls a second,"
-    )
-    print(f"{result['cpu_ratio']:.2f} of the server's processor time for each, {result['p99_ratio']:.2f} of the 99th percentile of latency")
+    print(f"Schedule over {options.workers} workers, with a console relative to without: {result['rate_ratio']:.2f} x calls/s,")
+    print(f"{result['cpu_ratio']:.2f} x server CPU per call, {result['p99_ratio']:.2f} x p99 latency")
 
 
 if __name__ == "__main__":

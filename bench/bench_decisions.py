@@ -1,9 +1,9 @@
-"""How long a decision takes: every policy at 10 to 10,000 workers and 200 models. `python bench/bench_decisions.py [--workers 10 100]`.
+"""Measure decision latency per policy, for 10 to 10,000 workers and 200 models: `python bench/bench_decisions.py [--workers 10 100]`.
 
-Each worker has 8 models ready, 4 slots, and a queue and a utilisation that change with each of its reports. After each decision one of the
-workers chosen a while ago reports what reached it, so that reservations come and go as they do in service. Times are of the pure core in
-one thread, without gRPC; decisions/s is what the median allows. "Cold" are decisions for models that no worker has, in memory that is full.
-Growth is what the largest cluster takes divided by what one of 100 workers takes.
+Each worker has 8 resident models, 4 slots, and a queue depth and utilisation that change with each report. After each decision, a
+previously chosen worker reports its outcome, so reservations turn over as in production. Times cover the pure core in one thread, without
+gRPC; decisions/s is the inverse of the median. "Cold" decisions are for non-resident models while memory is full. Growth is the time at the
+largest size divided by the time at 100 workers.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from roost.placement.request import PlacementRequest
 SIZES = (10, 100, 1_000, 10_000)
 MODELS = 200
 READY_EACH = 8
-DECISIONS = 2_000  # of each policy at each size; the first tenth warms up and is not counted
-ON_THEIR_WAY = 200  # decisions that no report has shown yet
+DECISIONS = 2_000  # per policy and size; the first 10% are warm-up
+ON_THEIR_WAY = 200  # decisions not yet confirmed by a report
 COLD_DECISIONS = 200
 MEMORY_BYTES = READY_EACH * 13_480_000_000
 GROWS_FROM = 100
@@ -74,7 +74,7 @@ def first_reports(workers: int) -> dict[str, WorkerState]:
 
 
 class Cluster:
-    """Workers that report what reached them."""
+    """A placer with fake workers that report decision outcomes."""
 
     def __init__(self, policy: str, states: dict[str, WorkerState]) -> None:
         self.rng = random.Random(len(states))
@@ -108,14 +108,14 @@ class Cluster:
 
 def measure(policy: str, states: dict[str, WorkerState]) -> Result:
     cluster = Cluster(policy, states)
-    weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf, as model popularity is
+    weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf popularity
     requests = [PlacementRequest(f"r{n}", model) for n, model in enumerate(cluster.rng.choices(NAMES, weights, k=DECISIONS))]
     on_their_way: deque[tuple[str, str]] = deque()
     decide_ns: list[int] = []
     report_ns: list[int] = []
     now = 0.0
     gc.collect()
-    gc.freeze()  # as the services do after start
+    gc.freeze()  # as the services do after startup
     for request in requests:
         now += 1e-4
         started = perf_counter_ns()
@@ -157,9 +157,9 @@ def results(sizes: Sequence[int]) -> Iterator[Result]:
 
 
 def growth(measured: list[Result]) -> Table:
-    """What more workers cost."""
+    """Build a table of how times grow with the worker count."""
     most = measured[-1].workers
-    table = Table(title=f"From {GROWS_FROM} to {most:,} workers, times as long")
+    table = Table(title=f"Slowdown from {GROWS_FROM} to {most:,} workers")
     for column in ("policy", "median decision", "cold decision", "report"):
         table.add_column(column, justify="left" if column == "policy" else "right")
     for small in (each for each in measured if each.workers == GROWS_FROM):
@@ -170,9 +170,9 @@ def growth(measured: list[Result]) -> Table:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="How long a placement decision takes.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
-    parser.add_argument("--workers", type=int, nargs="+", default=SIZES, help="sizes of the cluster (default 10 100 1000 10000)")
+    parser = argparse.ArgumentParser(description="Measure placement decision latency.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
+    parser.add_argument("--workers", type=int, nargs="+", default=SIZES, help="cluster sizes (default 10 100 1000 10000)")
     asked = parser.parse_args()
     sizes = sorted(asked.workers)
     measured: list[Result] = []

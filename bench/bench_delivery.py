@@ -1,15 +1,14 @@
-"""What it costs that a generation is never silent, is fenced by its attempts and frees its slot from readers that do not read.
+"""Measure the overhead of stream delivery: heartbeats, attempt fencing and slow-reader detection.
 
     python bench/bench_delivery.py [--rounds 20] [--calls 60] [--tokens 60]
 
-Generate over gRPC on a worker in this process, by turns as it is and with its events written plainly. The figure is the
-processor time of both ends together, which other work on the machine hardly changes. Exits 1 above 3 %.
+Calls Generate over gRPC on an in-process worker, alternately with normal delivery and with plain writes. Measures the CPU time of both
+ends, which is insensitive to other load. Exits 1 if the overhead exceeds 3%.
 
-On a machine that is never quiet, count instructions: with --way it does nothing but that many calls in that way, so that
+On a noisy machine, count instructions instead. --way only makes the calls for one variant, with timers disabled because valgrind slows the
+program about 100 times:
 
     valgrind --tool=cachegrind --cache-sim=no --cachegrind-out-file=/dev/null python bench/bench_delivery.py --way WAY --calls CALLS
-
-tells by both ways what a call takes. Nothing is done by the clock then, which runs a hundred times too fast for a program that is counted.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ options = { time_scale = 0.0001 }
 
 
 async def plainly(self: Deliveries, request: GenerationRequest, write: Write) -> None:
-    """In place of `Deliveries.deliver`."""
+    """Write a generation's events directly: the baseline replacement for `Deliveries.deliver`."""
     async with aclosing(self._runtime.generate(request)) as events:
         async for event in events:
             if not isinstance(event, Exported):
@@ -58,18 +57,18 @@ async def plainly(self: Deliveries, request: GenerationRequest, write: Write) ->
 
 
 async def cost_s(stub: WorkerStub, calls: int, tokens: int) -> float:
-    """Processor seconds of a call."""
+    """Return the CPU seconds per call."""
     gc.collect()
     began = time.process_time()
     for _ in range(calls):
         request = GenerateRequest(model="instant", prompt="once", max_tokens=tokens, generation_id=secrets.token_bytes(16), attempt=1)
-        async for _ in stub.Generate(request):  # type: ignore[attr-defined]  # the channel is asyncio's
+        async for _ in stub.Generate(request):  # type: ignore[attr-defined]  # the channel is an asyncio channel
             pass
     return (time.process_time() - began) / calls
 
 
 async def only(running: RunningWorker, asked: argparse.Namespace) -> None:
-    """Makes the calls in one way, and measures nothing."""
+    """Make the calls for one variant without measuring them."""
     if asked.way == "plain":
         Deliveries.deliver = plainly  # type: ignore[method-assign]
     async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
@@ -77,14 +76,14 @@ async def only(running: RunningWorker, asked: argparse.Namespace) -> None:
 
 
 async def measure(running: RunningWorker, asked: argparse.Namespace) -> float:
-    """Prints both, and returns the part that delivery adds."""
+    """Print both variants' CPU cost and return the relative overhead of delivery."""
     deliver = Deliveries.deliver
     costs: dict[str, list[float]] = {"plain": [], "delivered": []}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         stub = WorkerStub(channel)
         await cost_s(stub, asked.calls, asked.tokens)  # loads the model, and warms up
         for number in range(2 * asked.rounds):
-            name = ("plain", "delivered")[(number + number // 2) % 2]  # each is first as often as the other
+            name = ("plain", "delivered")[(number + number // 2) % 2]  # alternate which variant runs first
             Deliveries.deliver = plainly if name == "plain" else deliver  # type: ignore[method-assign]
             costs[name].append(await cost_s(stub, asked.calls, asked.tokens))
     plain, delivered = (statistics.median(costs[name]) for name in ("plain", "delivered"))

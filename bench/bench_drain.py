@@ -1,10 +1,10 @@
-"""How soon a worker is empty that is drained while it writes many answers, and whether all of them go on.
+"""Measure how quickly a worker with many running streams drains, and check that all streams survive.
 
     bench_drain.py [--streams 20] [--times 5] [--tokens 1000]
 
-Two workers, real processes, have the same simulated model ready, which writes as a model of 8 billion parameters does on one accelerator.
-All streams begin on one of them, and the other takes requests again before that one is drained as `roost drain` does it. It is empty when
-the last stream goes on elsewhere. Exits 1 if a stream fails, or its text is not the one that it has undisturbed.
+Two worker processes hold the same simulated model, with the speed of an 8B model on one GPU. All streams start on one worker, which is then
+drained as by `roost drain`. The drain ends when the last stream resumes on the other worker. Exits 1 if a stream fails or its output
+changes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TARGET: Final = "worker-2"
 
 
 class Streams:
-    """So many answers at once, each to a prompt of its own."""
+    """Concurrent generations with distinct prompts."""
 
     def __init__(self, client: RoostClient, number: int, tokens: int) -> None:
         self._client = client
@@ -70,7 +70,7 @@ async def all_of(events: list[asyncio.Event]) -> None:
 
 
 async def emptied_s(client: RoostClient, asked: argparse.Namespace, texts: list[tuple[int, ...]]) -> float:
-    """Drains the source under its streams. Raises ValueError if one of them tells another text than `texts`."""
+    """Drain the source worker under load and return the seconds it took. Raises ValueError if an output differs from `texts`."""
     await client.drain_worker(TARGET)
     streams = Streams(client, asked.streams, asked.tokens)
     told = streams.begin()
@@ -81,7 +81,7 @@ async def emptied_s(client: RoostClient, asked: argparse.Namespace, texts: list[
     await all_of(streams.gone)
     elapsed = time.perf_counter() - began
     if await told != texts:
-        raise ValueError("a stream that moved tells another text than undisturbed")
+        raise ValueError("a migrated stream's output differs from the reference")
     await client.drain_worker(SOURCE, resume=True)
     return elapsed
 
@@ -90,7 +90,7 @@ async def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--streams", type=int, default=20)
     parser.add_argument("--times", type=int, default=5)
-    parser.add_argument("--tokens", type=int, default=1000, help="of each answer")
+    parser.add_argument("--tokens", type=int, default=1000, help="tokens per stream")
     asked = parser.parse_args()
     with ExitStack() as open_ones:
         folder = Path(open_ones.enter_context(tempfile.TemporaryDirectory()))
@@ -105,8 +105,8 @@ async def main() -> int:
                 await client.load_model(MODEL, worker_id=worker)
             texts = await Streams(client, asked.streams, asked.tokens).begin()
             times = [await emptied_s(client, asked, texts) for _ in range(asked.times)]
-    print(f"a worker with {asked.streams} running streams is empty after: median (least-most) of {asked.times}")
-    print(f"{statistics.median(times):.2f} s ({min(times):.2f}-{max(times):.2f}), and every text is whole")
+    print(f"time to drain a worker with {asked.streams} running streams: median (min-max) of {asked.times} runs")
+    print(f"{statistics.median(times):.2f} s ({min(times):.2f}-{max(times):.2f}), all outputs intact")
     return 0
 
 

@@ -1,11 +1,10 @@
-"""Tokens a second of one model by each engine, and by llama.cpp's own server without Roost, for 1, 4 and 16 clients at once.
+"""Measure tokens per second for each engine and for a bare llama.cpp server, with 1, 4 and 16 concurrent clients.
 
     python bench/bench_engines.py [--clients 1,4,16] [--tokens 48] [--rounds 5]
 
-All are loaded at once and take turns, round by round, so that whatever else the machine does meets all alike; each gets a thread. The
-table has medians and their shares of the bare server's, whose client counts events and reads none; by the processor's time, which other
-work on the machine changes less, too. The engines run in this
-process, as in a worker. Prompts differ in their first words: no engine has read one before.
+All are loaded at once, with 1 thread each, and run in interleaved rounds so that other load affects them equally. The table shows medians
+per wall second and per CPU second, and their ratios to the bare server, whose client counts events without parsing them. The engines are
+driven from this process, as in a worker. Prompts differ in their first words, which defeats prefix caching.
 """
 
 from __future__ import annotations
@@ -36,20 +35,20 @@ MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 512
 BARE = "llama.cpp's server, bare"
 
-Ask = Callable[[str, int], Awaitable[int]]  # a prompt and how many tokens; returns how many came
+Ask = Callable[[str, int], Awaitable[int]]  # (prompt, max tokens) -> tokens generated
 
 
 @dataclass(frozen=True)
 class Subject:
-    """One way to be answered, and the process that computes."""
+    """A generate function under test, and the PID of the process that runs the model."""
 
     ask: Ask
     pid: int
 
 
 def serve(parallel: int) -> None:
-    """llama.cpp's own server as it comes, until stdin ends."""
-    import xllamacpp  # noqa: PLC0415 - of the child alone
+    """Run an unmodified llama.cpp server until stdin closes."""
+    import xllamacpp  # noqa: PLC0415  # only the child process needs it
 
     parameters = xllamacpp.CommonParams()
     parameters.model.path = str(MODEL)
@@ -64,7 +63,7 @@ def serve(parallel: int) -> None:
 @asynccontextmanager
 async def bare(parallel: int) -> AsyncIterator[Subject]:
     command = [sys.executable, __file__, "--serve", str(parallel)]
-    # In a session of its own, as an engine's child: systems share their processors by session.
+    # Use a new session, as engine subprocesses do: the kernel shares CPU per session.
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, start_new_session=True)
     try:
         assert process.stdout is not None
@@ -94,13 +93,13 @@ def through(model: LlamaServerModel | LlamaCppModel) -> Subject:
 
 
 def processor_s(pid: int) -> float:
-    """What this process and that one have used."""
+    """Return the CPU seconds used by this process and by `pid`."""
     fields = Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()
     return time.process_time() + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 async def rate(subject: Subject, clients: int, tokens: int, prompts: itertools.count[int]) -> tuple[float, float]:
-    """Tokens for each second, and for each second of a processor."""
+    """Return tokens per wall second and per CPU second."""
     began_at, used_s = time.perf_counter(), processor_s(subject.pid)
     came = sum(await asyncio.gather(*(subject.ask(f"{next(prompts)} is the number of a story about", tokens) for _ in range(clients))))
     return came / (time.perf_counter() - began_at), came / (processor_s(subject.pid) - used_s)
@@ -141,7 +140,7 @@ def main() -> None:
     if chosen.serve:
         serve(chosen.serve)
         return
-    print("clients  engine                     tokens/s  of bare  tokens/processor-s  of bare")
+    print("clients  engine                     tokens/s  of bare   tokens/CPU-second  of bare")
     for clients in map(int, chosen.clients.split(",")):
         found = asyncio.run(measure(clients, chosen.tokens, chosen.rounds))
         for name, (per_s, per_processor_s) in found.items():

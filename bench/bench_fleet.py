@@ -1,8 +1,8 @@
-"""Whether one coordinator carries a large fleet: `python bench/bench_fleet.py [--workers 1000] [--reports 20] [--decisions 5000] [--json]`.
+"""Load-test one coordinator with a large fleet: `python bench/bench_fleet.py [--workers 1000] [--reports 20] [--decisions 5000] [--json]`.
 
-The coordinator is a process as it is shipped. The workers are stand-ins, each with a connection and a `Connect` stream of its own, that
-tell what has changed so many times a second: a model's requests, and the decisions that have named them since. Decisions are asked for on
-one stream, by the clock and not after an answer. Told is what the coordinator itself has counted, and the share of a core that it took.
+The coordinator is an unmodified process. Each fake worker has its own connection and `Connect` stream, and sends delta reports with its
+load and decision outcomes. Decisions are requested open-loop on one stream. Prints the achieved rates, the decision latency and the
+coordinator's CPU use.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ ACCEPTED = 'roost_reports_total{result="accepted"}'
 
 
 class Reporter:
-    """One worker's stream. State: its next report."""
+    """A fake worker's report stream. `next` is its next report."""
 
     def __init__(self, state: WorkerState, channel: grpc.aio.Channel) -> None:
         self._call = CoordinatorStub(channel).Connect()
@@ -65,7 +65,7 @@ class Reporter:
 
 
 class Load:
-    """State: when each unanswered question was due, and how long the others took from then."""
+    """Send reports and scheduling requests at fixed rates. Latency is measured from each request's due time."""
 
     def __init__(self, reporters: dict[str, Reporter], channel: grpc.aio.Channel) -> None:
         self.took_s: list[float] = []
@@ -90,7 +90,7 @@ class Load:
     async def hear(self) -> None:
         while isinstance(answer := await self._call.read(), ScheduleStreamResponse):
             if answer.HasField("refusal"):
-                raise RuntimeError(f"a request was refused: {answer.refusal}")
+                raise RuntimeError(f"a request was rejected: {answer.refusal}")
             self.took_s.append(time.monotonic() - self._due.popleft())
             decided = answer.response
             self._reporters[decided.worker_id].next.outcomes.add(decision_id=decided.decision_id, cache_result=CACHE_RESULT_HIT)
@@ -136,8 +136,8 @@ async def measure(options: argparse.Namespace, pid: int, port: int, metrics_port
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workers", type=int, default=1000)
-    parser.add_argument("--reports", type=float, default=20, help="of each worker, a second (default 20, the most that one sends)")
-    parser.add_argument("--decisions", type=float, default=5000, help="a second")
+    parser.add_argument("--reports", type=float, default=20, help="reports per second per worker (default 20, a real worker's maximum)")
+    parser.add_argument("--decisions", type=float, default=5000, help="decisions per second")
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()

@@ -1,15 +1,14 @@
-"""What a call costs a server, by what listens: gRPC's own server, ours, and gRPC's in C++. `python bench/bench_fronts.py [--json]`.
+"""Compare the cost per call of grpcio's server, Roost's native server and a C++ gRPC echo: `python bench/bench_fronts.py [--json]`.
 
-The first two have the coordinator's whole decision behind them, with roles, metrics and records (`scheduler_beside_echo.py`); the C++ one
-answers with what it was sent. A client in C++ calls them in short turns, one after the other, so that whatever else the machine does falls
-on all. Figures are medians over the rounds; ratios are of one round each. What is written in C++ is compiled when it is first needed; where
-that cannot be (Debian: libgrpc++-dev, pkg-config and g++), that part is left out by name.
+The first two run the coordinator's full decision path, with roles, metrics and records (`scheduler_beside_echo.py`). A C++ client calls the
+servers in short interleaved runs, so that other load affects them equally. Figures are medians over rounds; ratios are taken within a
+round. The C++ programs are compiled on first use (Debian: libgrpc++-dev, pkg-config, g++); without them the benchmark is skipped.
 
-`schedule` and `stream` are Schedule and ScheduleStream; `report` are whole reports of 1,000 workers by ReportLoad; `tokens` are answers of
-a thousand tokens with no engine behind them, written as fast as they are read, of which each token counts as a call.
+`schedule` and `stream` call Schedule and ScheduleStream. `report` sends full ReportLoad reports for 1,000 workers. `tokens` streams
+1,000-token responses without an engine; each token counts as a call.
 
-Decisions are measured twice: for a cluster that could carry what is asked, and `overloaded`, for one that carries 8,000 requests a second,
-where queues are seconds long and a copy is weighed for most requests.
+Decisions are measured on a cluster with enough capacity, and on an `overloaded` one (8,000 requests/s), where queues are seconds long and
+most decisions consider a new replica.
 """
 
 from __future__ import annotations
@@ -42,12 +41,12 @@ from roost.v1.worker_pb2 import GenerateResponse, Token
 HERE: Final = Path(__file__).parent
 BUILT: Final = Path(sys.prefix) / "bench"
 CPP: Final = "C++ echo"
-SLOTS_TO_CARRY_IT: Final = 64  # of each of 100 workers, at 50 ms a request: 128,000 a second
+SLOTS_TO_CARRY_IT: Final = 64  # per worker; 100 workers at 50 ms per request serve 128,000 requests/s
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What is called. `shape`: as the programs in C++ name it."""
+    """An RPC to benchmark. `shape` is the call pattern's name in the C++ programs."""
 
     name: str
     method: str
@@ -56,7 +55,7 @@ class Kind:
     messages: Sequence[Message]
 
     def requests(self) -> bytes:
-        """As `cpp/caller.cc` reads them."""
+        """Serialize the messages in the input format of `cpp/caller.cc`."""
         return b"".join(struct.pack("<I", message.ByteSize()) + message.SerializeToString() for message in self.messages)
 
 
@@ -74,7 +73,7 @@ def kinds() -> list[Kind]:
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """What one server did in one turn."""
+    """One server's measurements in one run."""
 
     calls_per_s: float
     cpu_us: float
@@ -84,7 +83,7 @@ class Turn:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One line of the answer. `cpu_ratio`: to the C++ echo, or 0."""
+    """A result row. `cpu_ratio` is relative to the C++ echo."""
 
     call: str
     server: str
@@ -97,7 +96,7 @@ class Result:
 
 
 class Server:
-    """A child that prints its port, then its processor's time for each line that it reads."""
+    """A server subprocess that prints its port, then its CPU time for each line on stdin."""
 
     def __init__(self, process: Process, port: int) -> None:
         self._process = process
@@ -126,7 +125,7 @@ async def running(command: Sequence[str]) -> AsyncIterator[Server]:
 
 
 def built(name: str) -> Path | None:
-    """The program of `cpp/NAME.cc`; None where it cannot be made."""
+    """Compile `cpp/NAME.cc` if needed and return the executable, or None if the toolchain is missing."""
     source, program = HERE / "cpp" / f"{name}.cc", BUILT / name
     if program.exists() and program.stat().st_mtime > source.stat().st_mtime:
         return program
@@ -179,8 +178,8 @@ def _result(kind: Kind, name: str, in_flight: int, turns: list[Turn], echoes: li
 
 
 def show(results: list[Result]) -> None:
-    table = Table(title="Calls, by what listens")
-    for heading in ("call", "server", "in flight", "calls/s", "CPU µs a call", "C++ = 1", "p50 µs", "p99 µs"):
+    table = Table(title="Cost per call, by server")
+    for heading in ("call", "server", "in flight", "calls/s", "CPU µs/call", "C++ = 1", "p50 µs", "p99 µs"):
         table.add_column(heading, justify="right")
     for one in results:
         figures = (f"{one.calls_per_s:,.0f}", f"{one.cpu_us:,.0f}", f"{one.cpu_ratio:.2f}", f"{one.p50_us:,.0f}", f"{one.p99_us:,.0f}")
@@ -189,16 +188,16 @@ def show(results: list[Result]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Calls by gRPC's own server, by ours, and an echo in C++.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
-    parser.add_argument("--rounds", type=int, default=9, help="turns of each (default 9)")
-    parser.add_argument("--turn", type=float, default=0.5, help="seconds of a turn (default 0.5)")
+    parser = argparse.ArgumentParser(description="Compare grpcio's server, the native server and a C++ echo.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
+    parser.add_argument("--rounds", type=int, default=9, help="runs per server (default 9)")
+    parser.add_argument("--turn", type=float, default=0.5, help="seconds per run (default 0.5)")
     names = [kind.name for kind in kinds()]
-    parser.add_argument("--calls", nargs="+", choices=names, default=names, help="what is called (default: all)")
+    parser.add_argument("--calls", nargs="+", choices=names, default=names, help="RPCs to measure (default: all)")
     options = parser.parse_args()
     caller, echo = built("caller"), built("echo")
     if caller is None or echo is None:
-        sys.stderr.write("left out: all of it, for it needs g++, pkg-config and libgrpc++-dev; bench_rpc.py --front does without\n")
+        sys.stderr.write("skipped: needs g++, pkg-config and libgrpc++-dev; bench_rpc.py --front works without them\n")
         return
     chosen = [kind for kind in kinds() if kind.name in options.calls]
     results = [result for kind in chosen for result in asyncio.run(measure(options, kind, caller, echo))]

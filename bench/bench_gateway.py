@@ -1,11 +1,10 @@
-"""What the gateway costs: processor time per token and memory, with many streams open, beside a bare Starlette server that sends the same,
-and how much later the first token comes than to Roost's own client, which asks the same cluster without a gateway.
+"""Measure the gateway's CPU per token and memory against a bare Starlette server, and its added TTFT against a direct client.
 
-`bench_gateway.py [--streams 1000] [--seconds 60] [--json]`. Processor times are the server processes' own, and all serve at the same time,
-so that whatever else the machine does slows them alike. First tokens are asked for one at a time, in turns.
+`bench_gateway.py [--streams 1000] [--seconds 60] [--json]`. CPU time is per server process. All servers run at once, so that other load
+affects them equally. TTFT is measured with sequential, alternating requests.
 
-With `--pause 1` each token wakes its server. With `--streams 100 --pause 0.001` the servers are never idle: that is what a core carries.
-With `--burst 8` several tokens of a stream are at hand at once, as where a gateway has fallen behind.
+With `--pause 1`, each token wakes its server. `--streams 100 --pause 0.001` saturates the servers, which shows the capacity of a core.
+`--burst 8` delivers several tokens at once, as when a gateway has fallen behind.
 """
 
 from __future__ import annotations
@@ -89,7 +88,7 @@ REQUEST = b"POST /v1/completions HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r
 
 
 def processor_s(pid: int) -> float:
-    """Seconds of processor time that the process has taken."""
+    """Return the CPU seconds that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
 
@@ -100,7 +99,7 @@ def memory_mb(pid: int) -> float:
 
 
 class Streams:
-    """State: events seen, errors, and how long the first of each stream took."""
+    """Many open SSE streams to one server, with their event count, error count and TTFTs."""
 
     def __init__(self, port: int, count: int) -> None:
         self.port = port
@@ -122,7 +121,7 @@ class Streams:
                 if is_first and events:
                     is_first = False
                     self.firsts.append(time.monotonic() - began_at)
-            self.errors += 1  # none of them ends by itself
+            self.errors += 1  # the streams are endless, so any end is an error
         except OSError:
             self.errors += 1
         finally:
@@ -133,7 +132,7 @@ class Streams:
         for _ in range(self.count):
             running.append(asyncio.create_task(self.one()))
             await asyncio.sleep(0.002)
-        while len(self.firsts) < self.count and not self.errors:  # noqa: ASYNC110  # tasks tell nobody
+        while len(self.firsts) < self.count and not self.errors:  # noqa: ASYNC110  # there is no event to wait on
             await asyncio.sleep(0.1)
         events, processor, memory = self.events, processor_s(pid), memory_mb(pid)
         await asyncio.sleep(seconds)
@@ -155,7 +154,7 @@ class Streams:
 
 
 async def first_by_http(port: int) -> float:
-    """Seconds until the first token of a new stream."""
+    """Return the TTFT of an HTTP request, in seconds."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     began_at = time.perf_counter()
     writer.write(REQUEST)
@@ -166,7 +165,7 @@ async def first_by_http(port: int) -> float:
 
 
 async def first_by_client(client: RoostClient) -> float:
-    """The same without a gateway."""
+    """Return the TTFT of a request without the gateway, in seconds."""
     began_at = time.perf_counter()
     async with aclosing(client.generate("sim", "x", temperature=0)) as events:
         async for event in events:
@@ -176,7 +175,7 @@ async def first_by_client(client: RoostClient) -> float:
 
 
 async def first_tokens(gateway_port: int, cluster_port: int) -> dict[str, float]:
-    """Medians in milliseconds, and of the differences between one request and the next."""
+    """Return the median TTFT with and without the gateway, and the median paired difference, in milliseconds."""
     through, without = [], []
     async with RoostClient(f"127.0.0.1:{cluster_port}") as client:
         for _ in range(FIRST_TOKENS):
@@ -189,7 +188,7 @@ async def first_tokens(gateway_port: int, cluster_port: int) -> dict[str, float]
 
 @contextmanager
 def started(folder: Path, port: int, *arguments: str, program: str = sys.executable) -> Iterator[int]:
-    """A process of its own, until the block ends."""
+    """Run a subprocess for the duration of the block and yield its PID."""
     environment = clean_environment()
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(PEERS), environment.get("PYTHONPATH", ""))))
     command = [program, *arguments]
@@ -213,15 +212,13 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--pause", type=float, default=1.0, help="seconds between two bursts of a stream")
-    parser.add_argument("--burst", type=int, default=1, help="tokens that come at once")
-    parser.add_argument(
-        "--beside", metavar="PYTHON", help="of an environment with another version of Roost, whose gateway is measured, too"
-    )
-    parser.add_argument("--in-turns", action="store_true", help="one server after the other, for where they are more than the cores")
+    parser.add_argument("--burst", type=int, default=1, help="tokens per burst")
+    parser.add_argument("--beside", metavar="PYTHON", help="Python of another Roost installation whose gateway is measured as well")
+    parser.add_argument("--in-turns", action="store_true", help="measure servers one at a time, if they outnumber the cores")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # for the processes that are started, too
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # subprocesses inherit the limit
     pace = str(options.pause), str(options.burst)
     bare_port, cluster_port, http_port = free_port(), free_port(), free_port()
     gateway = "-m", "roost.gateway", "--port=0", "--metrics-port=0", f"--cluster=127.0.0.1:{cluster_port}", "--log-requests=0"
@@ -248,7 +245,7 @@ def main() -> None:
         )
     print(json.dumps(first) if options.json else ", ".join(f"{key} {value}" for key, value in first.items()))
     ratio = rows["gateway"]["processor_us_per_token"] / rows["bare Starlette"]["processor_us_per_token"]
-    print(json.dumps({"ratio": round(ratio, 2)}) if options.json else f"processor time per token: {ratio:.2f} times the bare server's")
+    print(json.dumps({"ratio": round(ratio, 2)}) if options.json else f"CPU time per token: {ratio:.2f} times the bare server's")
 
 
 if __name__ == "__main__":

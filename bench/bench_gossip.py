@@ -1,9 +1,8 @@
-"""What a gossip sidecar costs and gives at 5, 50 and 200 members: `python bench/bench_gossip.py [--json]`.
+"""Measure a gossip sidecar's decision rate and protocol cost at 5, 50 and 200 members: `python bench/bench_gossip.py [--json]`.
 
-Decisions: the view is brought up to date and a worker is chosen, as `Schedule` does, while every member's load changes once a second and
-1,000 decisions a second are asked for. Core: the processor time that one member's protocol takes in each second of a cluster's life, with
-sealed datagrams, every load changing once a second, over a perfect network in virtual time. Neither has sockets or gRPC in it; both are
-processor time of one thread, so that a busy machine disturbs them little.
+Decisions: refresh the view and choose a worker, as `Schedule` does, at 1,000 decisions/s. Core: CPU time of one member's protocol per
+virtual second, with encrypted datagrams on a lossless network. In both, every member's load changes once per second. Both measure one
+thread's CPU time, without sockets or gRPC, so other load has little effect.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from roost.placement.request import PlacementRequest
 SIZES = (5, 50, 200)
 MODELS = 50
 READY_EACH = 8
-DECISIONS = 4_000  # the first tenth warms up and is not counted
+DECISIONS = 4_000  # the first 10% are warm-up
 DECISIONS_PER_S = 1_000.0
 WARM_S, MEASURED_S = 2.0, 3.0  # of virtual time
 DELAY_S = 0.001
@@ -65,7 +64,7 @@ class Result:
 
 
 class Told:
-    """What the node would know of others."""
+    """Fake gossip state: the other members' loads and records."""
 
     def __init__(self, members: int) -> None:
         self.rng = random.Random(members)
@@ -102,7 +101,7 @@ class Told:
 
 
 def decide(members: int) -> list[int]:
-    """Nanoseconds of processor time of each decision."""
+    """Return each decision's CPU time in nanoseconds."""
     told = Told(members)
     view = ClusterView(dead_after_s=1e12, catalogue=CATALOGUE)
     decider = Decider(view, sidecar_terms("bench", DEFAULT_POLICY), rng=told.rng)
@@ -110,7 +109,7 @@ def decide(members: int) -> list[int]:
     for name in told.names:
         local.happened(MemberChanged(MemberTransition.JOINED, Peer(name, ("10.0.0.1", 1), 1, 0, Status.ALIVE)))
         local.happened(ColdChanged(name))
-    weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf, as model popularity is
+    weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf popularity
     spent: list[int] = []
     changes, now = 0.0, 1.0
     for number, model in enumerate(told.rng.choices(NAMES, weights, k=DECISIONS)):
@@ -128,11 +127,11 @@ def decide(members: int) -> list[int]:
     return spent[DECISIONS // 10 :]
 
 
-# --- the core -------------------------------------------------------------------------------------
+# --- protocol core ---
 
 
 class Plane:
-    """Nodes on a perfect network, and the processor time spent inside them."""
+    """Gossip nodes on a lossless virtual network, with their total CPU time."""
 
     def __init__(self, members: int, records_per_s: float) -> None:
         self.rng = random.Random(members)
@@ -154,7 +153,7 @@ class Plane:
         self.nodes[config.address] = Node(config, rng, codec=BytesCodec("bench", keyring=ring), now=0.0)
 
     def _introduce(self) -> None:
-        """Everybody knows everybody: forming a cluster is not what is measured."""
+        """Give every node the full membership, because cluster formation is not measured."""
         claims = [node.identity.alive() for node in self.nodes.values()]
         for address, node in self.nodes.items():
             for claim in claims:
@@ -172,7 +171,7 @@ class Plane:
         self._at(self.now + (1.0 if self.now else self.rng.random()), lambda: self._publish(address))
 
     def _tell(self, address: Address) -> None:
-        """One model of eight comes into use, or goes out of it."""
+        """Publish a change in the use of 1 of a node's 8 models, and schedule the next change."""
         name, in_use = NAMES[self.rng.randrange(READY_EACH)], self.rng.randrange(2)
         record = record_to_bytes(ModelStatus(name, ModelPhase.READY, 13_500_000_000, in_use))
         self._work(address, lambda node: node.publish_keys({MODEL + name: record}, self.now))
@@ -192,7 +191,7 @@ class Plane:
         heapq.heappush(self._heap, (when, self._tickets, act))
 
     def _work(self, address: Address, act: Callable[[Node[bytes]], None]) -> None:
-        """`act` on a node, its time counted; then what it wants is done."""
+        """Run `action` on a node, count its CPU time, and process the node's output."""
         started = thread_time_ns()
         act(self.nodes[address])
         self.spent_ns += thread_time_ns() - started
@@ -238,7 +237,7 @@ def measure(members: int, records_per_s: float) -> Result:
     plane = Plane(members, records_per_s)
     plane.run_until(WARM_S)
     gc.collect()
-    gc.freeze()  # as the services do after start
+    gc.freeze()  # as the services do after startup
     spent, sent = plane.spent_ns, plane.bytes_out()
     plane.run_until(WARM_S + MEASURED_S)
     gc.unfreeze()
@@ -254,10 +253,10 @@ def measure(members: int, records_per_s: float) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What a gossip sidecar decides a second, and what its protocol costs.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
-    parser.add_argument("--members", type=int, nargs="+", default=SIZES, help="sizes of the cluster (default 5 50 200)")
-    parser.add_argument("--records", type=float, default=0.0, help="changes a second of each member's records: models that come into use")
+    parser = argparse.ArgumentParser(description="Measure a gossip sidecar's decision rate and protocol cost.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
+    parser.add_argument("--members", type=int, nargs="+", default=SIZES, help="cluster sizes (default 5 50 200)")
+    parser.add_argument("--records", type=float, default=0.0, help="model record changes per second per member")
     options = parser.parse_args()
     as_json, sizes = options.json, options.members
     table = Table(title=f"Gossip sidecar, every load changing at 1 Hz, {MODELS} models, Python {sys.version.split()[0]}")

@@ -1,9 +1,9 @@
-"""How long a text stands still while the same model reads a long prompt, by how many tokens of the prompt are read at once.
+"""Measure how long a running generation stalls during another request's long prefill, by prefill batch size.
 
     python bench/bench_long_prompts.py [--engine llama-server] [--batches 64,128,256,512] [--words 3000]
 
-A text is written all the while; the long prompt comes when it runs. The table has the longest pause between two tokens of that text, and
-how long the prompt took until its first word. Each model is loaded and measured alone, one after the other, with one thread.
+The table shows the running generation's longest and median inter-token gap, and the long prompt's TTFT. Each batch size is loaded and
+measured alone, with 1 thread.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from roost.worker.store.model_store import ModelStore
 
 MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 8192
-WRITTEN_BEFORE = 20  # tokens of the text, before the long prompt comes
+WRITTEN_BEFORE = 20  # tokens generated before the long prompt is sent
 
 
 async def write(model: LoadedModel, prompt: str, tokens: int, heard: Callable[[], None]) -> None:
-    """Calls `heard` as each token comes."""
+    """Run a generation and call `on_token` for each token."""
     async with aclosing(model.generate(prompt, Sampling(max_tokens=tokens))) as events:
         async for event in events:
             if isinstance(event, GeneratedToken):
@@ -35,7 +35,7 @@ async def write(model: LoadedModel, prompt: str, tokens: int, heard: Callable[[]
 
 
 async def measure(engine: str, batch: int, words: int) -> tuple[float, float, float]:
-    """The longest pause, the median one, and the time to the first word, in seconds."""
+    """Return the longest and the median inter-token gap, and the long prompt's TTFT, in seconds."""
     store = ModelStore(Catalogue(), MODEL.parent)
     engines = build_engines(store)
     options = {"batch_tokens": batch} if batch else {}
@@ -68,10 +68,10 @@ async def measure(engine: str, batch: int, words: int) -> tuple[float, float, fl
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--engine", default="llama-server", choices=["llama-server", "llamacpp"])
-    parser.add_argument("--batches", default="64,128,256,512", help="0 for the engine's own")
+    parser.add_argument("--batches", default="64,128,256,512", help="prefill batch sizes; 0 is the engine's default")
     parser.add_argument("--words", type=int, default=3000)
     chosen = parser.parse_args()
-    print("batch  longest pause  median  first word of the long prompt after")
+    print("batch  longest pause  median  long prompt TTFT")
     for batch in map(int, chosen.batches.split(",")):
         longest, median, first = asyncio.run(measure(chosen.engine, batch, chosen.words))
         print(f"{batch:5} {longest:12.2f} s {median:5.2f} s {first:8.1f} s", flush=True)

@@ -1,11 +1,11 @@
-"""Hard cases on real processes: more models than memory, as many, and fewer. `python bench/bench_peer_cases.py [--cases 6x12] [--json]`.
+"""Measure policies under memory pressure on real processes: `python bench/bench_peer_cases.py [--cases 6x12] [--json]`.
 
-`roost up` with 4 workers, each with 2 slots and memory for 2 simulated models, or 3, that load in 0.5 s and answer in 20 ms; 32 clients in
-a closed loop in this process, which ask for models by Zipf's law (0.9) and measure by their own clock. `8x8` are 8 models where there is
-memory for 8. Hits are the scheduler's count, in which a request that waited there for a load is none; loads are those of the time that is
-measured. `--drift 10` makes the model that is asked for least the most wanted every ten seconds. All processes share this machine.
+Runs `roost up` with 4 workers, each with 2 slots and memory for 2 or 3 simulated models (0.5 s per load, 20 ms per request). 32 closed-loop
+clients in this process pick models by Zipf's law (0.9). `8x8` means 8 models with memory for 8. Hits are the scheduler's count, in which a
+request that waited for a load is a miss. Loads exclude the warm-up. `--drift 10` makes the least popular model the most popular every 10 s.
+All processes share this machine.
 
-`--policies ray,expected-wait` has the same clients ask Ray Serve's multiplexed models, too (`ray_peer.py`; `ray[serve]` must be installed).
+`--policies ray,expected-wait` also measures Ray Serve's model multiplexing (`ray_peer.py`; needs `ray[serve]`).
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ ROOST = Path(sys.executable).with_name("roost")
 WORKERS = 4
 CLIENTS = 32
 ZIPF = 0.9
-WARM_UP_S = 5.0  # the first loads: counted in the scheduler's hits, not in the times
-PROMPT = "x" * 144  # 36 tokens as the simulated engine counts: read in 15 ms, and answered with one token in 5 ms
+WARM_UP_S = 5.0  # included in the hit rate, but not in the latencies
+PROMPT = "x" * 144  # 36 simulated tokens: 15 ms of prefill, plus 5 ms for 1 output token
 MODEL = """
 [models.{name}]
 engine = "simulated"
@@ -81,13 +81,13 @@ def free_port() -> int:
 
 
 def jain(values: list[float]) -> float:
-    """Jain's index of fairness: 1.0 where all are alike, 1/n where one has all."""
+    """Return Jain's fairness index: 1.0 if all values are equal, 1/n if only one is non-zero."""
     return sum(values) ** 2 / (len(values) * sum(value * value for value in values)) if any(values) else 1.0
 
 
 @asynccontextmanager
 async def cluster(policy: str, models: list[str], spaces: int, folder: Path) -> AsyncIterator[str]:
-    """The coordinator's address, while `roost up` runs."""
+    """Run `roost up` for the duration of the block and yield the coordinator's address."""
     catalogue = folder / "models.toml"
     catalogue.write_text("".join(MODEL.format(name=name) for name in models))
     port, base = free_port(), random.randrange(20_000, 30_000)
@@ -112,7 +112,7 @@ async def cluster(policy: str, models: list[str], spaces: int, folder: Path) -> 
         yield f"127.0.0.1:{port}"
     finally:
         if process.returncode is not None:
-            raise SystemExit(f"roost up ended by itself with {process.returncode}:\n{output.read_text()}")
+            raise SystemExit(f"roost up exited unexpectedly with {process.returncode}:\n{output.read_text()}")
         process.send_signal(signal.SIGINT)
         await process.wait()
 
@@ -129,7 +129,7 @@ async def until_ready(client: RoostClient) -> None:
 
 
 class Run:
-    """32 clients in a closed loop; what they measured. `ask` gives the time of the first token."""
+    """Closed-loop clients and their measurements. `send` returns the time of the first token."""
 
     def __init__(self, ask: Callable[[str], Awaitable[float]], models: list[str], seed: int, drift_s: float) -> None:
         self._ask = ask
@@ -143,7 +143,7 @@ class Run:
         self.began_at = perf_counter()
 
     def _drifted(self, model: str, now: float) -> str:
-        """The model that has that one's place of popularity by now."""
+        """Return the model that currently has `model`'s original popularity rank."""
         if not self.drift_s:
             return model
         return self.models[(self.models.index(model) - int((now - self.began_at) / self.drift_s)) % len(self.models)]
@@ -162,13 +162,13 @@ class Run:
 
 
 class Asked(Protocol):
-    """A cluster, ours or another's."""
+    """A system under test: Roost or Ray Serve."""
 
     async def ask(self, model: str) -> float:
-        """When the first token came, by `perf_counter`."""
+        """Send a request and return the `perf_counter` time of its first token."""
 
     async def counts(self) -> tuple[int, float]:
-        """Loads so far, and the share of hits."""
+        """Return the number of model loads so far and the hit rate."""
 
 
 class Ours:
@@ -236,12 +236,12 @@ def measured(policy: str, models: int, spaces: int, duration_s: float, seed: int
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Closed-loop clients on a cluster of real processes.")
-    parser.add_argument("--policies", default=",".join(POLICIES), help="names, with commas")
-    parser.add_argument("--cases", default="6x12,8x8,12x8", help="models x spaces for them, a multiple of the four workers; with commas")
+    parser.add_argument("--policies", default=",".join(POLICIES), help="comma-separated policy names")
+    parser.add_argument("--cases", default="6x12,8x8,12x8", help="comma-separated MODELSxCAPACITY; capacity is a multiple of 4")
     parser.add_argument("--drift", type=float, default=0.0, help="seconds after which popularity changes; 0: never")
-    parser.add_argument("--duration", type=float, default=30.0, help="seconds that are measured of each")
+    parser.add_argument("--duration", type=float, default=30.0, help="seconds measured per case")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     asked = parser.parse_args()
     table = Table(title=f"{CLIENTS} closed-loop clients, {WORKERS} worker processes with 2 slots, seed {asked.seed}")
     for column in (
@@ -263,7 +263,7 @@ def main() -> None:
     for case in asked.cases.split(","):
         models, spaces = map(int, case.split("x"))
         for policy in asked.policies.split(","):
-            with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as own:  # Ray cannot begin twice in one
+            with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as own:  # Ray cannot start twice in one process
                 result = own.submit(measured, policy, models, spaces, asked.duration, asked.seed, asked.drift).result()
             if asked.json:
                 print(json.dumps(asdict(result)), flush=True)

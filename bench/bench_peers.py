@@ -1,7 +1,7 @@
-"""Roost beside other gateways: requests a second and their times, with the same two back ends that answer at once.
+"""Compare Roost's throughput and latency with other gateways, using the same 2 instant mock backends.
 
-`bench_peers.py [--smg PROGRAM] [--litellm PROGRAM] [--clients 16] [--seconds 10] [--rounds 3]`. Install each of the others in an
-environment of its own (`pip install smg`, `pip install "litellm[proxy]"`). All run at the same time and are asked in turns.
+`bench_peers.py [--smg PROGRAM] [--litellm PROGRAM] [--clients 16] [--seconds 10] [--rounds 3]`. Install each other gateway in a separate
+environment (`pip install smg`, `pip install "litellm[proxy]"`). All run at once and are measured in interleaved rounds.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ BODY = json.dumps({"model": "mock", "messages": [{"role": "user", "content": "Co
 
 @dataclass
 class Asked:
-    """One gateway. State: how many requests were answered in each turn, how long each took, how many failed."""
+    """A gateway under test, with its request rate per run, its latencies and an error count."""
 
     port: int
     rates: list[float] = field(default_factory=list)
@@ -66,7 +66,7 @@ class Asked:
         self.rates.append((len(self.times_s) - answered) / seconds)
 
     async def _client(self, until: float) -> None:
-        """One connection, one request after the other."""
+        """Send requests one after another on a single connection."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nauthorization: Bearer "
         head += KEY.encode() + b"\r\n"
@@ -92,7 +92,7 @@ class Asked:
 
 
 async def _answer(reader: asyncio.StreamReader) -> bool:
-    """Reads one; whether it is what was asked for."""
+    """Read one HTTP response and return whether it is the expected one."""
     head = (await reader.readuntil(b"\r\n\r\n")).lower()
     if b"content-length: " in head:
         body = await reader.readexactly(int(head.partition(b"content-length: ")[2].partition(b"\r\n")[0]))
@@ -102,7 +102,7 @@ async def _answer(reader: asyncio.StreamReader) -> bool:
 
 
 async def use_both(address: str, workers: int) -> None:
-    """As the others do from the start."""
+    """Load the model on all workers, so that Roost uses every backend from the start, like the other gateways."""
     async with RoostClient(address) as client:
         async with aclosing(client.watch(0.1)) as states:
             async for state in states:
@@ -112,7 +112,7 @@ async def use_both(address: str, workers: int) -> None:
 
 
 def start_roost(running: ExitStack, folder: Path, back_ends: list[int], slots: int = 64) -> int:
-    """A whole cluster: a coordinator, a worker for each back end, the gateway."""
+    """Start a coordinator, one worker per backend and a gateway. Return the gateway's HTTP port."""
     coordinator, port = free_port(), free_port()
     running.enter_context(started(folder, coordinator, "-m", "roost.coordinator", "--port", str(coordinator), "--metrics-port", "0"))
     await_listening(coordinator)
@@ -150,7 +150,7 @@ def start_litellm(program: str, running: ExitStack, folder: Path, back_ends: lis
 
 
 async def until_it_answers(asked: Asked) -> None:
-    """A gateway that listens may not have found its back ends yet."""
+    """Wait for a gateway's first successful response; it may listen before it has found its backends."""
     async with asyncio.timeout(120):
         while not asked.times_s:
             try:
@@ -162,8 +162,8 @@ async def until_it_answers(asked: Asked) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--smg", default="", help="its program; empty: left out")
-    parser.add_argument("--litellm", default="", help="its program; empty: left out")
+    parser.add_argument("--smg", default="", help="path of the smg executable; omit to skip it")
+    parser.add_argument("--litellm", default="", help="path of the litellm executable; omit to skip it")
     parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--rounds", type=int, default=3)

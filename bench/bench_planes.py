@@ -1,10 +1,11 @@
-"""What separates a coordinator from sidecars, one piece at a time: `python bench/bench_planes.py --regimes 24 --seed 14`.
+"""Explain the gap between central and gossip scheduling by ablation: `python bench/bench_planes.py --regimes 24 --seed 14`.
 
-Drawn regimes (`roost.sim.tournament.regimes`) are played with the same requests by a coordinator; by one that hears everything late, which
-tells what late binding is worth with a sidecar's news; by sidecars as they are; and by sidecars that are given one piece of a coordinator's
-knowledge for nothing (`roost.sim.planes.oracles`), or all of them. Told are the points of hit rate that each lacks, and its times to the first
-token as ratios, all beside the coordinator. `--seconds 40` plays the beginning of each, in which every model is loaded for the first time
-and planes differ most. `--experiment 10` plays the cluster of experiment 1 at ten workers instead, with ten seeds.
+Random regimes (`roost.sim.tournament.regimes`) run with the same requests on: a coordinator; a coordinator with delayed reports, which
+isolates the value of late binding; plain sidecars; and sidecars that get one or all parts of the coordinator's knowledge from an oracle
+(`roost.sim.planes.oracles`). The table shows each variant's hit rate deficit and TTFT ratio relative to the coordinator.
+
+`--seconds 40` runs only the start of each regime, where first loads make the planes differ most. `--experiment 10` runs experiment 1's
+cluster with 10 seeds instead.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from roost.sim.planes.report_links import Reports
 from roost.sim.tournament.regimes import Regime, drawn_regimes
 from roost.sim.tournament.runs import outcome_of
 
-LATE_S = 0.5  # as old as a sidecar's news of a load get
-NOTICEABLE_S = 0.005  # is added to both sides of a ratio: nobody notices less
+LATE_S = 0.5  # matches the staleness of a sidecar's load information
+NOTICEABLE_S = 0.005  # added to both sides of a ratio, so that negligible times do not skew it
 COORDINATOR, SIDECARS = "coordinator", "sidecars"
 
-LATE = f"coordinator, news {LATE_S:g} s late"
+LATE = f"coordinator, reports {LATE_S:g} s late"
 GRANTS: dict[str, tuple[str, ...]] = {SIDECARS: (), **{f"sidecars with {piece}": (piece,) for piece in PIECES}, "sidecars with all": PIECES}
 
 
 class Played(NamedTuple):
-    """Share of hits, and seconds to the first token."""
+    """A run's hit rate, and its mean and p95 TTFT in seconds."""
 
     hit_rate: float
     mean_s: float
@@ -46,7 +47,7 @@ class Played(NamedTuple):
 
 
 class Beside(NamedTuple):
-    """Points of hits that are lacking, and how many times as long the waits are."""
+    """A run relative to the coordinator: hit rate deficit in points, and TTFT ratios."""
 
     lacks: float
     mean: float
@@ -84,7 +85,7 @@ def beside(one: Played, coordinator: Played) -> Beside:
 
 
 def games(asked: argparse.Namespace) -> list[tuple[str, bool, Callable[[str], Played]]]:
-    """The name of each, whether all its models fit, and what plays it in one way."""
+    """Return each case's name, whether all its models fit in memory, and a function that runs one variant of it."""
     if asked.experiment:
         return [(f"seed {seed}", False, partial(experimented, seed=seed)) for seed in range(1, asked.experiment + 1)]
     drawn = drawn_regimes(20 * asked.regimes, asked.seed)
@@ -93,15 +94,15 @@ def games(asked: argparse.Namespace) -> list[tuple[str, bool, Callable[[str], Pl
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What separates a coordinator from sidecars.")
-    parser.add_argument("--regimes", type=int, default=24, help="how many are played")
-    parser.add_argument("--seed", type=int, default=14, help="by which they are drawn")
-    parser.add_argument("--workers", type=int, default=8, help="at most so many in a regime: more take longer to play")
-    parser.add_argument("--rate", type=float, default=math.inf, help="at most so many requests a second in a regime, likewise")
-    parser.add_argument("--seconds", type=float, default=math.inf, help="at most so much of each regime is played")
-    parser.add_argument("--no-steps", action="store_true", help="play the coordinator and the sidecars, and nothing between them")
-    parser.add_argument("--each", action="store_true", help="a line for each regime as it ends")
-    parser.add_argument("--experiment", type=int, default=0, metavar="SEEDS", help="play experiment 1's cluster, and no drawn ones")
+    parser = argparse.ArgumentParser(description="Explain the gap between central and gossip scheduling.")
+    parser.add_argument("--regimes", type=int, default=24, help="number of regimes")
+    parser.add_argument("--seed", type=int, default=14, help="seed for the regimes")
+    parser.add_argument("--workers", type=int, default=8, help="maximum workers per regime; larger ones run longer")
+    parser.add_argument("--rate", type=float, default=math.inf, help="maximum requests per second per regime")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="maximum simulated seconds per regime")
+    parser.add_argument("--no-steps", action="store_true", help="run only the coordinator and plain sidecars")
+    parser.add_argument("--each", action="store_true", help="print a line per regime")
+    parser.add_argument("--experiment", type=int, default=0, metavar="SEEDS", help="run experiment 1's cluster instead of random regimes")
     asked = parser.parse_args()
     ways = (COORDINATOR, SIDECARS) if asked.no_steps else (COORDINATOR, *([] if asked.experiment else [LATE]), *GRANTS)
     found: dict[str, list[Beside]] = {way: [] for way in ways}
@@ -114,8 +115,8 @@ def main() -> None:
         if asked.each:
             told = ", ".join(f"{each[-1].lacks:.1f} × {each[-1].mean:.2f} × {each[-1].p95:.2f}" for each in found.values())
             print(f"{name}: {told}", flush=True)
-    table = Table(title=f"{len(fits)} played, beside a coordinator: median (mean; of ratios the geometric one)")
-    for column in ("who decides", "points of hits lacking", "where all models fit", "mean", "p95"):
+    table = Table(title=f"{len(fits)} cases relative to a coordinator: median (mean; geometric for ratios)")
+    for column in ("scheduler", "hit rate deficit, points", "where all models fit", "mean", "p95"):
         table.add_column(column)
     for way, each in found.items():
         lacks = [one.lacks for one in each]

@@ -1,20 +1,21 @@
-"""What each policy makes of the same load: `python bench/bench_policies.py [--json] [--only WORKLOAD] [--policies a,b]`.
+"""Compare placement policies on the same simulated workloads: `python bench/bench_policies.py [--json] [--only WORKLOAD] [--policies a,b]`.
 
-Simulated time, the product's own deciders, caches, slots and reports. Every request may wait in the decider; only `expected-wait` ever lets
-it. The last line of each table is a bound: one worker that has all the slots and every model in memory, so that no slot is idle while a
-request waits; no placement can serve more, and none that does not know how long answers will be waits less on average. (Not for
-the arena, where those that run beside each other slow each other down.) Numbers are means over seeds, but for the worst wait. Hits are the
-decider's count: a request that waited there for a load is none. Jain's index is of the models' mean times to first token.
+Runs the production scheduler, caches, slots and reports in virtual time. Requests may queue in the scheduler, but only `expected-wait` uses
+that. The last row of each table is a bound: one worker with all slots and all models resident. No placement serves more, and none has a
+lower mean wait without knowing output lengths. The arena has no bound, because concurrent requests slow each other there.
 
-- `8 on 8`, `12 on 8`, `6 on 12`: 32 clients in a closed loop ask by Zipf's law (0.9) for 8, 12 or 6 models; 4 workers with 2 slots and room
-  for 2 models each, or 3; loads take 0.5 s, answers 20 ms. `8 drift`: as 8 on 8, and every 15 s the coldest model becomes the hottest.
-- `A`, `B`, `C`: more models than memory, of the tournament's regimes: many short answers and long loads, single requests and very long
-  loads, and long answers on few models a worker. `A burst`: with ten seconds of twice the rate.
-- `arena WxG`: 1,500 requests to 27 models as they came to a public arena of language models (../shared/traces, where it is there), on W
-  workers with G GB and 8 slots. The sizes of 6-32 GB are assumed, for the trace has none; times follow from them at published speeds.
-- `crowd`: for a minute one of 12 models is asked for twenty times as often; 8 workers with 4 slots and room for 2 models, loads of 2 s.
-- `uneven`: the same without the crowd, and one worker serves and loads twice as fast.
-- `failing`: the same without the crowd, and on one worker every load fails for the first minute, at once; then it is mended.
+Numbers are means over seeds, except for the worst wait. A request that waited in the scheduler for a load is a miss. Jain's index is over
+the models' mean TTFT.
+
+- `8 on 8`, `12 on 8`, `6 on 12`: 32 closed-loop clients request 8, 12 or 6 models by Zipf's law (0.9). 4 workers have 2 slots and hold 2 or
+  3 models each. Loads take 0.5 s, requests 20 ms. `8 drift`: like `8 on 8`, but every 15 s the coldest model becomes the hottest.
+- `A`, `B`, `C`: tournament regimes with more models than memory: many short requests and long loads; sparse requests and very long loads;
+  long requests and few models per worker. `A burst` doubles the rate for 10 s.
+- `arena WxG`: 1,500 Chatbot Arena requests to 27 models (../shared/traces, if present) on W workers with G GB and 8 slots. The trace has no
+  model sizes, so 6-32 GB are assumed; times follow from published speeds.
+- `crowd`: 1 of 12 models gets 20 times its traffic for a minute. 8 workers have 4 slots and hold 2 models each. Loads take 2 s.
+- `uneven`: the same cluster without the burst; one worker serves and loads twice as fast.
+- `failing`: the same cluster without the burst; on one worker, every load fails immediately during the first minute.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from roost.sim.planes.central import SimCentralPlane
 from roost.sim.summary import quantile
 from roost.sim.tournament.scoring import MARGIN, NOTICEABLE_S
 
-# How long a request waits at most in `12 on 8`: until its model's turn has come; for one load that was due before it on its worker (only
-# four models are absent at a time), and until what that loaded may leave; for its own load; and for the others of its line.
+# Worst-case wait in `12 on 8`: the starvation deadline, one earlier load on the same worker (only 4 models are absent at a time), that
+# model's minimum residency, the request's own load, and the rest of its per-model queue.
 TURN_S = turn_s(PEER_LOAD_S, PEER_SERVICE_S, 2, 12 / 8, DUE_WITHIN * LONGEST_WAIT_S)
 WORST_S = TURN_S + (1 + RESIDENCY_LOADS + 1) * PEER_LOAD_S + 32 * PEER_SERVICE_S
 
@@ -95,7 +96,7 @@ def measure(workload: Workload, policy: str, seed: int) -> Result:
 
 
 def mean_of(runs: list[Result]) -> Result:
-    """Means over seeds; the worst of all, and the fewest models served."""
+    """Combine runs over seeds: means, except for the worst wait, the fewest models served and the total failures."""
     first = runs[0]
 
     def mean(name: str) -> float:
@@ -121,19 +122,19 @@ def mean_of(runs: list[Result]) -> Result:
 
 
 def bars(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
-    """What `expected-wait` is held to, and whether it holds, as far as it was run."""
+    """Yield each performance target of `expected-wait` whose workloads were run, and whether it is met."""
 
     def get(workload: str, policy: str = "expected-wait") -> Result | None:
         return results.get((workload, policy))
 
     if few := get("8 on 8"):
-        yield f"8 on 8: hits {few.hit_rate:.3f} of at least 0.97", few.hit_rate >= 0.97
+        yield f"8 on 8: hits {few.hit_rate:.3f} (target: 0.97)", few.hit_rate >= 0.97
     many, plain = get("12 on 8"), get("12 on 8", BASELINE)
     if many and plain:
         times = many.requests_per_s / plain.requests_per_s
-        yield f"12 on 8: {times:.2f} times the throughput of {BASELINE}, of at least 1.3", times >= 1.3
+        yield f"12 on 8: {times:.2f} times the throughput of {BASELINE}, target 1.3", times >= 1.3
         yield (
-            f"12 on 8: {many.models_served} models served, the worst wait {many.worst_s:.2f} s of at most {WORST_S:.2f}",
+            f"12 on 8: {many.models_served} models served, worst wait {many.worst_s:.2f} s, limit {WORST_S:.2f}",
             (many.models_served == 12 and many.worst_s <= WORST_S),
         )
     for name in CLOSED:
@@ -156,7 +157,7 @@ def bars(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
         for measure in ("mean_s", "p50_s", "p95_s", "p99_s") if ours and others else ():
             best = min(others, key=lambda result: float(getattr(result, measure)))
             own_s, best_s = float(getattr(ours, measure)), float(getattr(best, measure))
-            told = f"{name}: {measure[:-2]} {own_s:.3f} s, best or within a tenth of the best ({best.policy}, {best_s:.3f})"
+            told = f"{name}: {measure[:-2]} {own_s:.3f} s, best or within 10% of the best ({best.policy}, {best_s:.3f})"
             yield told, own_s <= MARGIN * best_s + NOTICEABLE_S
 
 
@@ -196,11 +197,11 @@ def show(workload: str, results: list[Result], elapsed_s: float) -> Table:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="The policies on the same simulated loads.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the tables")
+    parser = argparse.ArgumentParser(description="Compare placement policies on the same simulated workloads.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     parser.add_argument("--only", default="", help="workloads whose names begin with this")
-    parser.add_argument("--seeds", type=int, default=3, help="runs of each, whose means are shown")
-    parser.add_argument("--policies", default=",".join(policy_names()), help="names, with commas")
+    parser.add_argument("--seeds", type=int, default=3, help="runs to average per workload")
+    parser.add_argument("--policies", default=",".join(policy_names()), help="comma-separated policy names")
     asked = parser.parse_args()
     results: dict[tuple[str, str], Result] = {}
     console = Console(width=170)
@@ -220,7 +221,7 @@ def main() -> None:
             console.print(show(workload.name, lines, perf_counter() - started))
     if not asked.json:
         if not TRACE.exists():
-            print("the arena's trace is not there: its workloads were left out", file=sys.stderr)
+            print("arena trace not found: skipped its workloads", file=sys.stderr)
         for bar, holds in bars(results):
             print(f"{'holds ' if holds else 'MISSED'} {bar}")
 

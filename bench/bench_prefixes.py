@@ -1,9 +1,9 @@
-"""What it is worth to send a conversation where it was read before: chats of several turns on workers that keep what they have read.
+"""Measure the benefit of prefix-aware routing for multi-turn chats on workers with a KV cache.
 
     python bench/bench_prefixes.py [--seeds 5] [--rate 1.2]
 
-In virtual time, by the real decider: each turn sends the whole conversation again. A worker reads what it does not have yet, then tells the
-answer; it keeps as much as its memory holds, and forgets what was not used for longest.
+Runs the real scheduler in virtual time. Each turn sends the full conversation. A worker prefills the uncached part, then decodes. Its KV
+cache evicts in LRU order.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from roost.placement.request import PlacementRequest
 
 MODEL = CatalogueModel("chat", "llama-server", 10**9)
 WORKERS, SLOTS = 4, 4
-KEPT_TOKENS = 60_000  # of a worker's memory
+KEPT_TOKENS = 60_000  # KV cache capacity per worker
 PROMPT_TOKEN_S = 1 / 1_500  # an 8B model on a small accelerator
 ANSWER_TOKEN_S = 0.015
-APPS, SYSTEM_TOKENS = 8, 800  # instructions that all chats of one app begin with
+APPS, SYSTEM_TOKENS = 8, 800  # all chats of an app share its system prompt
 QUESTION_TOKENS, ANSWER_TOKENS = 120, 150  # on average
 TURNS, THINKING_S = 8, 12.0
 DURATION_S = 1_200.0
@@ -47,7 +47,7 @@ class Chat:
     tokens: int = SYSTEM_TOKENS
 
     def blocks(self) -> tuple[int, ...]:
-        """Blocks of the instructions are those of the app."""
+        """Return the chat's prefix block hashes. The system prompt's blocks are shared within an app."""
         count = min(MAX_BLOCKS, self.tokens // BLOCK_TOKENS)
         shared = SYSTEM_TOKENS // BLOCK_TOKENS
         return tuple(self.app * 1_000 + at if at < shared else self.number * 1_000 + 10**9 + at for at in range(count))
@@ -66,12 +66,12 @@ class Worker:
     sequence: int = 0
     running: int = 0
     queue: list[Turn] = field(default_factory=list)
-    kept: OrderedDict[int, int] = field(default_factory=OrderedDict)  # tokens of each chat, and of each app by its negative number
+    kept: OrderedDict[int, int] = field(default_factory=OrderedDict)  # cached tokens by chat number; apps use negative keys
     service_s: float = 0.0
     token_s: float = 0.0
 
     def missing(self, chat: Chat) -> int:
-        """Tokens that it has to read; from then on it has them."""
+        """Return the number of tokens to prefill for a chat, and add them to the cache."""
         had = max(self.kept.get(chat.number, 0), self.kept.get(-1 - chat.app, 0))
         for key, tokens in ((-1 - chat.app, SYSTEM_TOKENS), (chat.number, chat.tokens)):
             self.kept[key] = tokens
@@ -169,7 +169,7 @@ class Run:
         self.hear(worker.state(), now)
         chat = turn.chat
         chat.tokens += turn.answer_tokens
-        worker.kept[chat.number] = chat.tokens  # what it told itself it has read, too
+        worker.kept[chat.number] = chat.tokens  # generated tokens are cached too
         chat.turns -= 1
         if chat.turns:
             self.at(now + self.rng.expovariate(1 / THINKING_S), lambda at: self.ask(chat, at))
@@ -182,14 +182,14 @@ class Run:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--rate", type=float, default=0.4, help="new chats a second")
+    parser.add_argument("--rate", type=float, default=0.4, help="new chats per second")
     options = parser.parse_args()
-    print(f"{options.rate} new chats a second, {WORKERS} workers with {SLOTS} slots, seeds 1-{options.seeds}")
-    print("policy                          first token mean     p95   tokens read   busiest worker / mean   slots busy")
+    print(f"{options.rate} new chats per second, {WORKERS} workers with {SLOTS} slots, seeds 1-{options.seeds}")
+    print("policy                          TTFT        mean     p95   prefill tok   busiest worker / mean   slots busy")
     for name, policy, tells in (
         ("round-robin", "round-robin", False),
         ("expected-wait", "expected-wait", False),
-        ("expected-wait, prefixes told", "expected-wait", True),
+        ("expected-wait, prefix-aware", "expected-wait", True),
     ):
         runs = [Run(policy, seed, options.rate, tells_prefixes=tells) for seed in range(1, options.seeds + 1)]
         for run in runs:

@@ -1,8 +1,8 @@
-"""Whether real processes do what the simulator says, over drawn clusters: `python bench/bench_reality.py --regimes 5 --seed 14`.
+"""Compare the simulator with real processes on random clusters: `python bench/bench_reality.py --regimes 5 --seed 14`.
 
-Each is a cluster of this machine's processes with simulated engines, once with a coordinator and once with sidecars alone, whose requests
-are drawn; and the same in simulated time, `--chances` times, which differ in what happens at once. A figure of the real run agrees where it
-lies among the simulated ones, or as near to one of them as `roost experiment reality` allows: 2 points of hits, 15 % of a time.
+Each cluster runs as local processes with simulated engines, in central and in gossip mode. It is also simulated `--chances` times with
+different event orders. A real figure agrees if it is within the simulated range, plus the tolerance of `roost experiment reality`: 2 points
+of hit rate, or 15% of a latency.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from roost.lab.experiments.runners.live import run_measured
 from roost.sim.summary import Summary
 
 SERVICES_S = (0.3, 1.0)
-HIGHEST_RATE_PER_S = 30.0  # more than two processors carry beside eight workers
-CROWDED = 1.5  # times as long as alone do answers take on average, beside others
+HIGHEST_RATE_PER_S = 30.0  # 2 CPUs running 8 workers cannot sustain more
+CROWDED = 1.5  # mean slowdown of a request from batching
 
 
 def drawn_setups(number: int, seed: int, duration_s: float) -> Iterator[Setup]:
-    """Small enough for the processes of one machine."""
+    """Yield random setups that are small enough to run on one machine."""
     rng = random.Random(f"setups {seed}")
     while number:
         workers, slots, places = rng.choice([3, 5, 8]), rng.choice([1, 2, 4]), rng.choice([1, 2, 3])
@@ -44,20 +44,20 @@ def drawn_setups(number: int, seed: int, duration_s: float) -> Iterator[Setup]:
 
 
 def agrees(real: float, others: Sequence[float], *, near: float = 0.0, share: float = 0.0) -> bool:
-    """Whether it lies among the others, or that near to them."""
+    """Return whether `real` is within the range of `others`, extended by an absolute (`near`) and a relative (`share`) tolerance."""
     low, high = min(others), max(others)
     return low * (1.0 - share) - near <= real <= high * (1.0 + share) + near
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="The simulator beside real processes, over drawn clusters.")
-    parser.add_argument("--regimes", type=int, default=5, help="how many clusters are drawn")
-    parser.add_argument("--seed", type=int, default=14, help="by which they are drawn, and their requests")
-    parser.add_argument("--seconds", type=float, default=40.0, help="for which requests come to each")
-    parser.add_argument("--chances", type=int, default=CHANCES, help="simulated runs of each")
+    parser = argparse.ArgumentParser(description="Compare the simulator with real processes on random clusters.")
+    parser.add_argument("--regimes", type=int, default=5, help="number of clusters")
+    parser.add_argument("--seed", type=int, default=14, help="seed for the clusters and their requests")
+    parser.add_argument("--seconds", type=float, default=40.0, help="seconds of load per cluster")
+    parser.add_argument("--chances", type=int, default=CHANCES, help="simulated runs per cluster")
     asked = parser.parse_args()
-    table = Table(title="real processes, and the least and the most of the simulated runs")
-    for column in ("cluster", "who decides", "served", "hit rate", "median TTFT, s", "p95 TTFT, s", "agree"):
+    table = Table(title="real processes (min-max of the simulated runs)")
+    for column in ("cluster", "plane", "served", "hit rate", "median TTFT, s", "p95 TTFT, s", "agree"):
         table.add_column(column)
     differ = 0
     for setup in drawn_setups(asked.regimes, asked.seed, asked.seconds):

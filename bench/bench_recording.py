@@ -1,8 +1,8 @@
-"""What recording costs: decisions with records off, kept in the ring, and written to a file. `python bench/bench_recording.py [--json]`.
+"""Measure the cost of recording decisions (off, ring buffer, file): `python bench/bench_recording.py [--json]`.
 
-10 workers, and 1,000 workers with 200 models, 8 of them ready on each. Each decision is followed by a report of the worker chosen a while
-ago, as in bench_decisions. Times are medians of one call in the event loop's thread, with the thread that writes beside it; bytes are what
-one decision and one report take in the file, and "begin" is how long the decider stands still when a file begins.
+Uses 10 and 1,000 workers with 200 models, 8 resident on each. A report follows each decision, as in bench_decisions. Times are medians per
+call on the event loop thread, with the writer thread running. Bytes are per decision and per report in the file. "begin" is how long the
+scheduler blocks when a new file starts.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ SIZES = (10, 1_000)
 POLICIES = ("weighted-score", "expected-wait")
 DECISIONS = 2_000
 BYTES = 10**11
-BURST = 100  # decisions in a row, after which the writing thread has the processor, as it has between calls in service
+BURST = 100  # decisions between pauses that let the writer thread run, as it would between RPCs
 PAUSE_S = 0.06
-LOG = structlog.wrap_logger(structlog.PrintLogger(sys.stderr))  # stdout is for the numbers
+LOG = structlog.wrap_logger(structlog.PrintLogger(sys.stderr))  # stdout is reserved for results
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def shell_of(policy: str, workers: int, records: str, folder: Path) -> Iterator[
 
 
 class Clock:
-    """The time, as it is set."""
+    """A manually set clock."""
 
     now = 0.0
 
@@ -102,7 +102,7 @@ def measure(policy: str, workers: int, records: str) -> Result:
             started = time.perf_counter()
             decision = shell.ask(request)
             times.append(time.perf_counter() - started)
-            assert isinstance(decision, Decision)  # nobody waits here
+            assert isinstance(decision, Decision)  # no request is queued here
             on_their_way.append((decision.worker_id, decision.decision_id))
             if len(on_their_way) > ON_THEIR_WAY:
                 worker_id, decision_id = on_their_way.popleft()
@@ -110,7 +110,7 @@ def measure(policy: str, workers: int, records: str) -> Result:
                 started = time.perf_counter()
                 shell.hear(Reported(report, is_streamed=True))
                 reports.append(time.perf_counter() - started)
-        time.sleep(0.5)  # until all is written
+        time.sleep(0.5)  # let the writer thread finish
         gc.unfreeze()
         file = Path(name) / "decisions.jsonl"
         return Result(
@@ -126,7 +126,7 @@ def measure(policy: str, workers: int, records: str) -> Result:
 
 
 def _line_bytes(file: Path, kind: str) -> float:
-    """The mean of that kind's lines."""
+    """Return the mean size of a recording's lines of one kind."""
     if not file.exists():
         return 0.0
     sizes = [len(line) for line in file.read_text().splitlines() if f'"op":"{kind}"' in line]
@@ -135,8 +135,8 @@ def _line_bytes(file: Path, kind: str) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", action="store_true", help="one JSON object a line on stdout")
-    parser.add_argument("--workers", type=int, nargs="+", default=SIZES, help="sizes of the cluster (default 10 1000)")
+    parser.add_argument("--json", action="store_true", help="one JSON object per line on stdout")
+    parser.add_argument("--workers", type=int, nargs="+", default=SIZES, help="cluster sizes (default 10 1000)")
     arguments = parser.parse_args()
     results = [
         measure(policy, workers, records) for policy in POLICIES for workers in arguments.workers for records in ("off", "ring", "file")
@@ -145,7 +145,7 @@ def main() -> None:
         sys.stdout.writelines(json.dumps(asdict(result)) + "\n" for result in results)
         return
     table = Table(
-        "policy", "workers", "records", "decision µs", "report µs", "bytes a decision", "a report", "begin ms", title="What recording costs"
+        "policy", "workers", "records", "decision µs", "report µs", "bytes/decision", "bytes/report", "begin ms", title="Cost of recording"
     )
     for each in results:
         numbers = (

@@ -1,8 +1,8 @@
-"""What asking a sidecar, too, costs the coordinator: `python bench/bench_regret.py [--questions N] [--json]`.
+"""Measure the coordinator's cost of shadow decisions on sidecars: `python bench/bench_regret.py [--questions N] [--json]`.
 
-A sidecar in a process of its own knows one worker, and the coordinator's parts here know it, too. In turns, requests are decided, and one
-like them is compared with what the sidecar says. Told is the processor time of one of each, with all threads of this process, and the
-share of one processor that comparing takes: it is done once in EVERY_S at most, however many requests there are.
+A sidecar process and an in-process scheduler know the same worker. Rounds alternate between plain decisions and comparisons with the
+sidecar. Prints the CPU time of each, over all threads, and the share of one CPU that comparisons take at their maximum rate, which is
+independent of the request rate.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def told(sequence: int) -> gossip_pb2.PublishRequest:
 
 
 async def report(call: Publish) -> None:
-    """As workers do: one that is silent gets nothing new."""
+    """Send reports periodically, because a silent worker gets no requests."""
     for sequence in itertools.count(2):
         await asyncio.sleep(REPORT_S)
         await call.write(told(sequence))
@@ -62,7 +62,7 @@ async def report(call: Publish) -> None:
 
 @contextlib.asynccontextmanager
 async def sidecar() -> AsyncIterator[str]:
-    """The address of one that knows the worker."""
+    """Start a sidecar that knows the worker, and yield its address."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     flags = ("--node-id", WORKER.node_id, "--port", "0", "--grpc-port", port, "--metrics-port", "0")
@@ -98,7 +98,7 @@ async def measure(questions: int) -> dict[str, float]:
             between = time.process_time()
             for asked in range(questions):
                 await second.ask(PlacementRequest(f"s{number}-{asked}", "model"))
-            if number >= 0:  # the first round is to get warm
+            if number >= 0:  # the first round is warm-up
                 decided.append((between - began) / questions)
                 compared.append((time.process_time() - between) / questions)
     priced = registry.get_sample_value("roost_decision_regret_seconds_count")
@@ -109,7 +109,7 @@ async def measure(questions: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--questions", type=int, default=100, help="a round")
+    parser.add_argument("--questions", type=int, default=100, help="requests per round")
     parser.add_argument("--json", action="store_true", help="one JSON object on stdout")
     asked = parser.parse_args()
     found = asyncio.run(measure(asked.questions))
@@ -117,7 +117,7 @@ def main() -> None:
         sys.stdout.write(json.dumps(found) + "\n")
         return
     sys.stdout.write(
-        f"a decision {found['decision_us']:.1f} µs, a comparison {found['comparison_us']:.0f} µs: {found['share']:.2%} of one processor\n"
+        f"a decision {found['decision_us']:.1f} µs, a comparison {found['comparison_us']:.0f} µs: {found['share']:.2%} of one CPU\n"
     )
 
 

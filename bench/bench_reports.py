@@ -1,8 +1,8 @@
-"""What a worker's report costs on its way, by how many models are resident. `python bench/bench_reports.py [--json]`.
+"""Measure the cost of a worker report by the number of resident models: `python bench/bench_reports.py [--json]`.
 
-A worker of 4 slots with all models ready and measured serves one request after the other, each of another model, and reports each arrival
-and each end. "Build": the core's report. "Take in": the coordinator's decider. "Wire": into bytes, and back out of them. "Simulated": a
-request in virtual time on 10 such workers, reports and all. Medians of one thread, in microseconds.
+A worker with 4 slots serves requests for random resident models, and reports each arrival and completion. "build" is the worker creating
+the report, "wire" is serializing and parsing it, and "apply" is the scheduler processing it. "simulated request" is one request on 10 such
+workers in the simulator, including its reports. All are single-thread medians in microseconds.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from roost.worker.core.reports import ReportBuilder
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
 RESIDENT = (1, 20, 100, 1_000)
-REPORTS = 4_000  # each; the first tenth warms up and is not counted
+REPORTS = 4_000  # per size; the first 10% are warm-up
 TURN = 200
 SIMULATED_REQUESTS = 5_000
 MB = 1_000_000
@@ -68,7 +68,7 @@ class Result:
 
 
 class Clock:
-    """State: what each step took so far."""
+    """Collect timings per step, in nanoseconds."""
 
     def __init__(self) -> None:
         self.took: dict[str, list[int]] = {}
@@ -85,7 +85,7 @@ class Clock:
 
 
 def warm_core(resident: int) -> WorkerCore:
-    """Everything is loaded and was served once."""
+    """Build a worker core in which every model is loaded and has served one request."""
     specs = [ModelSpec(f"model-{n:04}", "simulated", "published", MB, max_parallel=4) for n in range(resident)]
     core = WorkerCore("worker-0", Catalogue(specs), Capacity(resident * MB, 4, 64), unmeasured_load_s=lambda _: 1.0)
     for spec in specs:
@@ -99,7 +99,7 @@ def warm_core(resident: int) -> WorkerCore:
 
 
 def changes(core: WorkerCore) -> Iterator[float]:
-    """The times at which something has changed: two of them a request."""
+    """Serve requests endlessly, yielding the time after each arrival and each completion."""
     rng, now = random.Random(1), 2.0
     names = core.catalogue.names
     while True:
@@ -114,13 +114,13 @@ def changes(core: WorkerCore) -> Iterator[float]:
 
 
 def reporting(resident: int, clock: Clock) -> Iterator[int]:
-    """Each step is one report on its whole way; its bytes."""
+    """Build, serialize, parse and apply one report per iteration, and yield its size in bytes."""
     core = warm_core(resident)
     reports = ReportBuilder(core, epoch=1)
     decider = Decider(ClusterView(), SchedulerConfig("bench"), rng=random.Random(1))
     reader, last = ReportReader(), 0
     gc.collect()
-    gc.freeze()  # as the services do after start
+    gc.freeze()  # as the services do after startup
     for now in changes(core):
         state = clock.time("build", lambda now=now, last=last: next_report(reports, now, last))  # type: ignore[misc]
         sent = clock.time("to wire", lambda state=state: changes_to_wire(state).SerializeToString())  # type: ignore[misc]
@@ -131,7 +131,7 @@ def reporting(resident: int, clock: Clock) -> Iterator[int]:
 
 
 def measure() -> Iterator[Result]:
-    """In short turns, so that whatever else the machine does falls on all."""
+    """Measure all sizes in short interleaved runs, so that other load affects them equally."""
     clocks = {resident: Clock() for resident in RESIDENT}
     workers = {resident: reporting(resident, clock) for resident, clock in clocks.items()}
     wire_bytes: dict[int, list[int]] = {resident: [] for resident in RESIDENT}
@@ -161,15 +161,15 @@ def simulated_request_us(resident: int) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="What a worker's report costs on its way.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
+    parser = argparse.ArgumentParser(description="Measure the cost of a worker report.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     as_json = parser.parse_args().json
     results = list(measure())
     if as_json:
         sys.stdout.writelines(json.dumps(asdict(result)) + "\n" for result in results)
         return 0
     table = Table(title=f"One report, Python {sys.version.split()[0]}")
-    for column in ("resident models", "build µs", "take in µs", "to wire µs", "from wire µs", "bytes", "simulated request µs"):
+    for column in ("resident models", "build µs", "apply µs", "to wire µs", "from wire µs", "bytes", "simulated request µs"):
         table.add_column(column, justify="right")
     for each in results:
         times = (each.build_us, each.take_in_us, each.to_wire_us, each.from_wire_us)

@@ -1,9 +1,8 @@
-"""What a decision costs beside its RPC: Schedule against an echo on the same server. `python bench/bench_rpc.py [--json]`.
+"""Measure Schedule against an echo RPC on the same server: `python bench/bench_rpc.py [--json]`.
 
-This process calls both services of scheduler_beside_echo.py in short turns, so that whatever else the machine does falls on both. A ratio
-is the median over the rounds of what Schedule reached in a turn divided by what the echo reached in the turn beside it. Server CPU is
-what the child itself measured for each call, the client's share left out; its ratio says what remains of the echo's rate where the server
-is the bottleneck, and moves less than the rates do when the machine is busy.
+Calls both services of scheduler_beside_echo.py in short interleaved runs, so that other load affects them equally. A ratio is the median
+over rounds of Schedule's rate divided by the echo's. Server CPU is measured by the server and excludes the client. Its ratio predicts the
+relative rate of a saturated server, and is steadier on a busy machine.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from roost.v1.scheduler_pb2 import ScheduleStreamRequest as StreamRequest
 from roost.v1.scheduler_pb2 import ScheduleStreamResponse as StreamResponse
 
 CONCURRENCIES: Final = (1, 32)
-IN_FLIGHT: Final = 64  # requests of a stream that are not answered yet
+IN_FLIGHT: Final = 64  # outstanding requests on a stream
 HEADINGS: Final = (
     "in flight",
     "echo/s",
@@ -49,7 +48,7 @@ HEADINGS: Final = (
 
 @dataclass(slots=True)
 class Turn:
-    """What one kind of call reached in one turn."""
+    """Measurements of one RPC in one run."""
 
     calls_per_s: float
     server_us: float
@@ -58,7 +57,7 @@ class Turn:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One line of the answer; latencies are of all rounds together, 0 where they are not taken."""
+    """A result row. Latencies are pooled over all rounds, and 0 if not measured."""
 
     what: str
     concurrency: int
@@ -76,7 +75,7 @@ class Result:
 
 class Caller:
     def __init__(self, channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...] = ()) -> None:
-        """`metadata` goes with each unary call."""
+        """Create the RPC stubs. `metadata` is sent with each unary call."""
 
         def unary(path: str) -> grpc.aio.UnaryUnaryMultiCallable[Request, Response]:
             return channel.unary_unary(path, request_serializer=Request.SerializeToString, response_deserializer=Response.FromString)
@@ -104,7 +103,7 @@ class Caller:
         return Turn(count / seconds, (int(await self._cpu(b"", metadata=self._metadata)) - cpu) / count / 1000, latencies)
 
     async def call_unary(self, kind: str, concurrency: int, seconds: float) -> list[float]:
-        """Latencies in µs of the calls that `concurrency` callers made in that time."""
+        """Make calls from `concurrency` tasks for `seconds`, and return the latencies in µs."""
         call, latencies, end = self.unary[kind], list[float](), time.perf_counter() + seconds
 
         async def caller() -> None:
@@ -118,7 +117,7 @@ class Caller:
         return latencies
 
     async def call_stream(self, kind: str, messages: int) -> list[float]:
-        """All messages on one stream, IN_FLIGHT of them unanswered at any time. No latencies: they would be those of the window."""
+        """Send all messages on one stream, with IN_FLIGHT outstanding. Returns no latencies, which would only reflect that window."""
         window = asyncio.Semaphore(IN_FLIGHT)
 
         async def requests() -> AsyncIterator[StreamRequest]:
@@ -139,7 +138,7 @@ Measure = Callable[[str], Awaitable[Turn]]
 
 
 async def compare(what: str, concurrency: int, measure: Measure, rounds: int) -> Result:
-    """Echo and Schedule in turns; each round begins with the other one."""
+    """Measure the echo and Schedule alternately, swapping their order each round."""
     await measure("echo")
     await measure("schedule")
     turns: dict[str, list[Turn]] = {"echo": [], "schedule": []}
@@ -201,11 +200,11 @@ def cells(result: Result) -> Iterator[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Schedule and ScheduleStream against an echo on the same server.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     add_options(parser)
-    parser.add_argument("--rounds", type=int, default=15, help="turns of each (default 15)")
-    parser.add_argument("--turn", type=float, default=0.2, help="seconds of a unary turn (default 0.2)")
-    parser.add_argument("--messages", type=int, default=1000, help="messages of a streaming turn (default 1000)")
+    parser.add_argument("--rounds", type=int, default=15, help="runs per RPC (default 15)")
+    parser.add_argument("--turn", type=float, default=0.2, help="seconds per unary run (default 0.2)")
+    parser.add_argument("--messages", type=int, default=1000, help="messages per streaming run (default 1000)")
     options = parser.parse_args()
     gc.collect()
     results = asyncio.run(measure_all(options))

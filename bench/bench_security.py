@@ -1,8 +1,7 @@
-"""What it costs to ask who calls: Schedule on servers that differ in that alone. `python bench/bench_security.py [--json]`.
+"""Measure the cost of TLS and authentication on Schedule: `python bench/bench_security.py [--json]`.
 
-Five coordinators' Schedulers (scheduler_beside_echo.py) run at once and are called in short turns, one after the other, so that whatever
-else the machine does falls on all. A ratio is the median over the rounds of what a server reached in a turn, divided by what the one that
-it is compared with reached in the same round; that of the processor counts the server's own time for each call.
+Five scheduler servers (scheduler_beside_echo.py) run at once and are called in short interleaved runs, so that other load affects them
+equally. A ratio is the median over rounds of a server's rate divided by its baseline's. The CPU ratio uses the server's own time per call.
 """
 
 from __future__ import annotations
@@ -33,21 +32,21 @@ from roost.service.tls import TlsFiles
 
 SECRET: Final = 0o600
 TRUST_DOMAIN: Final = "roost"
-Called: TypeAlias = Asks | Literal["header"]  # by what its server asks for; the last one shows a token to the one that asks for nothing
-# Each way to call, and with which one it is compared.
+Called: TypeAlias = Asks | Literal["header"]  # "header" sends a token to the TLS server, which ignores it
+# Each variant's baseline and label.
 COMPARED: Final[dict[Called, tuple[Called, str]]] = {
-    "plain": ("plain", "plain text, nobody is asked"),
+    "plain": ("plain", "plaintext, no authentication"),
     "tls": ("plain", "TLS"),
-    "mtls": ("plain", "TLS with clients' certificates"),
-    "roles": ("mtls", "roles by certificate, against certificates without roles"),
-    "header": ("tls", "TLS with a token for which nobody asks"),
-    "tokens": ("header", "roles by token, against that"),
+    "mtls": ("plain", "mutual TLS"),
+    "roles": ("mtls", "roles by certificate, relative to mutual TLS"),
+    "header": ("tls", "TLS with an ignored token"),
+    "tokens": ("header", "roles by token, relative to an ignored token"),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One line of the answer."""
+    """A result row."""
 
     asks: str
     against: str
@@ -59,7 +58,7 @@ class Result:
 
 
 def make_files(folder: Path) -> tuple[dict[Asks, TlsFiles | None], str]:
-    """What clients show to each server, and a token; the servers' own files lie beside them."""
+    """Create certificates and a tokens file in `folder`. Return each variant's client TLS files, and a valid token."""
     make_authority(folder, TRUST_DOMAIN)
     for holder in (Holder(Role.COORDINATOR, "coordinator", ("127.0.0.1",)), Holder(Role.CLIENT, "client")):
         sign(folder, TRUST_DOMAIN, holder, days=1)
@@ -95,9 +94,9 @@ async def measure(callers: dict[Called, Caller], concurrency: int, options: argp
     rounds: list[dict[Called, Turn]] = []
     order = list(callers)
     for _ in range(options.rounds + 1):
-        order = [*order[1:], order[0]]  # so that each begins, and follows each other one
+        order = [*order[1:], order[0]]  # rotate the order each round
         rounds.append({asks: await turn(asks) for asks in order})
-    return [result_of(asks, concurrency, rounds[1:]) for asks in COMPARED]  # the first one warms up
+    return [result_of(asks, concurrency, rounds[1:]) for asks in COMPARED]  # the first round is warm-up
 
 
 def result_of(asks: Called, concurrency: int, rounds: list[dict[Called, Turn]]) -> Result:
@@ -114,7 +113,7 @@ def result_of(asks: Called, concurrency: int, rounds: list[dict[Called, Turn]]) 
 
 
 def show(results: list[Result]) -> None:
-    table = Table("server", title="Schedule, by what callers have to show")
+    table = Table("server", title="Schedule, by authentication method")
     for heading in ("in flight", "calls/s", "ratio", "CPU µs", "ratio"):
         table.add_column(heading, justify="right")
     for result in results:
@@ -124,12 +123,12 @@ def show(results: list[Result]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What TLS, certificates, tokens and roles cost a call.")
-    parser.add_argument("--json", action="store_true", help="one JSON object for each line of the table")
+    parser = argparse.ArgumentParser(description="Measure the cost per call of TLS, certificates, tokens and roles.")
+    parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     add_options(parser)
-    parser.add_argument("--rounds", type=int, default=15, help="turns of each server (default 15)")
-    parser.add_argument("--turn", type=float, default=0.2, help="seconds of a turn (default 0.2)")
-    parser.add_argument("--concurrency", type=int, nargs="+", default=[1, 32], help="calls at once (default 1 32)")
+    parser.add_argument("--rounds", type=int, default=15, help="runs per server (default 15)")
+    parser.add_argument("--turn", type=float, default=0.2, help="seconds per run (default 0.2)")
+    parser.add_argument("--concurrency", type=int, nargs="+", default=[1, 32], help="concurrent calls (default 1 32)")
     options = parser.parse_args()
     gc.collect()
     with tempfile.TemporaryDirectory() as folder:

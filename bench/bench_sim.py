@@ -1,9 +1,8 @@
-"""How fast the simulator is: requests and events a second from 10 to 1,000 workers. `python bench/bench_sim.py [--json]`.
+"""Measure the simulator's requests and events per second for 10 to 1,000 workers: `python bench/bench_sim.py [--json]`.
 
-Each worker has 4 slots and holds 4 of 20 models; exponential service of 1 s at 70 % load, loads of 1 s, placed by the
-default policy. "fresh": the decider knows everything at once, and all models are in memory. "central": workers report as they do, every
-report is built, sent and taken in. "gossip": the protocol itself up to 50 nodes, drawn delays beyond. Times are of one thread's processor
-time.
+All kinds use exponential service times of 1 s at 70% load. "fresh" has 1 slot per worker, no staleness and no loads. In the others, each
+worker has 4 slots and holds 4 of 20 models, loads take 1 s, and the default policy places. "central" builds, sends and applies every worker
+report. "gossip" runs the real protocol up to 50 nodes, and random delays beyond. Times are single-thread CPU time.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def main() -> int:
     results = []
     for kind in arguments.kinds:
         for workers in arguments.workers:
-            # The protocol of a small cluster runs by time, not by requests: a tenth of them shows as much.
+            # The real protocol's cost depends on simulated time, not on requests, so a tenth of them is enough.
             requests = arguments.requests // 10 if kind == "gossip" and workers <= 50 else arguments.requests
             results.append(measure(kind, workers, requests))
             if not arguments.json:
@@ -88,7 +87,7 @@ def main() -> int:
     if arguments.json:
         sys.stdout.write(json.dumps([asdict(result) for result in results]) + "\n")
         return 0
-    table = Table(title="the simulator")
+    table = Table(title="Simulator speed")
     for column in ("knowledge", "workers", "requests", "requests/s", "events/s"):
         table.add_column(column, justify="left" if column == "knowledge" else "right")
     for result in results:

@@ -1,10 +1,10 @@
-"""Whether placement comes to rest, and comes back: `python bench/bench_steadiness.py [--minutes 10] [--seeds 3] [--real]`.
+"""Check that placement converges, and recovers after a burst: `python bench/bench_steadiness.py [--minutes 10] [--seeds 3] [--real]`.
 
-- Loads in each minute, simulated, of the closed loops of `bench_policies.py` whose models fit: with a steady popularity, and with one in
-  which the coldest model becomes the hottest each minute. The first minute, which fills the memory, is left out.
-- Waits before and after ten seconds of twice the rate, simulated, in its regime `A burst`: twice as many models as fit.
-- `--real`: 8 models on 6 worker processes with one slot and room for one, whose slots are asked for a third of their time. There loads that
-  put out each other's models would leave no time to serve anybody.
+- Simulated model loads per minute, for the closed-loop workloads of `bench_policies.py` that fit in memory. Popularity is steady, or the
+  coldest model becomes the hottest each minute. The first minute, which fills memory, is excluded.
+- Simulated TTFT before, during and after 10 s at twice the rate, in the regime `A burst`, where half of the models fit.
+- `--real`: 8 models on 6 worker processes, each with 1 slot and memory for 1 model, at one third utilisation. Thrashing would leave no time
+  to serve requests.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from roost.placement.registry import DEFAULT_POLICY
 from roost.sim.tournament.regimes import BURST_S, Regime
 
 MINUTE_S = 60.0
-FITTING = {"8 on 8": (8, 2), "6 on 12": (6, 3)}  # models, and spaces of each worker
+FITTING = {"8 on 8": (8, 2), "6 on 12": (6, 3)}  # (models, models that fit per worker)
 BACK_WITHIN_S, LOOKED_AT_S = 20.0, 10.0
 CHURNING = Setup(workers=6, slots=1, places=1, models=8, zipf=0.6, rate=11.4, time_scale=2.5, output_tokens=2)
 
 
 class Row(NamedTuple):
-    """What was measured, by seed."""
+    """A measurement with one value per seed."""
 
     what: str
     unit: str
@@ -43,7 +43,7 @@ class Row(NamedTuple):
 
 
 class TwoMinutes(Regime):
-    """Long enough to see what comes after a burst in its middle."""
+    """A regime that lasts long enough to observe the recovery from a burst at its midpoint."""
 
     @property
     def duration_s(self) -> float:
@@ -51,14 +51,14 @@ class TwoMinutes(Regime):
 
 
 def loads_a_minute(name: str, seed: int, minutes: int, *, drifts: bool) -> float:
-    """After the first minute. A run that is cut short has begun as the long one does."""
+    """Return the model loads per minute after the first minute, as the difference between a short and a long run of the same seed."""
     workload = peer(name, *FITTING[name], drifts_every_s=MINUTE_S if drifts else 0.0)
     first, all_of_them = (workload.build(DEFAULT_POLICY, seed).run(duration_s=each * MINUTE_S).totals["loads"] for each in (1, 1 + minutes))
     return (all_of_them - first) / minutes
 
 
 def around_the_burst(seed: int) -> tuple[float, float, float]:
-    """Mean seconds to the first token of those who came before it, in it, and in LOOKED_AT_S from BACK_WITHIN_S after its end."""
+    """Return the mean TTFT before the burst, during it, and in a window starting BACK_WITHIN_S after it."""
     regime = TwoMinutes(**asdict(OVERCOMMITTED["A burst"]))
     begins_s = regime.duration_s / 2
     back_s = begins_s + BURST_S + BACK_WITHIN_S
@@ -82,7 +82,7 @@ def simulated(seeds: range, minutes: int) -> Iterator[Row]:
 
 
 def real(seeds: range) -> Iterator[Row]:
-    """The policies take turns."""
+    """Yield each policy's p95 TTFT on real processes, in model load times. The policies' runs are interleaved."""
     waits: dict[str, list[float]] = {DEFAULT_POLICY: [], BASELINE: []}
     for seed in seeds:
         for policy, found in waits.items():
@@ -92,10 +92,10 @@ def real(seeds: range) -> Iterator[Row]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Whether placement comes to rest, and comes back after a burst.")
-    parser.add_argument("--minutes", type=int, default=10, help="of simulated time in which loads are counted")
-    parser.add_argument("--seeds", type=int, default=3, help="runs of each")
-    parser.add_argument("--real", action="store_true", help="real processes instead: a minute for each seed and policy")
+    parser = argparse.ArgumentParser(description="Check that placement converges, and recovers after a burst.")
+    parser.add_argument("--minutes", type=int, default=10, help="simulated minutes in which loads are counted")
+    parser.add_argument("--seeds", type=int, default=3, help="runs per case")
+    parser.add_argument("--real", action="store_true", help="use real processes: 1 minute per seed and policy")
     parser.add_argument("--json", action="store_true", help="one JSON object for each line")
     asked = parser.parse_args()
     seeds = range(1, asked.seeds + 1)

@@ -1,15 +1,13 @@
-"""The default policy against every baseline over drawn regimes: `python bench/bench_tournament.py --regimes 200 --seed 1 --jobs 2`.
+"""Compare the default policy with all baselines on random regimes: `python bench/bench_tournament.py --regimes 200 --seed 1 --jobs 2`.
 
-Each regime is a cluster and a load (`roost.sim.tournament.regimes`), played in simulated time by every policy with the same requests. Told
-are the regimes in which the best baseline, whichever that is in a measure, beats us by more than a tenth in the mean, p50, p95 or p99 of
-the time to the first token, and how often it is the other way round. A baseline that failed more requests than we did beats nobody.
+A regime is a cluster and a workload (`roost.sim.tournament.regimes`), simulated with the same requests for every policy. The report lists
+regimes in which the best baseline beats the default by over 10% in mean, p50, p95 or p99 TTFT, and counts the reverse case. A baseline with
+more failed requests than the default cannot win.
 
-The best of five draws in the one run that there is has luck on its side: p99 of 300 requests is three of them. So a regime that was lost in
-any measure is played again by everybody with `--again` other seeds, and the means of these runs alone say what it counts as. How many were
-lost before that is told beside it; what was not lost at first is not looked at again.
+The best of 5 baselines benefits from noise: the p99 of 300 requests rests on 3 of them. So each lost regime is rerun with `--again` new
+seeds, and only those runs count. The number of initial losses is reported too. Initial wins are not rerun.
 
-`--keep FILE` writes every outcome down and plays nothing again that stands there: baselines do not change when our own policy does, so
-`--label` names what ours was.
+`--keep FILE` caches results. Baseline results stay valid when the default policy changes; `--label` names the default policy's version.
 """
 
 from __future__ import annotations
@@ -33,11 +31,11 @@ from roost.sim.tournament.scoring import Comparison, compared, failed_more, lost
 
 BASELINES = ("weighted-score", "affinity", "least-loaded", "power-of-two", "consistent-hash")
 Outcomes = dict[Regime, dict[str, GameResult]]
-"""By regime and policy."""
+"""Results by regime and policy."""
 
 
 class Kept:
-    """Outcomes by what was played, in memory and, if there is a path, in a file to which each is added."""
+    """Cache of game results, in memory and optionally appended to a file."""
 
     def __init__(self, path: Path | None, label: str) -> None:
         self._path = path
@@ -62,7 +60,7 @@ class Kept:
 
 
 def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, GameResult]]:
-    """Each game and its outcome, as they end."""
+    """Yield each game with its result: cached ones first, then the others as they finish."""
     open_games: list[Game] = []
     for game in games:
         outcome = kept.get(game)
@@ -79,21 +77,17 @@ def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, Gam
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="The default policy against every baseline over drawn regimes.")
-    parser.add_argument("--regimes", type=int, default=60, help="how many are drawn")
-    parser.add_argument("--seed", type=int, default=1, help="by which they are drawn")
-    parser.add_argument("--repeats", type=int, default=1, help="runs of each, with other requests, whose means are compared")
-    parser.add_argument(
-        "--again", type=int, default=3, help="runs with other requests of a regime that was lost, which then decide; 0 for none"
-    )
-    parser.add_argument(
-        "--answers", choices=(ALIKE, UNLIKE), default=ALIKE, help="unlike: some models' are 5 and 25 times as long as others'"
-    )
+    parser = argparse.ArgumentParser(description="Compare the default policy with all baselines on random regimes.")
+    parser.add_argument("--regimes", type=int, default=60, help="number of regimes")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the regimes")
+    parser.add_argument("--repeats", type=int, default=1, help="runs to average per regime")
+    parser.add_argument("--again", type=int, default=3, help="reruns that decide an initially lost regime; 0: none")
+    parser.add_argument("--answers", choices=(ALIKE, UNLIKE), default=ALIKE, help="unlike: some models' responses are 5 or 25 times longer")
     parser.add_argument("--planes", default="central", help="central, gossip, or both with a comma")
-    parser.add_argument("--policies", default=",".join(BASELINES), help="whom it is compared with, with commas")
+    parser.add_argument("--policies", default=",".join(BASELINES), help="comma-separated baselines")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
-    parser.add_argument("--keep", type=Path, default=None, help="a file of outcomes")
-    parser.add_argument("--label", default="", help="what our own policy is called in that file")
+    parser.add_argument("--keep", type=Path, default=None, help="result cache file")
+    parser.add_argument("--label", default="", help="the default policy's label in the cache file")
     parser.add_argument("--json", action="store_true", help="one JSON object for each regime")
     asked = parser.parse_args()
     regimes = [replace(regime, answers=asked.answers) for regime in drawn_regimes(asked.regimes, asked.seed)]
@@ -103,7 +97,7 @@ def main() -> None:
 
 
 def tell(plane: str, regimes: list[Regime], kept: Kept, asked: argparse.Namespace) -> None:
-    """Plays them all in one plane, and prints what came of it."""
+    """Run all regimes in one scheduling plane and print the results."""
     policies = (DEFAULT_POLICY, *asked.policies.split(","))
     first = outcomes_of(plane, regimes, range(1, asked.repeats + 1), policies, kept, asked.jobs)
     seeds = range(asked.repeats + 1, asked.repeats + 1 + asked.again)
@@ -123,13 +117,13 @@ def tell(plane: str, regimes: list[Regime], kept: Kept, asked: argparse.Namespac
     lost_at_first = {tally.measure: tally.lost for tally in tallied(at_first, len(first))}
     for tally in tallied(chain.from_iterable(judged.values()), len(judged)):
         print(
-            f"{plane} {tally.measure}: beaten by more than a tenth in {tally.lost} of {tally.regimes} regimes ({tally.lost_share:.1%}; "
-            f"{lost_at_first[tally.measure]} at first), at worst × {tally.worst_ratio:.2f}; beats all by more than a tenth in {tally.won}"
+            f"{plane} {tally.measure}: beaten by over 10% in {tally.lost} of {tally.regimes} regimes ({tally.lost_share:.1%}; "
+            f"{lost_at_first[tally.measure]} at first), at worst × {tally.worst_ratio:.2f}; beats all by over 10% in {tally.won}"
         )
 
 
 def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple[str, ...], kept: Kept, jobs: int) -> Outcomes:
-    """Each regime's means over the seeds, by policy."""
+    """Return each regime's results by policy, averaged over seeds."""
     games = [Game(regime, policy, seed, plane) for regime in dict.fromkeys(regimes) for seed in seeds for policy in policies]
     found = dict(played(games, kept, jobs))
 
@@ -140,9 +134,9 @@ def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple
 
 
 def losses(plane: str, judged: dict[Regime, list[Comparison]], played_by: Outcomes) -> Table:
-    """A row for each regime that is lost in some measure."""
-    table = Table(title=f"{plane}: beaten by more than a tenth")
-    for column in ("regime", "where", "loads", "of the best"):
+    """Build a table of the regimes that are lost in any metric."""
+    table = Table(title=f"{plane}: beaten by over 10%")
+    for column in ("regime", "metrics", "loads", "best baseline's loads"):
         table.add_column(column, justify="left")
     for regime, own in judged.items():
         if lost := [comparison for comparison in own if comparison.is_loss]:

@@ -1,9 +1,8 @@
-"""What traces cost: processor time of a gateway, a coordinator and a worker for each request, by what becomes of its spans.
+"""Measure the CPU cost of tracing per request, summed over a gateway, a coordinator and a worker.
 
-`bench_traces.py [--requests 300] [--rounds 7] [--json]`. Three clusters that differ in that alone run at once and are asked in turns, one
-after the other, so that whatever else the machine does falls on all. A request is one token of a simulated model. `off`: nothing is
-exported. `unsampled`: spans would be, but the request is not sampled. `sampled`: the spans of each request are made and sent. Figures are
-medians of the rounds; each ratio is that of one round.
+`bench_traces.py [--requests 300] [--rounds 7] [--json]`. Three clusters run at once and are called in interleaved rounds, so that other
+load affects them equally. A request generates 1 simulated token. `off`: no exporter. `unsampled`: an exporter, but no request is sampled.
+`sampled`: every request's spans are exported. Figures are medians over rounds; ratios are taken within a round.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ SETTINGS: Final[Mapping[str, Mapping[str, str]]] = {
 
 
 class Receiver(trace_service_pb2_grpc.TraceServiceServicer):
-    """State: how many spans have come."""
+    """An OTLP collector that counts spans."""
 
     def __init__(self) -> None:
         self.spans = 0
@@ -69,7 +68,7 @@ def receiving() -> Iterator[tuple[Receiver, str]]:
 
 
 class Subject:
-    """A cluster behind a gateway. State: its processes."""
+    """A cluster with a gateway, started with the given tracing environment."""
 
     def __init__(self, folder: Path, settings: Mapping[str, str], stack: ExitStack) -> None:
         os.environ.update(settings)  # the processes inherit it
@@ -88,7 +87,7 @@ class Subject:
             del os.environ[name]
 
     def ask(self, requests: int) -> float:
-        """Microseconds of processor time for each request."""
+        """Send requests and return the CPU microseconds per request."""
         before = sum(map(processor_s, self.pids))
         with closing(http.client.HTTPConnection("127.0.0.1", self.port)) as connection:
             for _ in range(requests):
@@ -100,14 +99,14 @@ class Subject:
 
 
 def measure(requests: int, rounds: int) -> tuple[dict[str, list[float]], float]:
-    """Of each cluster a figure a round, and how many spans a sampled request had."""
+    """Return each cluster's CPU µs per request for every round, and the number of spans per sampled request."""
     with ExitStack() as stack, tempfile.TemporaryDirectory() as folder, receiving() as (receiver, url):
         subjects = {
             name: Subject(Path(folder) / name, {**settings, "OTEL_EXPORTER_OTLP_ENDPOINT": url} if settings else {}, stack)
             for name, settings in SETTINGS.items()
         }
         for subject in subjects.values():
-            subject.ask(requests)  # the model is loaded, and all code was run
+            subject.ask(requests)  # warm-up
         measured: dict[str, list[float]] = {name: [] for name in subjects}
         before = receiver.spans
         for _ in range(rounds):
@@ -118,7 +117,7 @@ def measure(requests: int, rounds: int) -> tuple[dict[str, list[float]], float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--requests", type=int, default=300, help="in a turn")
+    parser.add_argument("--requests", type=int, default=300, help="requests per round")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -132,8 +131,8 @@ def main() -> None:
         print(json.dumps({"us_per_request": medians, "ratio_to_off": ratios, "spans_per_sampled_request": spans}))
         return
     for name, median in medians.items():
-        print(f"{name:10} {median:6.0f} µs of processor time for a request, {ratios[name]:.2f} of `off`")
-    print(f"{spans:.1f} spans for each sampled request")
+        print(f"{name:10} {median:6.0f} µs of CPU per request, {ratios[name]:.2f} of `off`")
+    print(f"{spans:.1f} spans per sampled request")
 
 
 if __name__ == "__main__":

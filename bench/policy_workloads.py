@@ -1,4 +1,4 @@
-"""The loads on which `bench_policies` plays the policies, each with the cluster it falls on."""
+"""The workloads and clusters of `bench_policies`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PEER_S = 60.0
 PEER_SERVICE_S = 0.02
 PEER_LOAD_S = 0.5
 ARENA_BUDGETS = ((4, 40), (4, 80), (8, 40), (8, 80), (16, 40))
-ARENA_SIZES_GB = (13.5, 26.0, 13.5, 6.0, 16.0, 26.0, 13.5, 13.5, 32.0)  # 3B to 16B in 16 bits, in turn
+ARENA_SIZES_GB = (13.5, 26.0, 13.5, 6.0, 16.0, 26.0, 13.5, 13.5, 32.0)  # 3B to 16B parameters at 16 bits, assigned cyclically
 CROWD_RATES = [k**-0.9 for k in range(1, 13)]
 CROWD_MODEL = 5
 BASELINE = "affinity"
@@ -51,9 +51,9 @@ OVERCOMMITTED = {
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """`build(policy, seed)` is a run of it that has not begun; `duration_s` None: until the trace ends.
+    """A named workload. `build(policy, seed)` creates its simulation. `duration_s` None runs to the end of the trace.
 
-    `has_bound`: answers take as long however many run beside them, so that one worker with all the slots is a bound.
+    `has_bound` means that service times are independent of concurrency, so one worker with all slots gives a bound.
     """
 
     name: str
@@ -63,7 +63,7 @@ class Workload:
 
 
 def shape(policy: str, *, workers: int, slots: int, **memory: int) -> dict[str, Any]:
-    """A cluster; for BOUND one worker in place of all, with all that it might need in memory from the beginning."""
+    """Return a cluster's Simulation arguments. For BOUND, use one worker with all slots and all models resident."""
     if policy == BOUND:
         return {"policy": BASELINE, "workers": 1, "slots": workers * slots, "warm": True}
     return {"policy": policy, "workers": workers, "slots": slots, "warm": False, **memory}
@@ -153,7 +153,7 @@ def uneven() -> Workload:
     def build(policy: str, seed: int) -> Simulation:
         simulation = _twelve(policy, seed, poisson(40.0))
         fast = simulation.machines[0]
-        fast._work = TwiceAsFast(fast._work)  # noqa: SLF001  # the one thing in which this worker differs
+        fast._work = TwiceAsFast(fast._work)  # noqa: SLF001  # makes only this worker faster
         return simulation
 
     return Workload("uneven", build, 120.0)
@@ -183,7 +183,7 @@ def _twelve(policy: str, seed: int, arrivals: object, failing_loads: Sequence[Fa
 
 
 class TwiceAsFast:
-    """The work of a machine that takes half the time for everything."""
+    """Wrap a simulated worker's timing model and halve all its times."""
 
     def __init__(self, work: Work) -> None:
         self._work = work

@@ -1,6 +1,6 @@
-"""Ray Serve's multiplexed models, as `bench_peer_cases.py` asks them: by a handle, without HTTP, and set for throughput.
+"""Ray Serve's model multiplexing as a baseline for `bench_peer_cases.py`: called by handle, without HTTP, tuned for throughput.
 
-A replica is like a worker there: two slots, loads of 0.5 s, answers of 20 ms. Unlike one, it may put out a model that is in use.
+A replica matches a worker there: 2 slots, 0.5 s per load, 20 ms per request. Unlike a worker, it may evict a model that is in use.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from time import perf_counter
 
-os.environ.setdefault("RAY_SERVE_THROUGHPUT_OPTIMIZED", "1")  # read when it is imported
+os.environ.setdefault("RAY_SERVE_THROUGHPUT_OPTIMIZED", "1")  # read when Ray is imported
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # else what is left of a handle starts another Ray when this one has ended
-ray, serve = importlib.import_module("ray"), importlib.import_module("ray.serve")  # no dependency of ours, nor of the type checker
+os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # stops a leftover handle from starting another Ray after shutdown
+ray, serve = importlib.import_module("ray"), importlib.import_module("ray.serve")  # optional, and hidden from the type checker
 
 SLOTS, LOAD_S, ANSWER_S = 2, 0.5, 0.02
 NAME = "models"
 
 
 class Replica:
-    """Its `load` is put behind Ray's cache."""
+    """A Ray Serve replica. `multiplexed` wraps its `load` method in Ray's model cache."""
 
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(SLOTS)
@@ -35,7 +35,7 @@ class Replica:
         return name
 
     async def __call__(self) -> tuple[int, int, bool]:
-        """Who it is, its loads so far, and whether the model was ready."""
+        """Serve a request. Return the replica's PID, its load count, and whether the request was a cache hit."""
         loads = self._loads
         await self.load(serve.get_multiplexed_model_id())
         is_hit = loads == self._loads
@@ -45,7 +45,7 @@ class Replica:
 
 
 class Theirs:
-    """State: what the replicas have told with their answers."""
+    """A client of the Ray deployment that tracks the load counts and hits in its responses."""
 
     def __init__(self) -> None:
         self._handle = serve.get_app_handle(NAME)
@@ -64,7 +64,7 @@ class Theirs:
 
 @contextmanager
 def multiplexed(replicas: int, models_each: int) -> Iterator[Theirs]:
-    """A Ray of its own on this machine, while the block runs."""
+    """Run a private local Ray cluster for the duration of the block."""
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     ray.init("local", num_cpus=replicas, include_dashboard=False, log_to_driver=False, logging_level="error", _node_ip_address="127.0.0.1")
     try:

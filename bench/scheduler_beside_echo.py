@@ -1,9 +1,9 @@
-"""The coordinator's Scheduler, with a view of reporting workers (50 ms a request, 2 s a load), and beside it an echo that reads the same
-request and answers with a response of the same size, through the same interceptors.
+"""Serve the coordinator's Scheduler with fake workers, and an echo RPC with equal message sizes and the same interceptors.
 
-A hundred workers of 4 slots carry 8,000 requests a second. Whoever asks faster overloads them: then a copy is weighed for most requests.
+The fake workers take 50 ms per request and 2 s per load. 100 workers with 4 slots serve 8,000 requests/s; above that rate, most decisions
+consider a new replica.
 
-A program of its own, so that its processor's time can be told from its callers'; `server` starts it.
+This is a separate program so that its CPU time can be measured apart from its clients'. `server` starts it.
 """
 
 from __future__ import annotations
@@ -78,14 +78,15 @@ MODELS: Final = tuple(f"model-{number:02}" for number in range(20))
 READY_EACH: Final = 3
 SLOTS: Final = 4
 TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_time_s=2.0) for name in MODELS})
-TOKENS: Final = 1000  # of an answer, as in cpp/echo.cc
-REPORT_S: Final = 1.0  # as workers do
-Asks: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]  # a certificate, one with a role, a token
-ECHO: Final = "roost.v1.Inference"  # under names that are open to clients: others nobody may call
+TOKENS: Final = 1000  # per response, as in cpp/echo.cc
+REPORT_S: Final = 1.0  # same interval as real workers
+# "mtls" requires a certificate, "roles" a certificate with a role, "tokens" a bearer token
+Asks: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]
+ECHO: Final = "roost.v1.Inference"  # reuses method names that clients are authorized to call
 
 
 def answer(request_id: str) -> Response:
-    """As long as a real one."""
+    """Build a response of realistic size."""
     return Response(
         worker_id="worker-42",
         action=scheduler_pb2.ACTION_SERVE,
@@ -123,7 +124,7 @@ def _bytes_of(message: object) -> bytes:
 
 
 class Echo:
-    """The cheapest handler there is."""
+    """Minimal handlers that serve as the baseline."""
 
     @prompt
     async def echo(self, request: Request, context: Context) -> Response:
@@ -135,12 +136,12 @@ class Echo:
             yield StreamResponse(request_id=request_id, response=answer(request_id))
 
     async def tokens(self, request: bytes, context: Context) -> AsyncIterator[worker_pb2.GenerateResponse]:
-        """As a worker writes them, with no engine behind."""
+        """Stream tokens as a worker does, without an engine."""
         for index in range(TOKENS):
             yield worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=1, text=" token"))
 
     async def cpu(self, request: bytes, context: Context) -> bytes:
-        """Nanoseconds of CPU this process has used."""
+        """Return this process's CPU time in nanoseconds."""
         return str(time.process_time_ns()).encode()
 
     def add(self, server: grpc.aio.Server) -> None:
@@ -154,7 +155,7 @@ class Echo:
 
 
 def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessConfig]:
-    """`folder` has what `roost certs init` makes."""
+    """Return the server's TLS files and access config for an authentication mode. `folder` holds the output of `roost certs init`."""
     if asks == "plain":
         return None, AccessConfig(is_insecure=True)
     authority = folder / "authority.pem" if asks in ("mtls", "roles") else None
@@ -163,7 +164,7 @@ def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessConfig]:
 
 
 async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tuple[TlsFiles | None, AccessConfig]) -> None:
-    """Prints its port and that of its console, then its processor's time in nanoseconds for each line of stdin, until that is closed."""
+    """Print the gRPC and console ports, then the CPU time in nanoseconds for each line on stdin, until EOF."""
     configure("bench", verbose=False, log_format="console", log_file=None)
     registry = CollectorRegistry()
     view = ClusterView(dead_after_s=3600, catalogue=[CatalogueModel(name, "simulated", 10**9) for name in MODELS])
@@ -211,10 +212,10 @@ async def _until_done(port: int, console_port: int, reporting: asyncio.Task[None
 
 
 async def keep_reporting(plane: CentralPlane, placer: Placer, states: list[WorkerState]) -> None:
-    """Each worker's next report names what was decided for it, as if every request arrived at once."""
+    """Send worker reports forever. Each confirms the worker's open reservations, as if its requests had arrived immediately."""
     for sequence in itertools.count(2):
         for state in states:
-            arrived = list(placer._reservations.tally(state.node_id).open)  # noqa: SLF001  # nobody else asks which they are
+            arrived = list(placer._reservations.tally(state.node_id).open)  # noqa: SLF001  # there is no public accessor
             outcomes = tuple(map(DecisionOutcome, arrived[:MAX_OUTCOMES], itertools.repeat(CacheResult.HIT)))
             plane.report(replace(state, sequence=sequence, outcomes=outcomes), is_streamed=True)
             await asyncio.sleep(REPORT_S / len(states))
@@ -224,7 +225,7 @@ async def keep_reporting(plane: CentralPlane, placer: Placer, states: list[Worke
 async def server(
     workers: int, policy: str, front: Front = DEFAULT_FRONT, *, asks: Asks = "plain", folder: Path = Path()
 ) -> AsyncIterator[tuple[int, int]]:
-    """The child's port and that of its console; it ends when its stdin is closed, so also when this process dies."""
+    """Run this program as a subprocess and yield its gRPC and console ports. It exits at EOF on stdin, so it cannot be orphaned."""
     options = (f"--workers={workers}", f"--policy={policy}", f"--front={front}", f"--asks={asks}", f"--certificates={folder}")
     child = await asyncio.create_subprocess_exec(sys.executable, __file__, *options, stdin=PIPE, stdout=PIPE)
     if child.stdin is None or child.stdout is None:
@@ -238,18 +239,20 @@ async def server(
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """What is served, and by what: `server` takes them."""
+    """Add the command-line options that `server` takes."""
     parser.add_argument("--workers", type=int, default=100, help="workers in the view (default 100)")
     parser.add_argument("--policy", default="expected-wait", help="placement policy (default expected-wait)")
-    parser.add_argument("--front", default=DEFAULT_FRONT, choices=get_args(Front), help=f"what serves (default {DEFAULT_FRONT})")
+    parser.add_argument(
+        "--front", default=DEFAULT_FRONT, choices=get_args(Front), help=f"gRPC server implementation (default {DEFAULT_FRONT})"
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Serves Schedule and an echo until stdin is closed.")
+    parser = argparse.ArgumentParser(description="Serve Schedule and an echo until stdin is closed.")
     add_options(parser)
-    parser.add_argument("--asks", default="plain", choices=get_args(Asks), help="what callers must show (default plain: nothing)")
-    parser.add_argument("--certificates", type=Path, default=Path(), metavar="FOLDER", help="made by `roost certs init`")
-    parser.add_argument("--slots", type=int, default=SLOTS, help=f"of each worker (default {SLOTS})")
+    parser.add_argument("--asks", default="plain", choices=get_args(Asks), help="authentication mode (default plain: none)")
+    parser.add_argument("--certificates", type=Path, default=Path(), metavar="FOLDER", help="created by `roost certs init`")
+    parser.add_argument("--slots", type=int, default=SLOTS, help=f"slots per worker (default {SLOTS})")
     options = parser.parse_args()
     give_back_large_blocks()  # as the services do
     asyncio.run(serve(states(options.workers, options.slots), options.policy, options.front, terms_of(options.asks, options.certificates)))

@@ -1,6 +1,5 @@
-// What gRPC's own C++ server needs: echo unary|pipelined|tokens. It answers a call with its request, each message of a stream with itself, or a
-// request with a thousand copies of it. Prints its port, then its processor's time in nanoseconds for each line that it reads, and ends with
-// its input.
+// Baseline gRPC server in C++: echo unary|pipelined|tokens. Echoes a request, each message of a stream, or a request 1,000 times. Prints
+// its port, then its CPU time in nanoseconds for each line on stdin, and exits at EOF.
 #include <grpcpp/generic/async_generic_service.h>
 #include <grpcpp/grpcpp.h>
 
@@ -24,7 +23,7 @@ class Echo : public grpc::ServerGenericBidiReactor {
   grpc::ByteBuffer message_;
 };
 
-// Answers each message so many times.
+// Echoes each message `times` times.
 class Repeat : public grpc::ServerGenericBidiReactor {
  public:
   explicit Repeat(int times) : times_(times) { StartRead(&message_); }
@@ -61,9 +60,9 @@ class Service : public grpc::CallbackGenericService {
   const std::string shape_;
 };
 
-int main(int count, char** words) {
-  if (count != 2) return 2;
-  Service service(words[1]);
+int main(int argc, char** argv) {
+  if (argc != 2) return 2;
+  Service service(argv[1]);
   int port = 0;
   grpc::ServerBuilder builder;
   builder.AddListeningPort("127.0.0.1:0", grpc::InsecureServerCredentials(), &port);
