@@ -1,7 +1,6 @@
-"""What a connection has for libnghttp2 of one stream after the other: to tell it of each message alone costs a twentieth of a decision.
+"""Coalesce consecutive writes and window updates of one stream. One libnghttp2 call per message would cost 5% of a decision.
 
-State: the messages for the stream that answered last, and the room that the stream that was read last gets back. Invariant: after
-`hand_over` nothing is held, so whoever sends, ends a stream or asks how much of one waits, calls that first.
+Call `flush` before sending on the socket, ending a stream or reading a stream's queued size.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import ngh2
 
 
 class Batching:
-    """A stream may be closed without our having heard of it yet: what is for that one is dropped."""
+    """Buffers data and window updates for the most recent stream. Anything for a stream that has closed is dropped."""
 
     def __init__(self, h2: ngh2.Connection) -> None:
         self._h2 = h2
@@ -20,21 +19,21 @@ class Batching:
         self._room_for = 0
 
     def send(self, stream_id: int, data: bytes) -> None:
-        """Behind all that the stream was given before."""
+        """Append data to a stream's output."""
         if stream_id != self._messages_for:
             self._send()
             self._messages_for = stream_id
         self._messages.append(data)
 
     def give_room(self, stream_id: int, size: int) -> None:
-        """The peer may send that many bytes more."""
+        """Let the peer send `size` more bytes on a stream."""
         if stream_id != self._room_for:
             self._give_room()
             self._room_for = stream_id
         self._room += size
 
     def hand_over(self) -> None:
-        """All that is held."""
+        """Pass all buffered data and window updates to libnghttp2."""
         self._send()
         self._give_room()
 

@@ -1,4 +1,4 @@
-"""What travels in a gRPC call's headers and trailers: metadata, the time it has, and how it ended."""
+"""Encode and decode gRPC headers and trailers: metadata, timeout and status."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ANSWER: Final[tuple[Header, ...]] = ((b":status", b"200"), (b"content-type", b"a
 DONE: Final[tuple[Header, ...]] = ((b"grpc-status", b"0"),)
 _GRPC_CONTENT_TYPE: Final = re.compile(rb"application/grpc(\+|\s*;|$)", re.IGNORECASE)  # not application/grpc-web
 _SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
-_MAX_DIGITS: Final = 8  # the protocol's own bound
+_MAX_DIGITS: Final = 8  # limit set by the gRPC protocol
 _TRANSPORTS: Final = frozenset({b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"})
 
 
@@ -33,15 +33,15 @@ def http_rejection(fields: Mapping[bytes, bytes]) -> tuple[Header, ...]:
 
 
 def seconds_of(timeout: bytes) -> float:
-    """What `grpc-timeout` says. Raises ValueError."""
+    """Parse a `grpc-timeout` header into seconds. Raises ValueError."""
     digits, unit = timeout[:-1], timeout[-1:]
     if not digits.isdigit() or len(digits) > _MAX_DIGITS or unit not in _SECONDS:
-        raise ValueError(f"grpc-timeout {timeout.decode('latin-1')!r} is none")
+        raise ValueError(f"grpc-timeout {timeout.decode('latin-1')!r} is not a valid timeout")
     return int(digits) * _SECONDS[unit]
 
 
 def metadata_from_wire(headers: Iterable[Header]) -> tuple[tuple[str, str | bytes], ...]:
-    """What the caller sent along; what belongs to HTTP and gRPC themselves is left out, and so are values that cannot be read."""
+    """Extract a call's custom metadata from its headers, skipping protocol headers and undecodable values."""
     found: list[tuple[str, str | bytes]] = []
     for name, value in headers:
         if name[:1] == b":" or name in _TRANSPORTS:
@@ -50,7 +50,7 @@ def metadata_from_wire(headers: Iterable[Header]) -> tuple[tuple[str, str | byte
         if not key.endswith(BINARY):
             found.append((key, value.decode("latin-1")))
             continue
-        for part in value.split(b","):  # one header may hold several
+        for part in value.split(b","):  # a header may hold several values
             try:
                 found.append((key, binascii.a2b_base64(part + b"=" * (-len(part) % 4))))
             except binascii.Error:
@@ -59,7 +59,7 @@ def metadata_from_wire(headers: Iterable[Header]) -> tuple[tuple[str, str | byte
 
 
 def metadata_to_wire(metadata: Metadata) -> list[Header]:
-    """As headers."""
+    """Encode metadata as HTTP/2 headers, with base64 for `-bin` keys."""
     return [
         (
             key.lower().encode("ascii"),
@@ -70,7 +70,7 @@ def metadata_to_wire(metadata: Metadata) -> list[Header]:
 
 
 def status_to_wire(code: int, message: str, trailing: Metadata = ()) -> list[Header]:
-    """What a call ends with."""
+    """Encode a call's status and trailing metadata as trailers."""
     headers = [(b"grpc-status", b"%d" % code)]
     if message:
         headers.append((b"grpc-message", _percent_encoded(message)))

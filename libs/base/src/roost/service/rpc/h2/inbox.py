@@ -1,8 +1,7 @@
-"""The messages of a call that its handler has not read yet, and how much more its peer may send.
+"""Buffer a call's unread messages, and apply HTTP/2 flow control.
 
-State: whole messages in order, the part of one that is still coming, and the bytes for which the peer has got no room back. Invariants:
-room is given back only while few bytes wait to be read; a message that is larger than that waits for its turn among all large ones of the
-server.
+The peer's window is replenished only while at most UNREAD_BYTES are unread. A larger message must first get a slot from the server's
+ReceiveLimiter.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.rpc.streams import Rest
 
 UNREAD_BYTES: Final = 64 * 1024
-# Messages that are read without a wait before others have their turn. A hundred streams with all their unread tokens take three seconds.
+# Yield to the event loop after this many buffered messages. Otherwise 100 streams with unread tokens can block it for 3 s.
 IN_A_ROW: Final = 64
 
 
 class Inbox:
-    """`give_room(n)` lets the peer send n bytes more.
+    """The unread messages of one stream. `grant_window(n)` lets the peer send n more bytes.
 
-    `taker`, where there is one, gets in `next`'s place the messages that come while that waits and are not packed. `next` raises what it
-    raises, and awaits the rest that it leaves; what comes meanwhile waits here.
+    If `handler` is set, it directly receives the uncompressed messages that arrive while `next` is waiting. `next` then raises the
+    handler's errors and awaits its continuation; messages that arrive meanwhile are buffered.
     """
 
     def __init__(self, reader: MessageReader, gate: ReceiveLimiter, give_room: Callable[[int], None]) -> None:
@@ -38,12 +37,12 @@ class Inbox:
         self._unread = 0
         self._owed = 0
         self._in_a_row = 0
-        self._turn: asyncio.Task[None] | None = None  # of the large message that is coming
+        self._turn: asyncio.Task[None] | None = None  # acquires a limiter slot for the large message being received
         self._loop: asyncio.AbstractEventLoop | None = None
         self._news: asyncio.Future[Rest | None] | None = None
 
     def feed(self, data: bytes) -> None:
-        """More of the stream has come. Raises TooLarge, NotGrpc."""
+        """Process received bytes. Raises TooLarge, NotGrpc."""
         self._owed += len(data)
         for message in self._reader.feed(data):
             self._end_turn(len(message))
@@ -58,16 +57,16 @@ class Inbox:
             self._tell()
 
     def complete(self) -> None:
-        """No more will come."""
+        """Mark the end of the stream."""
         self.is_complete = True
         self._tell()
 
     def only(self) -> bytes | Packed | None:
-        """The message of a stream that has exactly one, None if this is no such stream."""
+        """Return the buffered message if there is exactly one and no partial message, else None."""
         return self._messages[0] if len(self._messages) == 1 and not self._reader.is_amid else None
 
     async def next(self) -> bytes | None:
-        """None after the last one. Raises TooLarge, NotGrpc."""
+        """Wait for the next message, or return None at the end of the stream. Raises TooLarge, NotGrpc."""
         self._in_a_row += 1
         if self._in_a_row > IN_A_ROW and self._messages:
             self._in_a_row = 1
@@ -76,7 +75,7 @@ class Inbox:
             if self.is_complete:
                 return None
             self._in_a_row = 1
-            loop = self._loop = self._loop or asyncio.get_running_loop()  # to ask for it is a call of the system
+            loop = self._loop = self._loop or asyncio.get_running_loop()  # cached: the lookup makes a system call
             self._news = loop.create_future()
             if (rest := await self._news) is not None:
                 await rest()
@@ -87,7 +86,7 @@ class Inbox:
         return message if isinstance(message, bytes) else await self.unpacked(message)
 
     async def unpacked(self, message: Packed) -> bytes:
-        """When it is its turn among all that are large, which it may be. Raises TooLarge, NotGrpc."""
+        """Decompress a message while holding a limiter slot, since the result may be large. Raises TooLarge, NotGrpc."""
         await self._gate.enter()
         size_bytes = 0
         try:
@@ -98,7 +97,7 @@ class Inbox:
         return whole
 
     def close(self) -> None:
-        """Nobody reads any more."""
+        """Detach the handler and release the limiter slot."""
         self.taker = None
         self._end_turn()
 
@@ -109,7 +108,7 @@ class Inbox:
         try:
             if (rest := taker(message)) is not None and not news.done():
                 news.set_result(rest)
-        except Exception as error:  # noqa: BLE001 - its handler's affair, not that of the connection and its other calls
+        except Exception as error:  # noqa: BLE001 - fail only this call, not the whole connection
             if not news.done():
                 news.set_exception(error)
         return True

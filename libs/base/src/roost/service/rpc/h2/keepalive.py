@@ -1,4 +1,4 @@
-"""Whether the other end of a connection is still there: who says nothing for long is asked, and who does not answer is gone."""
+"""Detect a dead peer: ping an idle connection, and give up if nothing arrives in time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from roost.service.rpc.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S
 
 
 class Keepalive:
-    """`has_heard` is to be set whenever something comes. `ask` sends a ping; `give_up` is called if nothing comes of one."""
+    """A keepalive timer. Set `has_received` whenever data arrives. `on_timeout` is called if nothing follows a ping."""
 
     def __init__(self, ask: Callable[[], None], give_up: Callable[[], None]) -> None:
         self.has_heard = True
@@ -19,10 +19,10 @@ class Keepalive:
         self._timer = self._loop.call_later(KEEPALIVE_S, self._look, False)
 
     def stop(self) -> None:
-        """The connection is gone."""
+        """Cancel the timer."""
         self._timer.cancel()
 
-    def _look(self, was_asked: bool) -> None:  # noqa: FBT001 - called by the event loop alone
+    def _look(self, was_asked: bool) -> None:  # noqa: FBT001 - only the event loop calls it
         if was_asked and not self.has_heard:
             self._give_up()
             return

@@ -1,4 +1,4 @@
-"""gRPC's messages among the bytes of an HTTP/2 stream: a flag, four bytes of length, and the message."""
+"""gRPC message framing on an HTTP/2 stream: a compression flag, a 4-byte length, and the message."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from collections.abc import Sequence
 from typing import Final
 
 PREFIX: Final = struct.Struct(">BI")
-_SHORT: Final = [PREFIX.pack(0, size) for size in range(512)]  # the prefixes of most messages
+_SHORT: Final = [PREFIX.pack(0, size) for size in range(512)]  # precomputed prefixes for small messages
 _PREFIX_BYTES: Final = 5
 ACCEPTED: Final = "identity,deflate,gzip"
-_WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}  # zlib's word for the format
+_WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}  # zlib's `wbits` for each format
 
 
 class NotGrpc(Exception):
-    """The stream is not gRPC's, or uses what this side has not."""
+    """The stream violates the gRPC protocol, or uses an unsupported feature."""
 
 
 class TooLarge(Exception):
-    """A message is longer than messages may be."""
+    """A message exceeds the size limit."""
 
     def __init__(self, size: int | None, longest: int) -> None:
-        super().__init__(f"a message of {'more' if size is None else size} bytes; at most {longest} are read")
+        super().__init__(f"message too large{'' if size is None else f' ({size} bytes)'}; the limit is {longest} bytes")
 
 
 class Packed:
-    """A message as it came: a thousandth of what it will be, maybe."""
+    """A compressed message, which may expand 1,000-fold."""
 
     __slots__ = ("_bits", "_body", "_longest")
 
@@ -39,21 +39,21 @@ class Packed:
         return len(self._body)
 
     def unpack(self) -> bytes:
-        """Raises TooLarge, NotGrpc."""
+        """Decompress the message. Raises TooLarge, NotGrpc."""
         unpacking = zlib.decompressobj(self._bits)
         try:
             message = unpacking.decompress(self._body, self._longest + 1)
         except zlib.error as error:
-            raise NotGrpc(f"a message cannot be unpacked: {error}") from error
+            raise NotGrpc(f"a message cannot be decompressed: {error}") from error
         if len(message) > self._longest:
             raise TooLarge(None, self._longest)
         if not unpacking.eof:
-            raise NotGrpc("a message cannot be unpacked: it is not whole")
+            raise NotGrpc("a message cannot be decompressed: it is truncated")
         return message
 
 
 def framed(message: bytes) -> bytes:
-    """As it travels."""
+    """Prefix a message with its gRPC frame header."""
     return _prefix(len(message)) + message
 
 
@@ -62,21 +62,21 @@ def _prefix(size: int) -> bytes:
 
 
 class MessageReader:
-    """State: the bytes of the message that is not whole yet. `awaited` is how long it will be, 0 where that is not known."""
+    """Splits a byte stream into gRPC messages. `pending_size` is the length of the incomplete message, or 0 if unknown."""
 
     __slots__ = ("_encoding", "_held", "_longest", "awaited")
 
     def __init__(self, longest: int, encoding: bytes = b"identity") -> None:
-        """Raises NotGrpc if messages are packed in a way that is not known here."""
+        """Create a reader. Raises NotGrpc for an unsupported `encoding`."""
         if encoding != b"identity" and encoding not in _WINDOW_BITS:
-            raise NotGrpc(f"grpc-encoding {encoding.decode('latin-1')!r} is not known here; use one of {ACCEPTED}")
+            raise NotGrpc(f"grpc-encoding {encoding.decode('latin-1')!r} is not supported; use one of {ACCEPTED}")
         self._longest = longest
         self._encoding = encoding
         self._held = bytearray()
         self.awaited = 0
 
     def feed(self, data: bytes) -> Sequence[bytes | Packed]:
-        """The messages that are whole by now, in order. Raises TooLarge, NotGrpc."""
+        """Add bytes and return the messages that they complete, in order. Raises TooLarge, NotGrpc."""
         if not self._held and (message := only_message(data, self._longest)) is not None:
             return (message,)
         self._held += data
@@ -84,7 +84,7 @@ class MessageReader:
 
     @property
     def is_amid(self) -> bool:
-        """Whether a part of a message is held."""
+        """Whether an incomplete message is buffered."""
         return bool(self._held)
 
     def _whole(self) -> Sequence[bytes | Packed]:
@@ -109,11 +109,11 @@ class MessageReader:
             return body
         bits = _WINDOW_BITS.get(self._encoding)
         if flag != 1 or bits is None:
-            raise NotGrpc("a message is marked as packed, and grpc-encoding does not say how")
+            raise NotGrpc("a message is marked as compressed, but grpc-encoding names no compression")
         return Packed(body, bits, self._longest)
 
 
 def only_message(data: bytes, longest: int) -> bytes | None:
-    """The one that `data` is, as nearly every request comes; None if it is anything else."""
+    """Return the message if `data` is exactly one uncompressed message (the common case), else None."""
     size = len(data) - _PREFIX_BYTES
     return data[_PREFIX_BYTES:] if 0 <= size <= longest and data.startswith(_prefix(size)) else None

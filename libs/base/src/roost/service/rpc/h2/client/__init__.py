@@ -1,1 +1,1 @@
-"""Calls of other servers over the library that our own front has, for a fraction of the processor's time that gRPC's own channel takes."""
+"""A gRPC client on libnghttp2 for streaming calls. It uses a fraction of the CPU time of grpcio's channel."""

@@ -1,13 +1,14 @@
-"""One call of another server, as its caller reads it: what gRPC's own call object does, of what callers here use.
+"""One client-side call. Implements the part of grpcio's call objects that Roost uses.
 
-State: the answers that came and were not read, and how it ended. Invariants: it ends once; whoever reads hears the answers that came first.
+A call ends exactly once. Responses received before the end are read before its status is raised.
 """
 
 from __future__ import annotations
 
 import asyncio
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import Generic, TypeVar, cast
 from urllib.parse import unquote
 
 import grpc
@@ -16,9 +17,7 @@ from google.protobuf.message import DecodeError
 from roost.service.rpc.h2.headers import Header, metadata_from_wire
 from roost.service.rpc.h2.inbox import Inbox
 from roost.service.rpc.h2.messages import MessageReader, NotGrpc, TooLarge
-
-if TYPE_CHECKING:
-    from roost.service.rpc.h2.client.connection import ClientConnection
+from roost.service.rpc.receive_limit import ReceiveLimiter
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -29,13 +28,41 @@ _OF_HTTP: Mapping[bytes, grpc.StatusCode] = {
     b"403": grpc.StatusCode.PERMISSION_DENIED,
     b"404": grpc.StatusCode.UNIMPLEMENTED,
     **dict.fromkeys((b"429", b"502", b"503", b"504"), grpc.StatusCode.UNAVAILABLE),
-}  # as gRPC says for answers that are not its own
+}  # gRPC's standard mapping for non-gRPC responses
+
+
+class ClientCallTransport(asyncio.Protocol):
+    """The part of a connection that its calls use. A base class rather than a `typing.Protocol`, so that mypyc emits native calls."""
+
+    def __init__(self, longest: int, gate: ReceiveLimiter) -> None:
+        self.longest = longest
+        self.gate = gate
+
+    @abstractmethod
+    def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
+        """Send one request message."""
+
+    @abstractmethod
+    def has_room(self, stream_id: int) -> bool:
+        """Return whether a call's unsent requests are within UNSENT_BYTES."""
+
+    @abstractmethod
+    async def next_flush(self) -> None:
+        """Wait for the next flush, after which a call may be writable or may have ended."""
+
+    @abstractmethod
+    def give_room(self, stream_id: int, size: int) -> None:
+        """Let the server send `size` more bytes on a stream."""
+
+    @abstractmethod
+    def reset(self, stream_id: int) -> None:
+        """Cancel a call's stream."""
 
 
 class NativeResponseStream(Generic[Response]):
-    """Made by its connection, which tells it what comes."""
+    """The responses and final status of one call. Its connection creates and feeds it."""
 
-    def __init__(self, connection: ClientConnection, stream_id: int, read: Callable[[bytes], Response]) -> None:
+    def __init__(self, connection: ClientCallTransport, stream_id: int, read: Callable[[bytes], Response]) -> None:
         self.stream_id = stream_id
         self.is_conversation = False
         self.timer: asyncio.TimerHandle | None = None
@@ -47,10 +74,10 @@ class NativeResponseStream(Generic[Response]):
         self._trailing: tuple[tuple[str, str | bytes], ...] = ()
         self._ended = asyncio.Event()
 
-    # --- what its connection tells it -------------------------------------------------------------
+    # --- called by the connection -----------------------------------------------------------------
 
     def answered(self, headers: tuple[Header, ...], *, is_last: bool) -> None:
-        """Its first headers have come; where they are the last, they say how it ended."""
+        """Process the response headers. If `is_last`, they also carry the status (a trailers-only response)."""
         fields = dict(headers)
         if fields.get(b":status") != b"200":
             status = fields.get(b":status", b"")
@@ -64,33 +91,33 @@ class NativeResponseStream(Generic[Response]):
                 self.fail(grpc.StatusCode.INTERNAL, str(error))
 
     def hear(self, data: bytes) -> None:
-        """A part of an answer, or several."""
+        """Process response bytes."""
         try:
             self._inbox.feed(data)
         except (TooLarge, NotGrpc) as error:
             self._refuse(error)
 
     def over(self, headers: tuple[Header, ...]) -> None:
-        """The server's last words."""
+        """End the call with the status in the server's trailers."""
         fields = dict(headers)
         code = _CODES.get(fields.get(b"grpc-status", b""), grpc.StatusCode.UNKNOWN)
         trailing = tuple((key, value) for key, value in metadata_from_wire(headers) if key not in ("grpc-status", "grpc-message"))
         self._end(code, unquote(fields.get(b"grpc-message", b"").decode("latin-1"), errors="replace"), trailing)
 
     def lose(self, why: str) -> None:
-        """Nothing more will come. Idempotent."""
+        """End the call with UNAVAILABLE because its stream or connection was lost. Idempotent."""
         self._end(grpc.StatusCode.UNAVAILABLE, why)
 
     def fail(self, code: grpc.StatusCode, details: str) -> None:
-        """This side ends it, and the server hears so. Idempotent."""
+        """End the call locally and reset its stream. Idempotent."""
         if self._code is None:
             self._connection.reset(self.stream_id)
             self._end(code, details)
 
-    # --- what its caller does ---------------------------------------------------------------------
+    # --- called by the client ---------------------------------------------------------------------
 
     async def read(self) -> Response | object:
-        """The next answer, or gRPC's EOF after the last one. Raises AioRpcError if the call ended otherwise than well."""
+        """Return the next response, or `grpc.aio.EOF` after the last. Raises AioRpcError if the status is not OK."""
         try:
             message = await self._inbox.next()
         except (TooLarge, NotGrpc) as error:
@@ -103,26 +130,26 @@ class NativeResponseStream(Generic[Response]):
         try:
             return self._read(message)
         except DecodeError as error:
-            self.fail(grpc.StatusCode.INTERNAL, "an answer cannot be read")
+            self.fail(grpc.StatusCode.INTERNAL, "a response cannot be parsed")
             raise self._error() from error
 
     async def code(self) -> grpc.StatusCode:
-        """How it ended, when it has."""
+        """Wait for the call to end, and return its status code."""
         await self._ended.wait()
         return cast("grpc.StatusCode", self._code)
 
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the call has ended."""
         return self._code is not None
 
     def cancel(self) -> bool:
-        """False if it has ended."""
+        """Cancel the call. Return False if it has already ended."""
         if self._code is not None:
             return False
         self.fail(grpc.StatusCode.CANCELLED, "Locally cancelled by application!")
         return True
 
-    # --- its end ----------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _inbox_for(self, encoding: bytes) -> Inbox:
         connection, stream_id = self._connection, self.stream_id
@@ -148,9 +175,9 @@ class NativeResponseStream(Generic[Response]):
 
 
 class NativeBidiStream(Generic[Request, Response]):
-    """A call whose caller goes on writing for as long as it lasts. `read`, `code` and `cancel` are those of its answers."""
+    """A bidirectional streaming call. `read`, `code` and `cancel` are those of its response stream."""
 
-    def __init__(self, connection: ClientConnection, answers: NativeResponseStream[Response], write: Callable[[Request], bytes]) -> None:
+    def __init__(self, connection: ClientCallTransport, answers: NativeResponseStream[Response], write: Callable[[Request], bytes]) -> None:
         self.read, self.code, self.cancel = answers.read, answers.code, answers.cancel
         self._connection = connection
         self._answers = answers
@@ -158,7 +185,7 @@ class NativeBidiStream(Generic[Request, Response]):
         self._write = write
 
     async def write(self, request: Request) -> None:
-        """Sends a request as soon as few wait for the server. Raises InvalidStateError if the call has ended: `read` tells how."""
+        """Send a request, waiting for flow control. Raises InvalidStateError if the call has ended; `read` then gives the status."""
         connection, answers = self._connection, self._answers
         while not answers.done():
             if connection.has_room(answers.stream_id):

@@ -1,7 +1,6 @@
-"""A channel for calls with many answers, in place of gRPC's own where much is received: what such a channel does of which callers here ask.
+"""A replacement for grpcio's channel, for high-volume streaming calls.
 
-State: the connection in use, what is under way to have one, and how that went last. Invariants: at most one attempt at a time; calls that
-have begun stay with their connection, also where its server parts with it, and later ones get another.
+At most 1 connection attempt runs at a time. After a GOAWAY, running calls stay on their connection and new calls use a new one.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _FAILED: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
 
 def open_native_channel(target: str, *, tls: TlsFiles | None = None) -> grpc.aio.Channel:
-    """To "HOST:PORT". Calls need a connection that is there: whoever makes one waits for that, and nothing is tried again.
+    """Open a channel to "HOST:PORT". Wait until it is READY before making a call; calls are never retried.
 
     Raises CannotStart if a TLS file cannot be read.
     """
@@ -38,7 +37,7 @@ def open_native_channel(target: str, *, tls: TlsFiles | None = None) -> grpc.aio
 
 
 class NativeChannel:
-    """`get_state`, `wait_for_state_change`, `unary_stream`, `stream_stream` and `close` are as gRPC's own."""
+    """Implements `get_state`, `wait_for_state_change`, `unary_stream`, `stream_stream` and `close` of `grpc.aio.Channel`."""
 
     def __init__(self, target: str, tls: TlsFiles | None) -> None:
         self._target = target
@@ -53,8 +52,8 @@ class NativeChannel:
         self._has_failed = False
         self._is_closed = False
 
-    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: FBT001, FBT002 - as gRPC's own
-        """Whether a call can be made now; `try_to_connect` begins what it takes."""
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: FBT001, FBT002 - grpcio's signature
+        """Return the connectivity state. With `try_to_connect`, an idle channel starts connecting."""
         if self._is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
         if self._connection is not None:
@@ -62,7 +61,7 @@ class NativeChannel:
         if self._connecting is not None:
             return _CONNECTING
         if self._has_failed:
-            self._has_failed = False  # told once; whoever asks again has it tried again
+            self._has_failed = False  # report the failure once, so that the next call can reconnect
             return _FAILED
         if try_to_connect:
             self._connecting = asyncio.get_running_loop().create_task(self._connect())
@@ -70,7 +69,7 @@ class NativeChannel:
         return _IDLE
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Returns when an attempt to connect has come to its end."""
+        """Wait for the current connection attempt, if any, to finish."""
         if last_observed_state is _CONNECTING and self._connecting is not None:
             await asyncio.wait({self._connecting})
 
@@ -79,9 +78,9 @@ class NativeChannel:
         method: str,
         request_serializer: Callable[[Request], bytes],
         response_deserializer: Callable[[bytes], Response],
-        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code says it
+        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code passes it
     ) -> Callable[[Request], NativeResponseStream[Response]]:
-        """What calls that method."""
+        """Return a callable that starts a server-streaming call."""
 
         def call(request: Request, *, timeout: float | None = None) -> NativeResponseStream[Response]:
             message = request_serializer(request)
@@ -96,9 +95,9 @@ class NativeChannel:
         method: str,
         request_serializer: Callable[[Request], bytes],
         response_deserializer: Callable[[bytes], Response],
-        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code says it
+        _registered_method: bool = False,  # noqa: FBT001, FBT002 - generated code passes it
     ) -> Callable[[], NativeBidiStream[Request, Response]]:
-        """What calls that method; requests are written to the call."""
+        """Return a callable that starts a bidirectional streaming call."""
 
         def call(*, timeout: float | None = None) -> NativeBidiStream[Request, Response]:
             return NativeBidiStream(*self.begin(method, response_deserializer, timeout), request_serializer)
@@ -106,13 +105,13 @@ class NativeChannel:
         return call
 
     def unary_unary(self, method: str, *_: object, **__: object) -> _NotHere:
-        """Generated code wants one for every method, called or not."""
+        """Return a placeholder that raises if called. Generated stubs create a callable for every method."""
         return _NotHere(method)
 
     def begin(
         self, method: str, read: Callable[[bytes], Response], timeout_s: float | None
     ) -> tuple[ClientConnection, NativeResponseStream[Response]]:
-        """A call that has no request yet, and where these go. Raises AioRpcError if there is no connection."""
+        """Start a call without sending a request; return its connection and responses. Raises AioRpcError if not connected."""
         if self._connection is None:
             raise grpc.aio.AioRpcError(
                 grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), f"{self._target} is not connected"
@@ -121,18 +120,18 @@ class NativeChannel:
         return self._connection, self._connection.begin(method, read, timeout_s, shown)
 
     def left(self, connection: ClientConnection) -> None:
-        """It takes no new calls."""
+        """Stop using a connection for new calls."""
         if self._connection is connection:
             self._connection = None
 
     def lost(self, connection: ClientConnection) -> None:
-        """It is gone."""
+        """Forget a closed connection."""
         self.left(connection)
         self._connections.discard(connection)
 
     async def close(self, grace: float | None = None) -> None:
-        """Ends the calls that are left."""
-        del grace  # nobody here gives any
+        """Cancel the remaining calls and close all connections."""
+        del grace  # no caller passes one
         self._is_closed = True
         if self._connecting is not None:
             self._connecting.cancel()
@@ -142,14 +141,14 @@ class NativeChannel:
 
     async def _connect(self) -> None:
         context = self._renewed_context()
-        connection = ClientConnection(self, self._target, "http" if context is None else "https")
+        connection = ClientConnection(self._target, "http" if context is None else "https", on_retired=self.left, on_lost=self.lost)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: connection, self._host, self._port, ssl=context)
                 self._connections.add(connection)
                 await connection.greeted
             self._connection = connection
-        except (OSError, UnicodeError):  # timeouts and refused certificates are of the former; the latter: no host has such a name
+        except (OSError, UnicodeError):  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name
             self._has_failed = True
             if connection in self._connections:
                 connection.close()
@@ -157,7 +156,7 @@ class NativeChannel:
             self._connecting = None
 
     def _renewed_context(self) -> ssl.SSLContext | None:
-        """By the files as they are now: each connection lasts for minutes, and the channel for longer than a certificate."""
+        """Reload the TLS files for a new connection, because a channel can outlive its certificate."""
         if self._tls is not None:
             self._context = client_context(self._tls)
         return self._context
@@ -171,19 +170,19 @@ class _NotHere:
         self._method = method
 
     def __call__(self, *_: object, **__: object) -> None:
-        raise NotImplementedError(f"{self._method} is called over gRPC's own channel")
+        raise NotImplementedError(f"{self._method} is a unary method; call it over a grpcio channel")
 
 
 @last_right
 def client_context(tls: TlsFiles) -> ssl.SSLContext:
-    """For connections to servers. Raises CannotStart."""
+    """Build a client's TLS context. Raises CannotStart."""
     _, certificate, authority = checked(tls)
     context = ssl.create_default_context(cadata=None if authority is None else authority.decode("ascii", "replace"))
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # from Python 3.13 on it refuses authorities that gRPC's own channel trusts
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # from Python 3.13, strict mode rejects CAs that grpcio accepts
     context.set_alpn_protocols(["h2"])
     if certificate is not None and tls.certificate is not None:
         try:
             context.load_cert_chain(tls.certificate, tls.key)
-        except ssl.SSLError as error:  # they were a pair a moment ago
+        except ssl.SSLError as error:  # the files changed since they were validated
             raise CannotStart(f"TLS certificate {tls.certificate} and key {tls.key} are being replaced: {error}") from error
     return context

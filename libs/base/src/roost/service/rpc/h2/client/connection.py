@@ -1,7 +1,7 @@
-"""One HTTP/2 connection to a server: libnghttp2 knows the protocol, this carries bytes and events.
+"""One client-side HTTP/2 connection. Moves bytes between the socket and libnghttp2, and dispatches events to calls.
 
-State: the calls in progress by stream. Invariants: what is to be sent leaves once a turn of the event loop; a server may send of a call
-only what its reader has room for, and a slow reader holds up nobody else; one that says nothing, and does not answer a ping, is gone.
+Output is flushed once per event loop iteration. Flow control is per call, so a slow reader blocks no other call. An idle connection that
+fails a ping is dropped.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import Final, TypeVar, cast
 
 import grpc
 import ngh2
 
 from roost.service.rpc.channels import MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
-from roost.service.rpc.h2.client.call import NativeResponseStream
+from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
 from roost.service.rpc.h2.keepalive import Keepalive
 from roost.service.rpc.h2.messages import ACCEPTED, framed
@@ -23,11 +23,8 @@ from roost.service.rpc.h2.server.call import UNSENT_BYTES
 from roost.service.rpc.h2.server.connection import CONNECTION_WINDOW_BYTES, SENT_AT_ONCE_BYTES, STREAM_WINDOW_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
-if TYPE_CHECKING:
-    from roost.service.rpc.h2.client.channel import NativeChannel
-
 Response = TypeVar("Response")
-# A busy server answers once a turn of its event loop, all that was asked meanwhile. Conversations are few, one for each decider.
+# A busy server replies in one batch per loop iteration, so it needs a large window. There is only 1 such stream per scheduler.
 CONVERSATION_WINDOW_BYTES: Final = 1024 * 1024
 _SETTINGS: Final = {
     ngh2.Setting.ENABLE_PUSH: 0,
@@ -36,17 +33,20 @@ _SETTINGS: Final = {
 }
 _CONFIGURATION: Final = ngh2.Configuration(auto_window_update=False, max_inbound_header_list_size=MAX_HEADERS_BYTES)
 _ALWAYS: Final = ((b"te", b"trailers"), (b"content-type", b"application/grpc"), (b"grpc-accept-encoding", ACCEPTED.encode()))
-_MOST_MS: Final = 10**8  # the protocol's own bound: eight digits
-_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # a stream or the connection may be, without our having heard of it yet
+_MOST_MS: Final = 10**8  # grpc-timeout allows 8 digits
+_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # the stream or connection may have closed before its event is handled
 
 
-class ClientConnection(asyncio.Protocol):
-    """Made by a channel. `greeted` is done when the server has spoken HTTP/2; it fails with an OSError if it never does."""
+class ClientConnection(ClientCallTransport):
+    """The asyncio protocol of one connection. `ready` resolves on the server's SETTINGS frame, or fails with OSError."""
 
-    def __init__(self, channel: NativeChannel, authority: str, scheme: str) -> None:
-        self.longest = MAX_MESSAGE_BYTES
-        self.gate = ReceiveLimiter()
-        self._channel = channel
+    def __init__(
+        self, authority: str, scheme: str, *, on_retired: Callable[[ClientConnection], None], on_lost: Callable[[ClientConnection], None]
+    ) -> None:
+        """`on_retired` is called when the server sends GOAWAY, and `on_lost` when the connection closes."""
+        super().__init__(MAX_MESSAGE_BYTES, ReceiveLimiter())
+        self._on_retired = on_retired
+        self._on_lost = on_lost
         self._always = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
         self._h2 = ngh2.Connection(ngh2.Role.CLIENT, _CONFIGURATION)
         self._calls: dict[int, NativeResponseStream[object]] = {}
@@ -67,7 +67,7 @@ class ClientConnection(asyncio.Protocol):
             },
         )
 
-    # --- what the event loop tells it -------------------------------------------------------------
+    # --- asyncio.Protocol -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -86,7 +86,7 @@ class ClientConnection(asyncio.Protocol):
             self._is_lost = True
             self._transport.abort()
             return
-        self._is_flush_due = True  # once, after all that comes of this
+        self._is_flush_due = True  # flush once, after all events
         for event in self._h2.events():
             if (hear := self._hears.get(type(event))) is not None:
                 hear(event)
@@ -104,22 +104,22 @@ class ClientConnection(asyncio.Protocol):
         self._watch.stop()
         self._flushed.set()
         if not self.greeted.done():
-            self.greeted.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("it closed the connection at once"))
-        self._channel.lost(self)
+            self.greeted.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed during the handshake"))
+        self._on_lost(self)
         calls, self._calls = self._calls, {}
         for call in calls.values():
             call.lose(f"Socket closed{f': {exc}' if exc else ''}")
 
     def _data(self, event: ngh2.DataReceived) -> None:
         call = self._calls.get(event.stream_id)
-        if call is None:  # it was cancelled meanwhile
+        if call is None:  # the call was cancelled
             self.give_room(event.stream_id, len(event.data))
         else:
             call.hear(event.data)
 
     def _response(self, event: ngh2.ResponseReceived) -> None:
         if (call := self._calls.get(event.stream_id)) is not None:
-            if call.is_conversation:  # the library knows a stream only once it has begun
+            if call.is_conversation:  # libnghttp2 knows a stream only after it has started
                 with _unless_over:
                     self._h2.set_local_window_size(CONVERSATION_WINDOW_BYTES, stream_id=event.stream_id)
             call.answered(event.headers, is_last=event.end_stream)
@@ -133,20 +133,20 @@ class ClientConnection(asyncio.Protocol):
             call.lose("the server has reset the call")
 
     def _greeted(self, event: ngh2.SettingsReceived) -> None:
-        del event  # the library holds itself to them
+        del event  # libnghttp2 applies the settings
         if not self.greeted.done():
             self.greeted.set_result(None)
 
     def _farewell(self, event: ngh2.GoAwayReceived) -> None:
-        del event  # calls that it will not answer are reset
-        self._channel.left(self)
+        del event  # libnghttp2 resets the calls that the server will not process
+        self._on_retired(self)
 
-    # --- what its channel and its calls do --------------------------------------------------------
+    # --- called by the channel and by calls -------------------------------------------------------
 
     def begin(
         self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, shown: Sequence[Header]
     ) -> NativeResponseStream[Response]:
-        """A call of that method, which has `timeout_s`; `shown` goes with it."""
+        """Start a call to `method` with an optional deadline, adding `auth_headers` to its headers."""
         headers = [*self._always, (b":path", method.encode()), *_ALWAYS, *shown]
         if timeout_s is not None:
             headers.append((b"grpc-timeout", _timeout(timeout_s)))
@@ -159,41 +159,36 @@ class ClientConnection(asyncio.Protocol):
         return call
 
     def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
-        """One of a call's requests."""
         with _unless_over:
             self._h2.send_data(stream_id, framed(request), end_stream=is_last)
         self._flush_soon()
 
     def has_room(self, stream_id: int) -> bool:
-        """Whether few of a call's requests wait for the server or the socket."""
         with _unless_over:
             return not self._is_lost and self._h2.queued_body_size(stream_id) <= UNSENT_BYTES
         return True
 
     async def next_flush(self) -> None:
-        """Returns when more may have left, or a call may have ended."""
         self._flushed.clear()
         await self._flushed.wait()
 
     def give_room(self, stream_id: int, size: int) -> None:
-        """The server may send that many bytes more."""
         if self._is_lost:
             return
         try:
             self._h2.acknowledge_received_data(size, stream_id)
-        except ngh2.NGH2Error:  # the stream is closed: nobody would send them
+        except ngh2.NGH2Error:  # the stream is closed
             return
         self._flush_soon()
 
     def reset(self, stream_id: int) -> None:
-        """Nobody wants the call's answers any more."""
         if self._calls.pop(stream_id, None) is not None and not self._is_lost:
             with _unless_over:
                 self._h2.reset_stream(stream_id, ngh2.ErrorCode.CANCEL)
             self._flush_soon()
 
     def close(self) -> None:
-        """Ends the calls that are left."""
+        """Cancel the remaining calls and close the connection."""
         if not self._is_lost:
             for call in list(self._calls.values()):
                 call.cancel()
@@ -202,7 +197,7 @@ class ClientConnection(asyncio.Protocol):
             self._flush()
             self._transport.close()
 
-    # --- what goes --------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
     def _flush_soon(self) -> None:
         if not self._is_flush_due:
@@ -214,7 +209,7 @@ class ClientConnection(asyncio.Protocol):
         self._flushed.set()
         while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(SENT_AT_ONCE_BYTES)):
             self._transport.write(data)
-        if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # its last call after a farewell has ended
+        if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # the last call after GOAWAY has ended
             self._transport.close()
 
     def _ping(self) -> None:

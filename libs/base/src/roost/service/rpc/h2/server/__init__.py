@@ -1,1 +1,1 @@
-"""A gRPC server on libnghttp2: the same handlers, errors, roles and metrics as behind grpc.aio, for a tenth of the processor's time."""
+"""A gRPC server on libnghttp2. It runs the same handlers and interceptors as grpc.aio, with a tenth of the CPU time."""

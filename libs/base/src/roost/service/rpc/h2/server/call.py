@@ -1,17 +1,17 @@
-"""One call, as its handler knows it: what gRPC's own ServicerContext says and does, of what handlers and interceptors use.
+"""One server-side call. Implements the part of gRPC's ServicerContext that handlers and interceptors use.
 
-State: its inbox, the answers that have not left, and the status it will end with. Invariants: after its end nothing is sent; a call whose
-peer is gone, or whose time is up, is cancelled.
+Nothing is sent after a call has ended. A call is cancelled when its peer disconnects or its deadline passes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from abc import abstractmethod
 from collections.abc import Callable, Coroutine
 from contextvars import Context as Variables
 from contextvars import copy_context
-from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, cast
+from typing import ClassVar, Final, NoReturn, cast
 
 import grpc
 
@@ -23,22 +23,64 @@ from roost.service.rpc.h2.messages import ACCEPTED, MessageReader, NotGrpc, Pack
 from roost.service.rpc.h2.server.methods import Method
 from roost.service.rpc.h2.server.requests import Requests
 from roost.service.rpc.interceptors import Context
+from roost.service.rpc.receive_limit import ReceiveLimiter
 from roost.service.rpc.streams import CallEnded, Rest
 
-if TYPE_CHECKING:
-    from roost.service.rpc.h2.server.connection import NativeConnection
-
-UNSENT_BYTES: Final = 64 * 1024  # of answers that wait for the peer; while there are more, the handler waits
-MESSAGE_COSTS_BYTES: Final = 256  # counted for each beside its length: many small ones take time, too
+UNSENT_BYTES: Final = 64 * 1024  # writes block while more response bytes than this are unsent
+MESSAGE_COSTS_BYTES: Final = 256  # added to each message's size, because many small messages also cost time
 _CODE: Final = grpc.StatusCode
 
 
+class ServerCallTransport(asyncio.Protocol):
+    """The part of a connection that its calls use. A base class rather than a `typing.Protocol`, so that mypyc emits native calls."""
+
+    def __init__(self, longest: int, gate: ReceiveLimiter) -> None:
+        self.longest = longest
+        self.gate = gate
+        self.crowded: set[NativeCall] = set()
+        self.begun: list[NativeCall] = []  # calls whose task started in this loop iteration; most also finish in it
+        self.peer = "unknown"  # in gRPC's format
+        self.names: tuple[bytes, ...] = ()  # from the peer's verified certificate, if any
+
+    @abstractmethod
+    def remember(self, task: asyncio.Task[None]) -> None:
+        """Track the cancelled handler of a terminated call until it has cleaned up."""
+
+    @abstractmethod
+    def give_room(self, stream_id: int, size: int) -> None:
+        """Let the peer send `size` more bytes on a stream."""
+
+    @abstractmethod
+    def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
+        """Send a call's response headers, unless they were already sent."""
+
+    @abstractmethod
+    def send_message(self, stream_id: int, message: bytes) -> int:
+        """Queue a response message, and return its size with framing."""
+
+    @abstractmethod
+    def send_only_answer(self, call: NativeCall, message: bytes) -> None:
+        """Send a complete successful unary response: headers, message and OK trailers."""
+
+    @abstractmethod
+    def end_call(self, call: NativeCall, code: int, details: str, trailing: Metadata) -> None:
+        """Send a call's final status."""
+
+    @abstractmethod
+    def unsent_bytes(self, stream_id: int) -> int:
+        """Return the bytes of a call's responses that are blocked by flow control or by the socket."""
+
+    @abstractmethod
+    def flush(self) -> None:
+        """Send as much output as flow control and the socket allow."""
+
+
 class NativeCall:
-    """Made by its connection, which tells it what comes: `begin`, `hear`, and `lose` if the peer goes before the end."""
+    """A server-side call. Its connection drives it with `begin`, `receive_data`, `receive_end` and `terminate`."""
 
     is_shared: ClassVar = True  # see `streams.open_writer`
 
-    # What few calls ever change stands here once, and costs the others nothing.
+    # Class-level defaults, so that a typical call does not pay to initialize them.
     task: asyncio.Task[None] | None = None
     has_answered = False  # the headers have been sent
     is_heard_out = False  # the peer will send nothing more
@@ -53,17 +95,17 @@ class NativeCall:
     _is_over = False
     _is_cancelled = False
 
-    def __init__(self, connection: NativeConnection, stream_id: int, method: Method, headers: tuple[Header, ...]) -> None:
+    def __init__(self, connection: ServerCallTransport, stream_id: int, method: Method, headers: tuple[Header, ...]) -> None:
         self.stream_id = stream_id
         self.connection = connection
         self._method = method
         self._headers = headers
         self._code: grpc.StatusCode | int | None = None
 
-    # --- what its connection tells it -------------------------------------------------------------
+    # --- called by the connection -----------------------------------------------------------------
 
     def begin(self, fields: dict[bytes, bytes]) -> None:
-        """`fields`: its headers by name."""
+        """Start the call with its request headers, given by name."""
         self.fields = fields
         timeout = fields.get(b"grpc-timeout")
         try:
@@ -80,11 +122,11 @@ class NativeCall:
             self.lose(_CODE.UNIMPLEMENTED, str(error), (("grpc-accept-encoding", ACCEPTED),))
 
     def hear(self, data: bytes, *, is_last: bool) -> None:
-        """More has come."""
+        """Process request bytes. `is_last` means that the client has finished sending."""
         if is_last and self._inbox is None and (message := only_message(data, self.connection.longest)) is not None:
             self.is_heard_out = True
             self.connection.give_room(self.stream_id, len(data))
-            self._start(self._method.read(message))  # nearly always
+            self._start(self._method.read(message))  # fast path
             return
         try:
             (self._inbox or self._open_inbox()).feed(data)
@@ -95,7 +137,7 @@ class NativeCall:
                 self.hear_out()
 
     def hear_out(self) -> None:
-        """No more will come."""
+        """Handle the end of the request stream, and start the handler of a unary-request method."""
         self.is_heard_out = True
         inbox = self._inbox or self._open_inbox()
         inbox.complete()
@@ -103,14 +145,14 @@ class NativeCall:
             return
         message = inbox.only()
         if message is None:
-            self.lose(_CODE.UNIMPLEMENTED, "this method takes one message, and none has come, or several, or a part of one")
+            self.lose(_CODE.UNIMPLEMENTED, "this method requires exactly one complete request message")
         elif isinstance(message, Packed):
             self._begin(self._unpack(inbox, message))
         else:
             self._start(self._method.read(message))
 
     def lose(self, code: grpc.StatusCode | None = None, details: str = "", trailing: Metadata = ()) -> None:
-        """It ends before its handler does: with that status, or because its peer is gone. Idempotent."""
+        """End the call and cancel its handler. Sends `code` as the status; None means that the peer is gone. Idempotent."""
         if self._is_over:
             return
         self._is_cancelled = True
@@ -125,32 +167,33 @@ class NativeCall:
             self.connection.remember(self.task)
 
     def watch_time(self) -> None:
-        """It was not answered at once: from now on its deadline counts."""
+        """Start the deadline timer of a call that did not finish immediately."""
         if self._deadline is not None and not self._is_over:
             left_s = self._deadline - time.monotonic()
-            timer = asyncio.get_running_loop().call_later(left_s, self.lose, _CODE.DEADLINE_EXCEEDED, "the caller's deadline is past")
+            timer = asyncio.get_running_loop().call_later(left_s, self.lose, _CODE.DEADLINE_EXCEEDED, "the caller's deadline has passed")
             self._timer = timer
 
     def look_for_room(self) -> bool:
-        """Whether enough of what was answered has left, of which its handler then hears."""
+        """Wake the blocked writer if enough output has been sent. Return whether it was woken."""
         if self._room is None or self.connection.unsent_bytes(self.stream_id) > UNSENT_BYTES:
             return False
         self._room.set()
         self._room = None
         return True
 
-    # --- what its handler does --------------------------------------------------------------------
+    # --- called by the handler --------------------------------------------------------------------
 
     async def write(self, message: object) -> None:
-        """Sends an answer; returns when there is room for another one. Raises CallEnded if the call is over."""
+        """Send a response, waiting if too much output is unsent. Raises CallEnded if the call has ended."""
         self._send(message)
         if self._unsent > UNSENT_BYTES:
             await self._until_room()
 
     def post(self, message: object) -> Rest | None:
-        """`write` for answers to what its peer sends, which that one's window keeps few in a turn of the event loop.
+        """Send a reply to a streamed request without yielding. Return a continuation to await if too much output is unsent.
 
-        They wait for no other call's turn: beside the reports of a thousand workers that would allow a stream 4,500 decisions a second.
+        The peer's window already limits the requests per loop iteration. Yielding would cap a stream at 4,500 decisions/s while 1,000
+        workers report.
         """
         self._send(message)
         if self._unsent > UNSENT_BYTES:
@@ -164,11 +207,11 @@ class NativeCall:
         connection = self.connection
         if not self.has_answered:
             connection.send_headers(self, ())
-        # As if nothing had left since it was last looked.
+        # An upper bound: assumes that nothing was sent since the last check.
         self._unsent += connection.send_message(self.stream_id, self._method.write(message)) + MESSAGE_COSTS_BYTES
 
     async def _until_room(self) -> None:
-        await asyncio.sleep(0)  # now all that can leave does; and others have their turn, however fast this one writes
+        await asyncio.sleep(0)  # lets the connection flush and other calls run
         self._unsent = self.connection.unsent_bytes(self.stream_id)
         if self._unsent > UNSENT_BYTES and not self._is_over:
             self._room = self._room or asyncio.Event()
@@ -176,60 +219,59 @@ class NativeCall:
             await self._room.wait()
 
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
-        """Goes ahead of the first answer."""
+        """Send the response headers, before the first response."""
         if not self._is_over:
             self.connection.send_headers(self, initial_metadata)
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
-        """Ends the call with that status. Always raises AbortError."""
+        """End the call with this status. Always raises AbortError."""
         self._code, self._details, self._trailing = code, details, trailing_metadata
         raise grpc.aio.AbortError
 
     def set_code(self, code: grpc.StatusCode) -> None:
-        """With which it ends if nothing else happens."""
+        """Set the status code that the call ends with."""
         self._code = code
 
     def set_details(self, details: str) -> None:
-        """The words beside the code."""
+        """Set the status message."""
         self._details = details
 
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
-        """Goes behind the last answer."""
+        """Set the metadata that is sent after the last response."""
         self._trailing = trailing_metadata
 
     def code(self) -> grpc.StatusCode | int | None:
-        """None until somebody has set it."""
+        """Return the status code, or None if it is not set."""
         return self._code
 
     def details(self) -> str:
-        """The words beside the code."""
+        """Return the status message."""
         return self._details
 
     def trailing_metadata(self) -> Metadata:
-        """What was set."""
         return self._trailing
 
     def invocation_metadata(self) -> Metadata:
-        """What the caller sent along."""
+        """Return the client's request metadata."""
         return metadata_from_wire(self._headers)
 
     def peer(self) -> str:
-        """The address, as gRPC writes it."""
+        """Return the client's address in gRPC's format."""
         return self.connection.peer
 
     def time_remaining(self) -> float | None:
-        """Seconds, None where the caller set no deadline."""
+        """Return the seconds until the deadline, or None without a deadline."""
         return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
 
     def cancelled(self) -> bool:
-        """Whether it ended before its handler did."""
+        """Return whether the call ended before its handler finished."""
         return self._is_cancelled
 
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the call has ended."""
         return self._is_over
 
-    # --- its life ---------------------------------------------------------------------------------
+    # --- running the handler ----------------------------------------------------------------------
 
     def _open_inbox(self) -> Inbox:
         connection, stream_id = self.connection, self.stream_id
@@ -253,13 +295,13 @@ class NativeCall:
         if not self._method.is_prompt:
             self._begin(serving)
             return
-        variables = copy_context()  # what is set there is found again when it goes on
+        variables = copy_context()  # shared with the task, if the handler needs one
         try:
-            awaited = variables.run(next, serving.__await__(), self)  # to catch StopIteration takes a thirtieth of a call
-        except Exception as error:  # noqa: BLE001 - told as that of a task would be, and nobody else's calls end with it
+            awaited = variables.run(next, serving.__await__(), self)  # catching StopIteration would cost 3% of a call
+        except Exception as error:  # noqa: BLE001 - report it like a task's error, and spare other calls
             asyncio.get_running_loop().call_exception_handler({"message": "a handler has failed", "exception": error})
             return
-        if awaited is not self:  # it has not ended, as nearly all do
+        if awaited is not self:  # rare: the handler is suspended
             self._begin(rest_of(serving, awaited), variables)
 
     def _begin(self, serving: Coroutine[object, object, None], variables: Variables | None = None) -> None:
@@ -284,7 +326,7 @@ class NativeCall:
                 self._end_well(answer)
             else:
                 self._is_over = True
-                self.connection.send_only_answer(self, method.write(answer))  # nearly always
+                self.connection.send_only_answer(self, method.write(answer))  # fast path
         finally:
             self._close()
 
@@ -317,6 +359,4 @@ def _names(call: NativeCall) -> tuple[bytes, ...]:
     return call.connection.names
 
 
-SHOWN: Final = CredentialSource(
-    cast("Callable[[Context], bytes]", _header), cast("Callable[[Context], tuple[bytes, ...]]", _names)
-)  # to this door
+SHOWN: Final = CredentialSource(cast("Callable[[Context], bytes]", _header), cast("Callable[[Context], tuple[bytes, ...]]", _names))

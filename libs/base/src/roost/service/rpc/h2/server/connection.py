@@ -1,8 +1,7 @@
-"""One HTTP/2 connection: libnghttp2 knows the protocol, this carries bytes to it and from it, and events to the calls.
+"""One server-side HTTP/2 connection. Moves bytes between the socket and libnghttp2, and dispatches events to calls.
 
-State: the calls in progress by stream, those whose answers wait for the peer, and how far the connection is from its end. Invariants: what
-is to be sent leaves once a turn of the event loop, whatever number of calls answered in it; what the socket does not take stays where it
-is counted; a connection that broke a rule of HTTP/2 is dropped and never touched again.
+Output is flushed once per event loop iteration, for all calls together. Output that the socket cannot take stays in libnghttp2, where it
+counts towards backpressure. A connection that violates HTTP/2 is dropped.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 import grpc
 import ngh2
@@ -21,17 +20,16 @@ from roost.service.rpc.h2.batching import Batching
 from roost.service.rpc.h2.headers import ANSWER, DONE, Header, Metadata, http_rejection, metadata_to_wire, status_to_wire
 from roost.service.rpc.h2.keepalive import Keepalive
 from roost.service.rpc.h2.messages import framed
-from roost.service.rpc.h2.server.call import NativeCall
+from roost.service.rpc.h2.server.call import NativeCall, ServerCallTransport
 from roost.service.rpc.h2.server.identity import names_of, peer_of
+from roost.service.rpc.h2.server.methods import Methods
+from roost.service.rpc.receive_limit import ReceiveLimiter
 
-if TYPE_CHECKING:
-    from roost.service.rpc.h2.server.listener import NativeListener
-
-MAX_CALLS: Final = 10_000  # at once on one connection; further ones wait at their caller
-STREAM_WINDOW_BYTES: Final = 64 * 1024  # what a peer may send of a call ahead of its being read
-CONNECTION_WINDOW_BYTES: Final = 2**31 - 1  # no bound of its own: a call whose reader is slow must not hold up the others
+MAX_CALLS: Final = 10_000  # concurrent calls per connection; the client queues the rest
+STREAM_WINDOW_BYTES: Final = 64 * 1024  # unread bytes that a peer may send per call
+CONNECTION_WINDOW_BYTES: Final = 2**31 - 1  # effectively unlimited, so that one slow call cannot block the others
 SENT_AT_ONCE_BYTES: Final = 256 * 1024
-RESETS: Final = (10_000, 1_000)  # at once, and a second; honest callers with short deadlines reset hundreds
+RESETS: Final = (10_000, 1_000)  # stream reset limit (burst, per second); legitimate clients with short deadlines reset hundreds
 _SETTINGS: Final = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: MAX_CALLS,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
@@ -40,27 +38,38 @@ _SETTINGS: Final = {
 _CONFIGURATION: Final = ngh2.Configuration(
     auto_window_update=False, stream_reset_rate_limit=RESETS, max_inbound_header_list_size=MAX_HEADERS_BYTES, max_inbound_header_count=256
 )
-_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # a stream or the connection may be, without our having heard of it yet
+_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # the stream or connection may have closed before its event is handled
 _UNKNOWN_METHOD: Final = (*ANSWER, *status_to_wire(grpc.StatusCode.UNIMPLEMENTED.value[0], "Method not found!"))
 STOPPING: Final = "the server is stopping"
-_LAST_CALLS: Final = b"lastcall"  # the ping after whose answer no call can be under way that has not come
+_LAST_CALLS: Final = b"lastcall"  # graceful shutdown ping: its ack proves that no new call is in transit
 
 
-class NativeConnection(asyncio.Protocol):
-    """Made by a door for each connection that comes."""
+class ConnectionOwner(Protocol):
+    """The part of a listener that its connections use."""
 
-    def __init__(self, door: NativeListener, *, lives_s: float) -> None:
-        self.longest = door.longest
-        self.gate = door.gate
-        self.crowded: set[NativeCall] = set()
-        self.begun: list[NativeCall] = []  # as tasks, in this turn of the event loop; most end in it, too
-        self.peer = "unknown"  # its address, as gRPC writes it
-        self.names: tuple[bytes, ...] = ()  # in its verified certificate; empty without one
+    methods: Methods
+    longest: int
+    gate: ReceiveLimiter
+    connections: set[NativeConnection]
+    is_stopping: bool
+
+    def left(self, connection: NativeConnection) -> None:
+        """Forget a closed connection."""
+
+    def remember(self, task: asyncio.Task[None]) -> None:
+        """Track a cancelled handler until it has cleaned up."""
+
+
+class NativeConnection(ServerCallTransport):
+    """The asyncio protocol of one accepted connection."""
+
+    def __init__(self, door: ConnectionOwner, *, lives_s: float) -> None:
+        super().__init__(door.longest, door.gate)
         self._door = door
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._batching = Batching(self._h2)
         self._calls: dict[int, NativeCall] = {}
-        self._unheard: set[int] = set()  # streams that we have ended, and their peers have not
+        self._unheard: set[int] = set()  # streams that the server has ended but the client has not
         self._is_flush_due = False
         self._is_paused = False
         self._is_lost = False
@@ -68,18 +77,18 @@ class NativeConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._lives_s = lives_s
 
-    # --- what the event loop tells it -------------------------------------------------------------
+    # --- asyncio.Protocol -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self.peer, self.names = peer_of(transport), names_of(transport)  # once, however many calls come
+        self.peer, self.names = peer_of(transport), names_of(transport)  # once per connection
         self._door.connections.add(self)
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
         self._watch = Keepalive(self._ping, self.drop)
         self._parting = self._loop.call_later(self._lives_s, self.leave)
         self.flush()
-        if self._door.is_stopping:  # its TLS handshake took that long, and nobody else would part with it
+        if self._door.is_stopping:  # shutdown began during the TLS handshake, so `stop` missed this connection
             self.end(STOPPING)
             self.drop()
 
@@ -92,11 +101,11 @@ class NativeConnection(asyncio.Protocol):
         except ngh2.NGH2Error:
             self.drop()
             return
-        was_flush_due, self._is_flush_due = self._is_flush_due, True  # once, after all that comes of this
+        was_flush_due, self._is_flush_due = self._is_flush_due, True  # flush once, after all events
         self._take_in(self._h2.events())
         if self.begun:
             self._is_flush_due = was_flush_due
-            self._flush_soon()  # most have answered by then
+            self._flush_soon()  # most new calls will have responded by then
         elif not was_flush_due:
             self._flush_due()
 
@@ -123,7 +132,7 @@ class NativeConnection(asyncio.Protocol):
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        del exc  # who is gone, is gone
+        del exc
         self._is_lost = True
         self._watch.stop()
         self._parting.cancel()
@@ -134,14 +143,13 @@ class NativeConnection(asyncio.Protocol):
         self._door.left(self)
 
     def remember(self, task: asyncio.Task[None]) -> None:
-        """The handler of a lost call still has to clean up."""
         self._door.remember(task)
 
-    # --- what comes -------------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------
 
     def _request(self, event: RequestReceived) -> None:
         stream_id, headers = event.stream_id, event.headers
-        fields = dict(headers[::-1])  # of several with one name the first one counts
+        fields = dict(headers[::-1])  # the first of duplicate headers wins
         method = self._door.methods.find(fields.get(b":path", b""))
         rejection = http_rejection(fields)
         if method is None or rejection:
@@ -160,7 +168,7 @@ class NativeConnection(asyncio.Protocol):
 
     def _data(self, event: DataReceived) -> None:
         call = self._calls.get(event.stream_id)
-        if call is None:  # its answer has crossed with this
+        if call is None:  # the call has already ended
             self.give_room(event.stream_id, len(event.data))
         else:
             call.hear(event.data, is_last=event.end_stream)
@@ -171,16 +179,14 @@ class NativeConnection(asyncio.Protocol):
         if call is not None:
             call.lose()
 
-    # --- what goes --------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
     def give_room(self, stream_id: int, size: int) -> None:
-        """The peer may send that many bytes more."""
         if not self._is_lost:
             self._batching.give_room(stream_id, size)
             self._flush_soon()
 
     def send_headers(self, call: NativeCall, metadata: Metadata) -> None:
-        """Before any answer of the call."""
         if self._is_lost or call.has_answered:
             return
         call.has_answered = True
@@ -189,7 +195,6 @@ class NativeConnection(asyncio.Protocol):
         self._flush_soon()
 
     def send_message(self, stream_id: int, message: bytes) -> int:
-        """How many bytes that makes."""
         data = framed(message)
         if not self._is_lost:
             self._batching.send(stream_id, data)
@@ -197,7 +202,6 @@ class NativeConnection(asyncio.Protocol):
         return len(data)
 
     def send_only_answer(self, call: NativeCall, message: bytes) -> None:
-        """All of a call that went well: headers, the answer, and that it is done."""
         self._calls.pop(call.stream_id, None)
         if self._is_lost:
             return
@@ -206,12 +210,11 @@ class NativeConnection(asyncio.Protocol):
             h2.send_response(stream_id, ANSWER)
             h2.send_data(stream_id, framed(message))
             h2.send_trailers(stream_id, DONE)
-        except ngh2.NGH2Error:  # its peer is gone, of which we hear next
+        except ngh2.NGH2Error:  # the stream has closed; its event follows
             return
         self._flush_soon()
 
     def end_call(self, call: NativeCall, code: int, details: str, trailing: Metadata) -> None:
-        """The last that the peer hears of it."""
         stream_id, status = call.stream_id, status_to_wire(code, details, trailing)
         self._calls.pop(stream_id, None)
         if self._is_lost:
@@ -227,7 +230,6 @@ class NativeConnection(asyncio.Protocol):
         self._flush_soon()
 
     def unsent_bytes(self, stream_id: int) -> int:
-        """Of a call's answers: those for which the peer or the socket has no room yet."""
         if self._is_lost:
             return 0
         self._batching.hand_over()
@@ -250,7 +252,6 @@ class NativeConnection(asyncio.Protocol):
         self.flush()
 
     def flush(self) -> None:
-        """Sends what the peer and the socket have room for."""
         h2 = self._h2
         if not self._is_lost:
             self._batching.hand_over()
@@ -262,15 +263,15 @@ class NativeConnection(asyncio.Protocol):
             self.crowded = {call for call in self.crowded if not call.look_for_room()}
         if self._unheard:
             self._end_unheard()
-        if not (h2.want_read or h2.want_write):  # the last call after a farewell has ended
+        if not (h2.want_read or h2.want_write):  # the last call after GOAWAY has ended
             self._close()
 
     def _may_write(self) -> bool:
-        """Changes with each write."""
+        """Return whether the socket accepts data. Any write can change the result."""
         return not (self._is_paused or self._is_lost)
 
     def _end_unheard(self) -> None:
-        """Who has the whole answer need not send the rest of the question."""
+        """Reset streams whose response is fully sent, so that the client stops sending its request."""
         told = [stream_id for stream_id in self._unheard if not self.unsent_bytes(stream_id)]
         for stream_id in told:
             self._unheard.discard(stream_id)
@@ -279,10 +280,10 @@ class NativeConnection(asyncio.Protocol):
         if data := self._h2.data_to_send():
             self._transport.write(data)
 
-    # --- its end ----------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Takes no new calls, which their callers bring to another connection, and closes after the last one. Idempotent."""
+        """Start a graceful shutdown: new calls go to another connection, and this one closes after its last call. Idempotent."""
         if not (self._is_leaving or self._is_lost):
             self._is_leaving = True
             with _unless_over:
@@ -291,11 +292,11 @@ class NativeConnection(asyncio.Protocol):
             self.flush()
 
     def end(self, why: str) -> None:
-        """Ends the calls that are left, and closes."""
+        """End the remaining calls with UNAVAILABLE, and close the connection."""
         for call in list(self._calls.values()):
             call.lose(grpc.StatusCode.UNAVAILABLE, why)
         if not self._is_lost:
-            self.flush()  # their statuses, before which the next word would come
+            self.flush()  # send the statuses first, or GOAWAY would overtake them
             with _unless_over:
                 self._h2.terminate_connection()
             self.flush()
@@ -303,12 +304,12 @@ class NativeConnection(asyncio.Protocol):
             self._close()
 
     def _close(self) -> None:
-        """Only once: a TLS transport of asyncio's that is closed again can no longer be aborted, should its peer never say goodbye."""
+        """Close the transport once. An asyncio TLS transport that is closed twice can no longer be aborted if its peer hangs."""
         if not self._transport.is_closing():
             self._transport.close()
 
     def drop(self) -> None:
-        """Nothing more is read or written."""
+        """Abort the connection immediately."""
         self._is_lost = True
         self._transport.abort()
 

@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection, in gRPC's words: so the same rules of access hold behind every door."""
+"""Read a connection's peer address and certificate names in gRPC's format, so that both servers share the auth code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from roost.service.auth.callers import names_in
 
 
 def peer_of(transport: asyncio.BaseTransport) -> str:
-    """Such as ipv4:10.0.0.1:5000 or ipv6:%5B::1%5D:5000; "unknown" where the connection was gone before anybody asked."""
+    """Return the peer's address, e.g. ipv4:10.0.0.1:5000 or ipv6:%5B::1%5D:5000, or "unknown" if it has disconnected."""
     name = cast("tuple[str, int] | None", transport.get_extra_info("peername"))
     if not name:
         return "unknown"
@@ -23,7 +23,7 @@ def peer_of(transport: asyncio.BaseTransport) -> str:
 
 
 def names_of(transport: asyncio.BaseTransport) -> tuple[bytes, ...]:
-    """What a certificate that the handshake has verified calls its holder; empty where none was shown."""
+    """Return the subject alternative names of the peer's verified certificate, or () if it sent none."""
     session = cast("ssl.SSLObject | None", transport.get_extra_info("ssl_object"))
     certificate = None if session is None else session.getpeercert()
     return names_in(certificate) if certificate else ()

@@ -1,4 +1,4 @@
-"""Listens, and makes a `NativeConnection` of whoever comes. This module and its neighbours need `ngh2`."""
+"""Accept TCP connections for the native gRPC server. Requires `ngh2`."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
 BACKLOG: Final = 1024
-CONNECTION_LIVES_S: Final = 600.0  # then its calls go to a new one, so that load balancers and new servers get their share
-_SPREAD: Final = 0.1  # of that time: connections that came together do not leave together
-LAST_WORDS_S: Final = 1.0  # for what ended calls are told to reach peers that read
-LAST_S: Final = 5.0  # for handlers that were cancelled
+CONNECTION_LIVES_S: Final = 600.0  # clients then reconnect, which spreads load to new servers
+_SPREAD: Final = 0.1  # jitter on the maximum age, so that connections do not all close at once
+LAST_WORDS_S: Final = 1.0  # how long shutdown waits for final statuses to reach clients
+LAST_S: Final = 5.0  # how long shutdown waits for cancelled handlers
 
 
 class NativeListener:
-    """State: the connections, and the handlers of lost calls that have not ended yet. `methods` is what can be called."""
+    """A `Listener` backed by libnghttp2. Tracks open connections, and cancelled handlers that are still running."""
 
     def __init__(self, around: Sequence[WrappingInterceptor], *, longest: int, shares_port: bool) -> None:
-        """`around`: what happens around every call, the outermost first. A message has at most `longest` bytes."""
+        """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
         self.methods = Methods(around)
         self.longest = longest
         self.gate = ReceiveLimiter()
@@ -45,11 +45,11 @@ class NativeListener:
 
     @property
     def registry(self) -> grpc.aio.Server:
-        """What generated code adds services to; of gRPC's own server `methods` has what that needs."""
+        """The object that generated code registers services with. `Methods` implements the needed part of `grpc.aio.Server`."""
         return cast("grpc.aio.Server", self.methods)
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
-        """The port, a free one for 0. Raises PortTaken, CannotStart."""
+        """Start listening and return the port; 0 picks a free port. Raises PortTaken, CannotStart."""
         context = None if tls is None else server_context(tls)
         loop = asyncio.get_running_loop()
         for family, address in _addresses(host, port):
@@ -58,19 +58,19 @@ class NativeListener:
             except OSError as error:  # taken since it was checked
                 await self.stop(0)
                 raise PortTaken(join(host, port), "another process listens there; stop it, or choose another port with --port") from error
-            port = listening.getsockname()[1]  # one for all addresses
+            port = listening.getsockname()[1]  # use the same port for all addresses
             self._servers.append(await loop.create_server(self._connection, sock=listening, ssl=context, backlog=BACKLOG))
         return port
 
     def _socket(self, family: socket.AddressFamily, address: str, port: int) -> socket.socket:
-        is_both = address == "::" and socket.has_dualstack_ipv6()  # as gRPC's own server listens there
+        is_both = address == "::" and socket.has_dualstack_ipv6()  # like grpcio
         found = socket.create_server((address, port), family=family, backlog=BACKLOG, reuse_port=self._shares_port, dualstack_ipv6=is_both)
-        # Connections have it from here. asyncio sets it only where a socket names its protocol: answers would wait up to 40 ms.
+        # Accepted sockets inherit this. asyncio sets it only if a socket names its protocol; without it, responses wait up to 40 ms.
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return found
 
     async def stop(self, grace_s: float) -> None:
-        """Takes no new calls, gives running ones `grace_s`, then ends them. Idempotent."""
+        """Stop accepting calls, give running calls `grace_s` to finish, then cancel them. Idempotent."""
         self.is_stopping = True
         await stop_listening(self._servers)
         for connection in list(self.connections):
@@ -92,21 +92,21 @@ class NativeListener:
                     await self._is_empty.wait()
 
     def left(self, connection: NativeConnection) -> None:
-        """A connection is gone."""
+        """Forget a closed connection."""
         self.connections.discard(connection)
         if not self.connections:
             self._is_empty.set()
 
     def remember(self, task: asyncio.Task[None]) -> None:
-        """A cancelled handler that still cleans up."""
+        """Track a cancelled handler, so that `stop` can wait for its cleanup."""
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
     def _connection(self) -> NativeConnection:
-        return NativeConnection(self, lives_s=CONNECTION_LIVES_S * random.uniform(1 - _SPREAD, 1 + _SPREAD))  # noqa: S311 - guards nothing
+        return NativeConnection(self, lives_s=CONNECTION_LIVES_S * random.uniform(1 - _SPREAD, 1 + _SPREAD))  # noqa: S311 - only jitter
 
     def __repr__(self) -> str:
-        return f"<NativeDoor, {len(self.connections)} connections>"
+        return f"<NativeListener, {len(self.connections)} connections>"
 
 
 def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:

@@ -1,4 +1,4 @@
-"""Which methods a server has, each with all that happens around it."""
+"""The native server's registry of methods, each wrapped in its interceptors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Write = Callable[[object], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One that can be called. `takes_many` and `answers_many`: it reads, or writes, a stream. `is_prompt`: its first step needs no task."""
+    """A callable RPC method. `is_eager` means that its handler starts without a task."""
 
     behaviour: Behaviour
     read: Read
@@ -28,26 +28,23 @@ class Method:
 
 
 class Methods:
-    """Where generated code adds servicers, as it does to gRPC's own server. State: the methods that were called, wrapped once.
-
-    Only methods that exist get there, so it is as bounded as they are.
-    """
+    """Accepts servicers from generated code, like `grpc.aio.Server`. Wraps each method on its first call, and caches it."""
 
     def __init__(self, around: Sequence[WrappingInterceptor]) -> None:
-        """`around`: the outermost first, as gRPC has them."""
+        """`interceptors` are given outermost first, as in gRPC."""
         self._around = tuple(around)
         self._added: list[grpc.GenericRpcHandler] = []
         self._found: dict[bytes, Method] = {}
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """One service, by its name."""
+        """Register the handlers of a service."""
         self._added.extend(handlers)
 
     def add_registered_method_handlers(self, service: str, handlers: object) -> None:
-        """The same once more, for servers that look up by other means."""
+        """Do nothing: generated code also registers the same handlers through `add_generic_rpc_handlers`."""
 
     def find(self, path: bytes) -> Method | None:
-        """By "/package.Service/Method"; None if there is none."""
+        """Return the method at "/package.Service/Method", or None."""
         method = self._found.get(path)
         if method is None and (handler := self._handler(name := path.decode("latin-1"))) is not None:
             begins_at_once = is_prompt(handler.unary_unary)
@@ -64,7 +61,7 @@ class Methods:
 
 
 class _Asked(grpc.HandlerCallDetails):
-    """How gRPC's handlers are asked for a method."""
+    """The argument that gRPC's generic handlers need to look up a method."""
 
     def __init__(self, method: str) -> None:
         self.method = method

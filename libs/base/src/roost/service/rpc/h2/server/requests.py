@@ -1,4 +1,4 @@
-"""The requests of a call that has many, as its handler reads them: one after the other, or each as it comes."""
+"""Expose the requests of a client-streaming call, as an async iterator or through a callback."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from roost.service.rpc.streams import Rest
 
 
 class Requests:
-    """`refuse` ends the call, where what came cannot be read."""
+    """The request stream of one call. `reject` ends the call if a message is oversized or malformed."""
 
     def __init__(self, inbox: Inbox, read: Read, refuse: Callable[[TooLarge | NotGrpc], None]) -> None:
         self._inbox = inbox
@@ -28,16 +28,16 @@ class Requests:
             message = await self._inbox.next()
         except (TooLarge, NotGrpc) as error:
             self._refuse(error)
-            await asyncio.sleep(0)  # which ends its handler
+            await asyncio.sleep(0)  # lets the cancellation reach the handler
             message = None
         if message is None:
             raise StopAsyncIteration
         return self._read(message)
 
     def take_at_once(self, take: Callable[[object], Rest | None]) -> None:
-        """From now on `take` gets those that come while the handler waits for the next; it sees the handler's context variables."""
+        """Pass messages that arrive while the handler is waiting straight to `handle`, with the handler's context variables."""
         run, read = copy_context().run, self._read
         self._inbox.taker = lambda message: run(take, read(message))
 
     async def aclose(self) -> None:
-        """As of gRPC's own, which is a generator. The inbox is closed with its call."""
+        """Do nothing: the inbox closes with its call. Exists to match grpcio's request generator."""
