@@ -1,1 +1,1 @@
-"""The life of a process: settings, logging, metrics, the gRPC server and its errors, signals. Services are built on it."""
+"""Infrastructure shared by all services: settings, process lifecycle, RPC, auth, telemetry, and the scheduler and admin APIs."""

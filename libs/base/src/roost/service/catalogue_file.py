@@ -1,4 +1,4 @@
-"""The file of a model catalogue: read as editors write it, and read again when it was changed."""
+"""Read a model catalogue file, and reload it when it changes."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.service.files import Version, version_of
 from roost.service.process.startup import CannotStart
 
-MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # a device or a model named by mistake has no end, or none that memory holds
+MAX_CATALOGUE_BYTES: Final = 4 * MAX_CATALOGUE_CHARACTERS  # guards against a path that points at a device or a model file
 
 
 @dataclass(frozen=True, slots=True)
 class CatalogueChanges:
-    """Names, in order, by what became of them."""
+    """The model names that were added, removed or changed, each in order."""
 
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
@@ -34,7 +34,7 @@ class CatalogueChanges:
 
     @property
     def outdated(self) -> tuple[str, ...]:
-        """What is not any more as it was."""
+        """The names whose old entry is no longer valid."""
         return (*self.removed, *self.changed)
 
     def __bool__(self) -> bool:
@@ -42,13 +42,10 @@ class CatalogueChanges:
 
 
 class CatalogueFile:
-    """State: the catalogue as it was last read whole, as written and as it lives, and which version of the file was read and seen last.
-
-    A file with a mistake changes nothing.
-    """
+    """Holds the last valid catalogue read from a file, and detects changes to the file. An invalid file changes nothing."""
 
     def __init__(self, path: Path | None, variable: str) -> None:
-        """Raises CannotStart. `path` None is the catalogue that ships; `variable` is named where the file cannot be read."""
+        """Read the file, or the built-in catalogue if `path` is None. Raises CannotStart, which names the environment `variable`."""
         self._path = path
         self._variable = variable
         self._version = self._seen = self._version_now()
@@ -59,13 +56,13 @@ class CatalogueFile:
 
     @property
     def timed(self) -> tuple[ModelSpec, ...]:
-        """The entries that are to be kept at some hours alone."""
+        """The entries that have a `keep_warm` schedule."""
         return self._timed
 
     def is_changed(self) -> bool:
-        """Whether somebody has written the file since it was last read, and has ended: it is as it was when it was last asked.
+        """Return whether the file has changed since the last read, and has been stable since the previous call.
 
-        One that is away is being replaced.
+        A missing file is assumed to be in the middle of being replaced.
         """
         seen, self._seen = self._seen, self._version_now()
         return self._seen == seen and seen not in (None, self._version)
@@ -74,17 +71,17 @@ class CatalogueFile:
         return None if self._path is None else version_of(self._path.expanduser())
 
     def read(self) -> tuple[Catalogue, CatalogueChanges]:
-        """The file as it is now, and how it differs from what was taken over last. Changes nothing. Raises CannotStart."""
+        """Read the file and diff it against the active catalogue, without applying it. Raises CannotStart."""
         if self._is_pipe:
-            raise CannotStart(f"{self._path} is a pipe, which can be read only once; name a file to have changes taken over")
+            raise CannotStart(f"{self._path} is a pipe, which can be read only once; use a regular file to enable reloading")
         self._version = self._version_now()
         if self._version is not None and self._version.size_bytes == 0:
-            raise CannotStart(f"{self._path} is empty, as a full disk leaves a file; write a comment into it if no model is meant")
+            raise CannotStart(f"{self._path} is empty (is the disk full?); to serve no models, put a comment in the file")
         found = read_catalogue(self._path, self._variable)
         return found, changes_between(self._written, found)
 
     def take_over(self, found: Catalogue, *, keep: Iterable[str] = ()) -> None:
-        """From now on `found`; entries named in `keep` stay although it does not list them."""
+        """Make `found` the active catalogue. Entries named in `keep` stay even if `found` does not list them."""
         kept = (replace(self._written.get(name), aliases=()) for name in keep if name in self._written)
         self._written = Catalogue([*kept, *found])
         self.catalogue.become(found, keep=keep)
@@ -96,7 +93,7 @@ def _timed(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
 
 
 def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
-    """By name; an entry has changed where anything of it has, or what it is quantized from."""
+    """Diff two catalogues by name. An entry has changed if any of its fields has, or the model that it is quantized from."""
 
     def whole(catalogue: Catalogue, name: str) -> tuple[str | ModelSpec, ...]:
         spec = catalogue.get(name)
@@ -113,7 +110,7 @@ def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
 
 
 def read_catalogue(path: Path | None, variable: str) -> Catalogue:
-    """The catalogue of that file; None: the one that ships. Raises CannotStart, naming the file and the line, or `variable`."""
+    """Parse a catalogue file, or the built-in one for None. Raises CannotStart, which names the file and line, or `variable`."""
     try:
         if path is None:
             return builtin_catalogue()
@@ -123,21 +120,21 @@ def read_catalogue(path: Path | None, variable: str) -> Catalogue:
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         raise CannotStart(f"{path} line {line}: is not UTF-8; save it as UTF-8 ({error.reason})") from error
-    except (OSError, RuntimeError) as error:  # the latter: ~ of a user without a home
+    except (OSError, RuntimeError) as error:  # RuntimeError: `~user` has no home directory
         why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
         raise CannotStart(f"models (--models, {variable}): {path} cannot be read: {why}") from error
 
 
 def _content(path: Path) -> bytes:
-    """Raises OSError, also for what is too long to be a catalogue."""
+    """Read the file. Raises OSError, also if it exceeds MAX_CATALOGUE_BYTES."""
     with path.open("rb") as file:
         content = file.read(MAX_CATALOGUE_BYTES + 1)
     if len(content) > MAX_CATALOGUE_BYTES:
-        raise OSError(errno.EFBIG, f"it has more than {MAX_CATALOGUE_BYTES} bytes and is no catalogue")
+        raise OSError(errno.EFBIG, f"it has more than {MAX_CATALOGUE_BYTES} bytes, too large for a catalogue")
     return content
 
 
 def shown(names: Iterable[str], limit: int = 20) -> list[str]:
-    """Names for a log line."""
+    """Truncate a list of names for a log line."""
     listed = list(names)
     return listed if len(listed) <= limit else [*listed[:limit], f"and {len(listed) - limit} more"]

@@ -18,11 +18,11 @@ SETTLE_S: Final = 0.05  # until the next check after a change: the file may have
 
 T = TypeVar("T")
 
-_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live Reread
+_readers: Final[list[weakref.WeakMethod[Callable[[], tuple[str, bool]]]]] = []  # `status` of every live ReloadedFile
 
 
 class ReloadedFile(Generic[T]):
-    """The parsed content of a file, at most LOOK_AGAIN_S old. Thread-safe."""
+    """The parsed content of a file, at most RELOAD_INTERVAL_S old. Thread-safe."""
 
     def __init__(
         self,

@@ -1,7 +1,4 @@
-"""What environment variables mean, however they were written, and which were meant for a program and are none of its settings.
-
-Those would be passed over in silence. Pure.
-"""
+"""Normalize environment variable values, and detect misspelt variable names, which would otherwise be ignored silently. Pure."""
 
 from __future__ import annotations
 
@@ -11,24 +8,26 @@ from difflib import get_close_matches
 from typing import Final
 
 FAMILY: Final = "ROOST_"
-PROGRAMS: Final = ("ROOST_COORDINATOR", "ROOST_WORKER", "ROOST_GOSSIP", "ROOST_GATEWAY")  # each one's variables begin with its name and _
-LIKE: Final = 0.9  # how alike a name of nobody's must be to one of the program's: one letter in ten
+# each program's variables start with its name and `_`
+PROGRAMS: Final = ("ROOST_COORDINATOR", "ROOST_WORKER", "ROOST_GOSSIP", "ROOST_GATEWAY")
+LIKE: Final = 0.9  # minimum similarity for suggesting a variable that has no program's prefix: 1 wrong letter in 10
 
-# What Kubernetes tells every container of a Service: ROOST_WORKER_SERVICE_HOST, ROOST_WORKER_PORT_8001_TCP_ADDR, ...
+# Service links that Kubernetes injects into every container: ROOST_WORKER_SERVICE_HOST, ROOST_WORKER_PORT_8001_TCP_ADDR, ...
 _SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)")
 LINK_VALUE: Final = re.compile(r"(tcp|udp|sctp)://")
 
 
 def bare(value: str) -> str:
-    """Without the quotes that `docker run --env-file` keeps, the line ends of Windows and those that `echo` puts into a secret."""
+    """Strip whitespace (such as CRLF, or a newline from `echo`) and the quotes that `docker run --env-file` keeps."""
     value = value.strip()
     is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "\"'"
     return value[1:-1].strip() if is_quoted else value
 
 
 def misspelt(environment: Mapping[str, str], prefix: str, known: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Each variable that sets nothing, with the nearest one of `known` that would, or nothing: those that begin with the program's own
-    `prefix`, and those of no other program that are nearly such a one.
+    """Yield each unknown variable with the closest name in `known`, or with an empty string if none is close.
+
+    A variable is reported if it starts with `prefix`, or if it belongs to no other program and nearly matches a known name.
     """
     others = tuple(f"{program}_" for program in PROGRAMS if f"{program}_" != prefix)
     for name, value in sorted(environment.items()):

@@ -1,4 +1,4 @@
-"""The one table from `roost.cluster.errors` to gRPC statuses, and back. Details travel as `google.rpc.Status`."""
+"""Map `roost.cluster.errors` to gRPC statuses and back. Error details are sent as `google.rpc.Status`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from roost.v1 import scheduler_pb2
 
 DOMAIN: Final = "roost"
 DETAILS_KEY: Final = "grpc-status-details-bin"
-PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"  # negative: gRPC's own retries would only repeat the question
-MAX_TEXT_BYTES: Final = 800  # a message travels up to three times in 8 KiB of trailers, and percent-encoded in one of them
+PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"  # a negative value disables gRPC's automatic retries
+MAX_TEXT_BYTES: Final = 800  # the message appears up to 3 times in 8 KiB of trailers, once percent-encoded
 MAX_VALUE_BYTES: Final = 256
 _NAMES_SEPARATOR: Final = ", "
 
@@ -36,9 +36,9 @@ def _is_true(word: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class StatusMapping:
-    """One kind of refusal: its status, who must act, what it means, and which attributes travel in ErrorInfo.metadata.
+    """One error type's gRPC status, its documentation, and the attributes that are sent in ErrorInfo.metadata.
 
-    Those that its class has a value for were added later: servers of earlier versions do not tell them.
+    An attribute with a class-level default is optional, because older servers do not send it.
     """
 
     status: grpc.StatusCode
@@ -48,80 +48,82 @@ class StatusMapping:
 
 
 _CALLER = "the caller"
-_RETRY = "nobody: retry later"
-_ELSEWHERE = "the caller: ask the scheduler for another worker"
+_RETRY = "the caller: retry later"
+_ELSEWHERE = "the caller: request another worker from the scheduler"
 _OPERATOR = "the operator"
 _CODE = grpc.StatusCode
 
 STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     errors.NotIdentified: StatusMapping(
-        _CODE.UNAUTHENTICATED, _CALLER, "The server asks who calls, and knows no such certificate or token.", {}
+        _CODE.UNAUTHENTICATED, _CALLER, "The server requires authentication; the certificate or token is missing or unknown.", {}
     ),
     errors.NotAllowed: StatusMapping(
-        _CODE.PERMISSION_DENIED, _CALLER, "The caller's role does not have that call; both are named.", {"caller": str, "what": str}
+        _CODE.PERMISSION_DENIED, _CALLER, "The caller's role may not make this call. The error names both.", {"caller": str, "what": str}
     ),
     InvalidField: StatusMapping(
-        _CODE.INVALID_ARGUMENT, _CALLER, "A field is out of its range; BadRequest names the field.", {"field": str, "problem": str}
+        _CODE.INVALID_ARGUMENT, _CALLER, "A field is out of range; BadRequest names the field.", {"field": str, "problem": str}
     ),
     errors.UnknownModel: StatusMapping(
-        _CODE.NOT_FOUND, _CALLER, "No catalogue knows the model; the nearest names are given.", {"name": str, "nearest": _names}
+        _CODE.NOT_FOUND, _CALLER, "The model is in no catalogue. Similar names are suggested.", {"name": str, "nearest": _names}
     ),
     errors.UnknownWorker: StatusMapping(
-        _CODE.NOT_FOUND, _CALLER, "No such worker is known; the nearest names are given.", {"name": str, "nearest": _names}
+        _CODE.NOT_FOUND, _CALLER, "The worker is unknown. Similar names are suggested.", {"name": str, "nearest": _names}
     ),
     errors.UnknownRequest: StatusMapping(
         _CODE.NOT_FOUND,
         _CALLER,
-        "No decision on that request is remembered by this decider (any more).",
+        "This scheduler has no decision for the request in its history.",
         {"request_id": str, "remembered": int},
     ),
     errors.ModelTooLarge: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
-        "The model does not fit the memory budget even alone; both numbers are given.",
+        "The model is larger than the whole memory budget. Both sizes are given.",
         {"name": str, "size_bytes": int, "budget_bytes": int},
     ),
     errors.ModelInUse: StatusMapping(
-        _CODE.FAILED_PRECONDITION, _CALLER, "The model serves requests and cannot be put out now.", {"name": str, "requests": int}
+        _CODE.FAILED_PRECONDITION, _CALLER, "The model has active requests and cannot be unloaded.", {"name": str, "requests": int}
     ),
     errors.StaleAttempt: StatusMapping(
         _CODE.ABORTED,
         _CALLER,
-        "A later attempt of the generation has come, or this one was made before.",
+        "The worker has already seen this attempt of the generation, or a later one.",
         {"attempt": int, "last_attempt": int},
     ),
     errors.ReaderStalled: StatusMapping(
         _CODE.ABORTED,
         _CALLER,
-        "Its stream was not read for too long, and its slot was freed; it can be resumed.",
+        "The client stopped reading the stream, so its slot was freed. The generation can be resumed.",
         {"stalled_s": float},
     ),
     errors.NoCapacity: StatusMapping(
-        _CODE.RESOURCE_EXHAUSTED, _RETRY, "A bounded queue or table is full; RetryInfo says when to retry.", {"retry_after_s": float}
+        _CODE.RESOURCE_EXHAUSTED, _RETRY, "A bounded queue or table is full; RetryInfo gives the retry delay.", {"retry_after_s": float}
     ),
     errors.TenantLimit: StatusMapping(
         _CODE.RESOURCE_EXHAUSTED,
         _RETRY,
-        "The caller's tenant has reached a limit of its own; it is named, and RetryInfo says when to retry.",
+        "The caller's tenant has reached one of its limits. The error names the limit; RetryInfo gives the retry delay.",
         {"tenant": str, "limit": str, "retry_after_s": float},
     ),
     errors.NoWorkers: StatusMapping(
         _CODE.UNAVAILABLE,
         _RETRY,
-        "No worker may take the request now; RetryInfo says when to retry.",
+        "No worker is eligible for the request; RetryInfo gives the retry delay.",
         {"retry_after_s": float, "will_try": _is_true},
     ),
-    errors.WorkerDraining: StatusMapping(_CODE.UNAVAILABLE, _ELSEWHERE, "The worker takes no new requests.", {"worker_id": str}),
+    errors.WorkerDraining: StatusMapping(
+        _CODE.UNAVAILABLE, _ELSEWHERE, "The worker is draining and rejects new requests.", {"worker_id": str}
+    ),
     errors.HandedOver: StatusMapping(
         _CODE.UNAVAILABLE,
         _ELSEWHERE,
-        "The worker drains, makes room for another model, or has others waiting while one is free; that one goes on from the last token.",
+        "The request migrates because of a drain, an eviction, or an idle worker elsewhere. It resumes from the last token.",
         {"worker_id": str},
     ),
     errors.StateGone: StatusMapping(
         _CODE.NOT_FOUND,
         _CALLER,
-        "No state of that generation is kept, or no longer: it was fetched, or nobody came for it in time.",
+        "The worker holds no KV cache for this generation: it was already fetched, or it expired.",
         {"worker_id": str},
     ),
     errors.DeadlineImpossible: StatusMapping(
@@ -131,27 +133,27 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         {"deadline_s": float, "estimate_s": float},
     ),
     errors.WorkerUnreachable: StatusMapping(
-        _CODE.UNAVAILABLE, _RETRY, "The worker holds no command stream, or did not answer in time.", {"worker_id": str}
+        _CODE.UNAVAILABLE, _RETRY, "The worker has no command stream, or did not respond in time.", {"worker_id": str}
     ),
     errors.WorkerSuperseded: StatusMapping(
         _CODE.ABORTED,
         _OPERATOR,
-        "A later life of the worker, or a newer stream of this one, has taken its place.",
+        "A newer epoch or a newer stream of the same worker has replaced this stream.",
         {"worker_id": str, "epoch": int, "current_epoch": int},
     ),
     errors.NotServedHere: StatusMapping(
-        _CODE.UNIMPLEMENTED, _OPERATOR, "The call belongs to another process; the message says which.", {"fix": str}
+        _CODE.UNIMPLEMENTED, _OPERATOR, "Another process serves this call; the message names it.", {"fix": str}
     ),
     errors.ServerStopping: StatusMapping(
-        _CODE.UNAVAILABLE, _RETRY, "The process is shutting down; RetryInfo says when to retry.", {"retry_after_s": float}
+        _CODE.UNAVAILABLE, _RETRY, "The process is shutting down; RetryInfo gives the retry delay.", {"retry_after_s": float}
     ),
     errors.NotLeading: StatusMapping(
-        _CODE.UNAVAILABLE, _ELSEWHERE, "Of several coordinators another one decides; it is named.", {"leader": str}
+        _CODE.UNAVAILABLE, _ELSEWHERE, "This coordinator is not the leader. The error names the leader.", {"leader": str}
     ),
     errors.StaleCoordinator: StatusMapping(
         _CODE.FAILED_PRECONDITION,
         _OPERATOR,
-        "The command comes from a coordinator in whose place another one commands by now.",
+        "The command comes from a coordinator that is no longer the leader.",
         {"term": int, "last_term": int},
     ),
     errors.ModelLoadFailed: StatusMapping(
@@ -161,29 +163,29 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
         {"name": str, "why": str},
     ),
     errors.EngineFailed: StatusMapping(
-        _CODE.ABORTED, _ELSEWHERE, "The engine broke while it served the request.", {"name": str, "why": str}
+        _CODE.ABORTED, _ELSEWHERE, "The engine failed while serving the request.", {"name": str, "why": str}
     ),
     CommandFailed: StatusMapping(
         _CODE.UNKNOWN,
         _CALLER,
-        "A worker refused a command; the status is the worker's own, `worker_reason` its reason.",
+        "A worker rejected a command. The status and `worker_reason` are the worker's own.",
         {"worker_id": str, "code": int, "worker_reason": str},
     ),
 }
-_INTERNAL: Final = StatusMapping(_CODE.INTERNAL, "us: please report it", "A bug; the server's log has the details.", {})
+_INTERNAL: Final = StatusMapping(_CODE.INTERNAL, "the maintainers: please report it", "A bug; the server's log has the details.", {})
 _KIND_BY_REASON: Final[Mapping[str, type[RoostError]]] = {kind.reason: kind for kind in STATUS}
 _CODE_BY_NUMBER: Final[Mapping[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class RemoteError(RoostError):
-    """A server's status that is none of the known refusals. `remote_reason` is its ErrorInfo reason, empty if it gave none."""
+    """A gRPC status that maps to no known error type. `remote_reason` is its ErrorInfo reason, or empty."""
 
     reason = "REMOTE_ERROR"
 
     def __init__(self, code: grpc.StatusCode, message: str, remote_reason: str = "", retry_after_s: float = 0.0) -> None:
         said = f"{code.name}: {message}" if message else code.name
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            said = f"what answers there does not serve this call: a worker, an older Roost, another service ({said})"
+            said = f"the server does not implement this call; it may be a worker, an older Roost or another service ({said})"
         super().__init__(said)
         self.code = code
         self.remote_reason = remote_reason
@@ -194,7 +196,7 @@ class RemoteError(RoostError):
 
 
 def row_of(error: RoostError) -> StatusMapping:
-    """The table's row; a kind that is not in the table is a bug of ours."""
+    """Return the error's entry in STATUS. An unlisted error type is a bug, and maps to INTERNAL."""
     for kind in type(error).__mro__:
         if kind in STATUS:
             return STATUS[kind]
@@ -202,8 +204,8 @@ def row_of(error: RoostError) -> StatusMapping:
 
 
 def status_of(error: RoostError) -> grpc.StatusCode:
-    """The status it travels as."""
-    if isinstance(error, RemoteError):  # passed on as it came
+    """Return the gRPC status code for an error."""
+    if isinstance(error, RemoteError):  # forwarded unchanged
         return error.code
     if isinstance(error, CommandFailed):
         code = _CODE_BY_NUMBER.get(error.code, _CODE.UNKNOWN)
@@ -212,13 +214,13 @@ def status_of(error: RoostError) -> grpc.StatusCode:
 
 
 def retry_after_s(error: RoostError) -> float:
-    """Seconds after which a retry may succeed, 0.0 if a retry will not help by itself."""
+    """Return the seconds after which a retry may succeed, or 0.0 if retrying alone will not help."""
     seconds = getattr(error, "retry_after_s", 0.0)
     return float(seconds) if isinstance(seconds, int | float) else 0.0
 
 
 def to_rpc_status(error: RoostError) -> status_pb2.Status:
-    """Status with ErrorInfo; BadRequest where a field is at fault; RetryInfo where a retry may help."""
+    """Build a Status with ErrorInfo, plus BadRequest for an invalid field and RetryInfo if a retry may help."""
     status = status_pb2.Status(code=status_of(error).value[0], message=cut(str(error), MAX_TEXT_BYTES))
     _add(status, error_details_pb2.ErrorInfo(reason=_reason(error), domain=DOMAIN, metadata=_metadata(error)))
     if isinstance(error, InvalidField):
@@ -238,19 +240,19 @@ def _reason(error: RoostError) -> str:
 
 
 def to_trailers(status: status_pb2.Status) -> tuple[tuple[str, str | bytes], ...]:
-    """What a call is ended with: the details, and the wish that gRPC does not repeat by itself what was refused."""
+    """Return the trailers of a failed call: the status details, and a pushback that disables gRPC's automatic retries."""
     return ((DETAILS_KEY, status.SerializeToString()), (PUSHBACK_KEY, "-1"))
 
 
 def internal_status(error_id: str) -> status_pb2.Status:
-    """What a caller hears of a bug: nothing but the id under which the log has it."""
+    """Build the status for an unexpected exception. It reveals only the id of the log entry."""
     status = status_pb2.Status(code=_CODE.INTERNAL.value[0], message=f"internal error {error_id}; the server's log has the details")
     _add(status, error_details_pb2.ErrorInfo(reason=RoostError.reason, domain=DOMAIN, metadata={"error_id": error_id}))
     return status
 
 
 def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
-    """The same answer on a scheduling stream, where one refusal does not end the stream."""
+    """Encode an error for a scheduling stream, where a rejection does not end the stream."""
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
         message=cut(str(error), MAX_TEXT_BYTES),
@@ -285,21 +287,21 @@ def cut(text: str, max_bytes: int) -> str:
 
 
 def from_rpc_error(error: grpc.aio.AioRpcError) -> RoostError:
-    """What the server meant: the refusal it raised, or RemoteError for everything else."""
+    """Rebuild the error that the server raised, or return RemoteError if its type is unknown."""
     serialized = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_KEY), None)
     message = error.details() or ""
     if not isinstance(serialized, bytes):
         return RemoteError(error.code(), message)
     try:
         return _from_status(error.code(), status_pb2.Status.FromString(serialized))
-    except DecodeError:  # not one of our servers
+    except DecodeError:  # not a Roost server
         return RemoteError(error.code(), message)
 
 
 def from_refusal(refusal: scheduler_pb2.Refusal) -> RoostError:
-    """The typed refusal, or RemoteError where it is none that we know."""
+    """Rebuild the error in a scheduling stream's rejection, or return RemoteError if its type is unknown."""
     remote = RemoteError(_CODE_BY_NUMBER.get(refusal.code, _CODE.UNKNOWN), refusal.message, refusal.reason, refusal.retry_after_s)
-    # Deciders of earlier versions tell no metadata, but when to retry.
+    # Older schedulers send `retry_after_s` but no metadata.
     return _typed(remote, refusal.message, {"retry_after_s": str(refusal.retry_after_s), **refusal.metadata})
 
 
@@ -313,20 +315,20 @@ def _from_status(code: grpc.StatusCode, status: status_pb2.Status) -> RoostError
 
 
 def _typed(remote: RemoteError, message: str, metadata: Mapping[str, str]) -> RoostError:
-    """The refusal that was raised, if its reason is one of ours and says all that belongs to it."""
+    """Return the typed error if the reason is known and `metadata` has all its required attributes, else `remote`."""
     kind = _KIND_BY_REASON.get(remote.remote_reason)
     if kind is None:
         return remote
     try:
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}
-    except ValueError:  # a number that is none: another version's words
+    except ValueError:  # unparsable number, probably from another version
         return remote
     is_whole = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
     return _rebuilt(kind, message, attributes) if is_whole else remote
 
 
 def _rebuilt(kind: type[RoostError], message: str, attributes: Mapping[str, object]) -> RoostError:
-    """The error as it was raised. Its constructor writes the message; here the message is already written."""
+    """Create the error without calling its constructor, which would format the message again."""
     error = kind.__new__(kind, message)
     for name, value in attributes.items():
         setattr(error, name, value)
@@ -337,7 +339,7 @@ def _rebuilt(kind: type[RoostError], message: str, attributes: Mapping[str, obje
 
 
 def status_table() -> str:
-    """Markdown rows of every refusal: reason, status, who acts, meaning."""
+    """Render the Markdown table of all errors: reason, status, who acts, meaning."""
     rows = [f"| `{kind.reason}` | `{row.status.name}` | {row.who_acts} | {row.meaning} |" for kind, row in STATUS.items()]
     rows.append(f"| `{RoostError.reason}` | `{_INTERNAL.status.name}` | {_INTERNAL.who_acts} | {_INTERNAL.meaning} |")
     return "\n".join(["| Reason | Status | Who acts | Meaning |", "| --- | --- | --- | --- |", *rows])

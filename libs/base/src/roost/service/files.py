@@ -7,14 +7,14 @@ import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
-PRIVATE: Final = 0o640  # logs and recordings: the operator's, and their group's
-SHARED: Final = 0o644  # models and what is noted of them: nothing secret, read by other users' workers
+PRIVATE: Final = 0o640  # logs and recordings: owner and group only
+SHARED: Final = 0o644  # models and their metadata: not secret, and read by other users' workers
 FOLDER: Final = 0o755
-PRIVATE_FOLDER: Final = 0o700  # in places that everybody shares, as /tmp is
+PRIVATE_FOLDER: Final = 0o700  # for shared locations such as /tmp
 
 
 class Version(NamedTuple):
-    """Of a file's content, as its folder tells it."""
+    """Identifies a version of a file's content by its `stat` fields."""
 
     inode: int
     size_bytes: int
@@ -22,9 +22,7 @@ class Version(NamedTuple):
 
 
 def version_of(path: Path) -> Version | None:
-    """Differs once the file was written or replaced; None while there is none, or none that can be looked at, and for a pipe, which can be
-    read only once.
-    """
+    """Return a value that changes when the file is written or replaced. None for a pipe, or a missing or inaccessible file."""
     try:
         found = path.stat()
     except OSError:
@@ -33,7 +31,7 @@ def version_of(path: Path) -> Version | None:
 
 
 def open_file(path: Path, flags: int, mode: int) -> int:
-    """A descriptor of the file, made with exactly that mode if it is not there; one that is there keeps its own. Raises OSError."""
+    """Open a file and return its descriptor. A new file gets exactly `mode`; an existing file keeps its mode. Raises OSError."""
     try:
         fd = os.open(path, flags | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     except FileExistsError:
@@ -43,18 +41,18 @@ def open_file(path: Path, flags: int, mode: int) -> int:
 
 
 def write_file(path: Path, text: str, mode: int) -> None:
-    """The whole file anew, in place. Raises OSError."""
+    """Overwrite the file in place. Raises OSError."""
     with os.fdopen(open_file(path, os.O_WRONLY | os.O_TRUNC, mode), "w", encoding="utf-8") as file:
         file.write(text)
 
 
 def make_folder(path: Path, mode: int = FOLDER) -> None:
-    """Makes it with exactly that mode, and its missing parents so that it can be reached; what is there keeps its own. Raises OSError."""
+    """Create a folder with exactly `mode`, and missing parents with 0755. Existing folders keep their mode. Raises OSError."""
     missing = [each for each in (path, *path.parents) if not each.exists()]
     for each in reversed(missing):
         try:
             each.mkdir()
-        except FileExistsError:  # somebody else made it meanwhile
+        except FileExistsError:  # created concurrently
             continue
         each.chmod(mode if each == path else FOLDER)
     if not path.is_dir():

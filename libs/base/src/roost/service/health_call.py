@@ -1,4 +1,4 @@
-"""A gRPC server's health by the gRPC library: with TLS, and with the name of whatever is wrong."""
+"""Check a gRPC server's health with grpcio. Slower to import than `health_probe`, but reports why a check failed."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ SERVING = health_pb2.HealthCheckResponse.ServingStatus.Value("SERVING")
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """What the server said: `status` is a name of grpc.health.v1.ServingStatus or the gRPC code of the failed call."""
+    """The result of a health check. `status` is a grpc.health.v1.ServingStatus name, or the gRPC code of the failed call."""
 
     is_serving: bool
     status: str
 
 
 def check_health(target: str, *, service: str = "", tls: TlsFiles | None = None, deadline_s: float) -> Health:
-    """Health of `target` ("HOST:PORT"); the empty service name means the whole server. Raises CannotStart for a missing PEM file."""
+    """Check `target` ("HOST:PORT"). An empty service name means the whole server. Raises CannotStart for a missing PEM file."""
     with _channel(target, tls) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
@@ -36,7 +36,7 @@ def check_health(target: str, *, service: str = "", tls: TlsFiles | None = None,
 
 
 def _channel(target: str, tls: TlsFiles | None) -> grpc.Channel:
-    options = (("grpc.enable_http_proxy", 0),)  # what is checked is reached directly, whatever the environment's proxy settings are
+    options = (("grpc.enable_http_proxy", 0),)  # ignore proxy settings in the environment
     if tls is None:
         return grpc.insecure_channel(target, options=options)
     return grpc.secure_channel(target, channel_credentials(tls), options=options)

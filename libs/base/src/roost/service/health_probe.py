@@ -1,7 +1,7 @@
-"""One gRPC health check over a plain socket, with the standard library alone: it runs every few seconds in every container, and importing
-grpc for it takes twenty times as long as asking.
+"""Call `grpc.health.v1.Health/Check` over a raw socket, using only the standard library.
 
-HTTP/2 (RFC 9113) with headers that need no compression (RFC 7541, literals), and `grpc.health.v1.Health/Check`.
+The check runs every few seconds in every container, and importing grpc takes 20 times as long as the call. This module speaks HTTP/2 (RFC
+9113) with literal headers (RFC 7541).
 """
 
 from __future__ import annotations
@@ -9,25 +9,25 @@ from __future__ import annotations
 import socket
 import struct
 
-TYPE_CHECKING = False  # to import `typing` would be a part of the time of each check
+TYPE_CHECKING = False  # avoids the time that importing `typing` takes
 if TYPE_CHECKING:
     import io
     from pathlib import Path
 
     ProbeFiles = tuple[Path, Path | None, Path | None]
-    """PEM files: the authority of the server's certificate, and one's own certificate and key where the server asks for them."""
+    """PEM files: the CA of the server's certificate, and the client certificate and key if the server requires them."""
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
 _END_STREAM, _ACK, _END_HEADERS, _PADDED = 1, 1, 4, 8
 _FRAME = struct.Struct(">BHBBL")  # length (24 bits), type, flags, stream
-_MESSAGE = struct.Struct(">BL")  # whether it is compressed, length
+_MESSAGE = struct.Struct(">BL")  # compressed flag, length
 _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
-_MOST_BYTES = 64 * 1024  # of frames before an answer of two bytes
+_MOST_BYTES = 64 * 1024  # limit on the frames read while waiting for the 2-byte response
 
 
 def is_serving(target: str, service: str, timeout_s: float, tls: ProbeFiles | None = None) -> bool:
-    """Whether the server at HOST:PORT says that it, or the service, is serving. False for whatever else it says, or does not."""
+    """Return whether the server at HOST:PORT reports SERVING for `service`. Any other status or error gives False."""
     host, _, port = target.rpartition(":")
     try:
         with _connected(host.strip("[]"), int(port), timeout_s, tls) as connection:
@@ -50,11 +50,11 @@ def is_serving(target: str, service: str, timeout_s: float, tls: ProbeFiles | No
 
 
 def _connected(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -> socket.socket:
-    """Raises OSError, of which ssl.SSLError is one."""
+    """Connect, with TLS if given. Raises OSError, which includes ssl.SSLError."""
     connection = socket.create_connection((host, port), timeout_s)
     if tls is None:
         return connection
-    import ssl  # noqa: PLC0415 - half of the time that a check in plain text takes
+    import ssl  # noqa: PLC0415 - importing it takes half as long as a plaintext check
 
     try:
         authority, certificate, key = tls
@@ -69,7 +69,7 @@ def _connected(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -
 
 
 def _exactly(stream: io.BufferedIOBase, size: int) -> bytes:
-    """Raises ValueError where the stream ends before."""
+    """Read exactly `size` bytes. Raises ValueError if the stream ends first."""
     read = stream.read(size)
     if len(read) < size:
         raise ValueError("the stream ended")

@@ -1,8 +1,8 @@
-"""Asks a gRPC server for its health and says so by exit code: what a container's health check runs.
+"""Container health check: query a gRPC server's health and report it as the exit code.
 
-`python -m roost.service.healthcheck HOST:PORT [--service NAME] [--tls-authority FILE]` exits 0 where the server (or the named service)
-is serving, 1 where it is not or does not answer, 2 where the arguments make no sense. TLS files can be named by the variables that clients
-read, too: so an image's own check does for a server with TLS.
+`python -m roost.service.healthcheck HOST:PORT [--service NAME] [--tls-authority FILE]` exits 0 if the server (or the named service) is
+serving, 1 if it is not or does not respond, and 2 for invalid arguments. It reads the same TLS environment variables as clients, so an
+image's built-in check also works with TLS.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ if TYPE_CHECKING:
     from roost.service.health_probe import ProbeFiles
 
 TLS_FILES = {
-    "authority": "PEM file of the authority that signed the server's certificate; turns TLS on",
-    "certificate": "PEM file with a client certificate, where the server asks for one",
+    "authority": "PEM file of the CA that signed the server's certificate; turns TLS on",
+    "certificate": "PEM file with a client certificate, if the server requires one",
     "key": "PEM file with the client certificate's key",
 }
-DEADLINE_S = 20.0  # a healthy server answers in milliseconds, one of a machine with a hundred other things to do in seconds
+DEADLINE_S = 20.0  # a healthy server responds in milliseconds, but may take seconds on an overloaded machine
 
 
 def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ) -> int:
-    """Prints one line, which the container engine keeps as the check's output. Returns the exit code."""
+    """Run the check, print one line for the container engine's health log, and return the exit code."""
     words = sys.argv[1:] if arguments is None else arguments
     is_plain = len(words) == 1 and not words[0].startswith("-") and not any(map(environment.get, map(_variable, TLS_FILES)))
-    # Nearly every check is a plain one, and to import a parser of options takes longer than to ask.
+    # Most checks have no options, and importing argparse takes longer than the check itself.
     target, service, files = (words[0], "", None) if is_plain else _parsed(words, environment)
     if is_serving(target, service, DEADLINE_S, files):
         sys.stdout.write(f"{target} SERVING\n")
         return 0
-    # What is wrong has a name that only the library knows; it takes several times as long to load as to ask.
+    # Only grpcio can report why the check failed. It is slow to import, so load it only on failure.
     from roost.service.health_call import check_health  # noqa: PLC0415
     from roost.service.tls import TlsFiles  # noqa: PLC0415
 
@@ -50,15 +50,15 @@ def _variable(name: str) -> str:
 
 
 def _parsed(words: Sequence[str], environment: Mapping[str, str]) -> tuple[str, str, ProbeFiles | None]:
-    """Target, service and TLS files. Exits 2 where they make no sense."""
+    """Parse the arguments into target, service and TLS files. Exits 2 if they are invalid."""
     import argparse  # noqa: PLC0415
     from pathlib import Path  # noqa: PLC0415
 
     from roost.service.environment import bare  # noqa: PLC0415
 
-    parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 where a gRPC server is serving.")
+    parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 if a gRPC server is serving.")
     parser.add_argument("target", metavar="HOST:PORT")
-    parser.add_argument("--service", default="", help="fully qualified service name; without it, the server as a whole")
+    parser.add_argument("--service", default="", help="fully qualified service name; default: the whole server")
     for name, says in TLS_FILES.items():
         given = bare(environment.get(_variable(name), ""))
         parser.add_argument(f"--tls-{name}", type=Path, default=Path(given) if given else None, help=f"{says} ({_variable(name)})")

@@ -1,7 +1,7 @@
-"""Files that hold secrets: private keys, tokens, the keys of gossip. One that every user of the machine can read is refused.
+"""Reject world-readable secret files: private keys, tokens and gossip keys.
 
-The owner's group may read them: so Kubernetes hands secrets to a process that is not root (`fsGroup`). On a read-only mount nobody here can
-change a mode, and whoever mounted it has chosen who sees it: the secrets of Docker and Kubernetes are readable by all there, and taken.
+Group-readable files are allowed, because Kubernetes gives secrets to non-root processes that way (`fsGroup`). Files on read-only mounts are
+always allowed: Docker and Kubernetes mount secrets world-readable, and the mode cannot be changed there.
 """
 
 from __future__ import annotations
@@ -14,6 +14,6 @@ from roost.service.process.startup import CannotStart
 
 
 def check_private(path: Path, what: str) -> None:
-    """Raises CannotStart if others can read the file; `what` names it. Raises OSError."""
+    """Raise CannotStart if the file is world-readable. `what` names the file in the message. Raises OSError."""
     if path.stat().st_mode & stat.S_IROTH and not os.statvfs(path).f_flag & os.ST_RDONLY:
         raise CannotStart(f"{what} {path} can be read by others: chmod o= {path}")

@@ -1,4 +1,4 @@
-"""Settings: read once, flags before environment before defaults, into one frozen object that cannot be out of bounds."""
+"""Parse settings once into a frozen, validated object. Flags override environment variables, which override defaults."""
 
 from __future__ import annotations
 
@@ -22,21 +22,22 @@ from roost.service.telemetry.exposition import MetricsEndpoint
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 
-MAX_SHOWN = 80  # characters of a bad value that are worth showing
+MAX_SHOWN = 80  # characters of an invalid value to include in an error
 _BOUND_WORDS = (
     ("gt", "above {}"),
     ("ge", "{} or more"),
     ("lt", "below {}"),
     ("le", "{} or less"),
-    ("min_length", "{} or more long"),
-    ("max_length", "{} or less long"),
+    ("min_length", "length {} or more"),
+    ("max_length", "length {} or less"),
 )
 
 
 class Environment(EnvSettingsSource):
-    """Passes over what nobody meant: an empty value where none can be, as a compose file makes of a variable that is not set, what
-    Kubernetes tells every container of a service that has a program's name (ROOST_WORKER_PORT=tcp://10.0.0.7:8001), and what stands
-    around a value only because of the file that it comes from.
+    """Reads settings from the environment, ignoring values that were not meant as settings.
+
+    It strips surrounding quotes and whitespace. Unless the field is a string that may be empty, it also ignores empty values (which Compose
+    passes for unset variables) and Kubernetes service links (ROOST_WORKER_PORT=tcp://10.0.0.7:8001).
     """
 
     def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
@@ -50,53 +51,53 @@ class Environment(EnvSettingsSource):
 
 
 class ServiceSettings(BaseSettings):
-    """What every service has. A service adds its own fields, its own `env_prefix`, and its own default ports.
+    """Settings common to all services. A subclass adds its own fields, `env_prefix` and default ports.
 
-    A field's flag is its name with dashes; `json_schema_extra={"flag": "--memory"}` gives it another. Each field has a description
-    with its unit, a bound and a default.
+    A field's flag is its name with dashes, unless `json_schema_extra={"flag": "--memory"}` overrides it. Every field needs a description
+    with its unit, a range and a default.
     """
 
     model_config = SettingsConfigDict(frozen=True, env_prefix="ROOST_", extra="forbid", validate_default=True, populate_by_name=True)
 
     host: str = Field("127.0.0.1", min_length=1, max_length=253, description="address to listen on; 0.0.0.0 for every IPv4 interface")
-    port: int = Field(0, ge=0, le=65535, description="gRPC port; 0 for any free one")
+    port: int = Field(0, ge=0, le=65535, description="gRPC port; 0 for any free port")
     metrics_host: str = Field("127.0.0.1", min_length=1, max_length=253, description="address that serves /metrics")
-    metrics_port: int = Field(0, ge=0, le=65535, description="port of /metrics; 0 for any free one")
+    metrics_port: int = Field(0, ge=0, le=65535, description="port of /metrics; 0 for any free port")
     metrics_tls: bool = Field(
         False,
-        description="the port of /metrics and the console speaks TLS with tls_certificate, and asks who reads it where this process asks "
-        "its callers: by a certificate or a token",
+        description="serve /metrics and the console over TLS with tls_certificate; if this process authenticates its callers, readers "
+        "need a certificate or token too",
     )
     front: Front = Field(
         DEFAULT_FRONT,
-        description="what serves gRPC: native is a server of our own that answers several times as many calls a second, grpc its own",
+        description="gRPC server implementation: native (built in, several times the throughput) or grpc (grpcio)",
     )
-    log_file: Path | None = Field(None, description="file to append the log to, instead of stderr; begun anew once it was moved away")
-    log_format: Literal["console", "json"] = Field("console", description="lines for people, or one JSON object a line")
+    log_file: Path | None = Field(None, description="file to append the log to, instead of stderr; reopened after log rotation")
+    log_format: Literal["console", "json"] = Field("console", description="human-readable lines, or one JSON object per line")
     verbose: bool = Field(False, description="log at debug level")
     tls_certificate: Path | None = Field(None, description="PEM file with the server's certificate chain; turns TLS on")
     tls_key: Path | None = Field(None, description="PEM file with the certificate's key")
-    tls_authority: Path | None = Field(None, description="PEM file of the authority that clients' certificates must come from")
+    tls_authority: Path | None = Field(None, description="PEM file of the CA that signs client certificates; turns mutual TLS on")
     trust_domain: str = Field(
         "roost",
         min_length=1,
         max_length=64,
         pattern=r"^[^/\s]+$",
-        description="first part of the names in this cluster's certificates, spiffe://TRUST_DOMAIN/ROLE/NAME; others' name nobody here",
+        description="trust domain in this cluster's certificates, spiffe://TRUST_DOMAIN/ROLE/NAME; other domains grant no role",
     )
     allow_roleless_certificates: bool = Field(
         False,
         description="for upgrades: give operator rights to certificates from tls_authority that have no spiffe://TRUST_DOMAIN/ROLE/NAME "
-        "URI, as before roles existed; off, they have client rights",
+        "URI; when off, they have client rights",
     )
-    tokens: Path | None = Field(None, description="file of the tokens that callers may show instead, as `roost token` writes it; needs TLS")
+    tokens: Path | None = Field(None, description="file of accepted bearer tokens, as written by `roost token`; requires TLS")
     audit_log: Path | None = Field(
-        None, description="file that gets a line for each call that only operators may make, refused ones too; empty: they are in the log"
+        None, description="file that records every operator-only call, including denied ones; default: the main log"
     )
     insecure: bool = Field(
         False,
-        description="where neither certificates nor tokens are asked for: callers from other machines may report as workers and operate "
-        "the cluster, and not only run requests; and gossip may do without keys where other machines reach it",
+        description="without certificates or tokens, give remote callers worker and operator rights instead of only client rights; "
+        "also allow gossip without keys on a non-loopback address",
     )
 
     @classmethod
@@ -108,7 +109,7 @@ class ServiceSettings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Flags, then the environment."""
+        """Give flags precedence over the environment."""
         return init_settings, Environment(settings_cls)
 
     @field_validator("host", "metrics_host")
@@ -119,19 +120,19 @@ class ServiceSettings(BaseSettings):
     @field_validator("*")
     @classmethod
     def _expand_home(cls, value: object) -> object:
-        """A file named in the environment or a unit file begins with ~ as well, and no shell has seen it."""
+        """Expand `~`, because no shell has expanded a path that comes from the environment or a unit file."""
         return _at_home(value) if isinstance(value, Path) else value
 
     @model_validator(mode="after")
     def _keep_tokens_secret(self) -> Self:
         if self.tokens is not None and self.tls is None:
-            raise InvalidField("tokens", "would travel in plain text: give tls_certificate and tls_key, too")
+            raise InvalidField("tokens", "would be sent in plain text: also set tls_certificate and tls_key")
         return self
 
     @model_validator(mode="after")
     def _have_what_metrics_need(self) -> Self:
         if self.metrics_tls and self.tls is None:
-            raise InvalidField("metrics_tls", "needs a certificate: give tls_certificate and tls_key, too")
+            raise InvalidField("metrics_tls", "needs a certificate: also set tls_certificate and tls_key")
         return self
 
     @property
@@ -140,7 +141,7 @@ class ServiceSettings(BaseSettings):
 
     @property
     def access(self) -> AccessConfig:
-        """Who may call what."""
+        """The authentication and authorization settings."""
         return AccessConfig(
             trust_domain=self.trust_domain,
             has_certificates=self.tls is not None and self.tls.authority is not None,
@@ -152,7 +153,7 @@ class ServiceSettings(BaseSettings):
 
     @property
     def tls(self) -> TlsFiles | None:
-        """None where the server speaks plain text."""
+        """The server's TLS files, or None for plaintext."""
         if self.tls_certificate is None and self.tls_key is None:
             return None
         return TlsFiles(certificate=self.tls_certificate, key=self.tls_key, authority=self.tls_authority)
@@ -162,14 +163,14 @@ def _at_home(path: Path) -> Path:
     try:
         return path.expanduser()
     except RuntimeError as error:
-        raise ValueError(f"has a ~ that is nobody's home: {path}") from error
+        raise ValueError(f"has a ~ that cannot be expanded to a home directory: {path}") from error
 
 
 S = TypeVar("S", bound=BaseSettings)
 
 
 class BadSettings(CannotStart):
-    """One or more settings make no sense; `problems` has a line for each that names the field and the fix."""
+    """One or more settings are invalid. Each line of `problems` names a field and the fix."""
 
     def __init__(self, problems: Sequence[str]) -> None:
         super().__init__("; ".join(problems))
@@ -177,7 +178,7 @@ class BadSettings(CannotStart):
 
 
 def read_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
-    """The settings, or one line for each bad field on stderr and exit 2."""
+    """Parse the settings. If any are invalid, print one line per problem to stderr and exit 2."""
     try:
         return parse_settings(cls, overrides)
     except BadSettings as error:
@@ -185,14 +186,14 @@ def read_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
 
 
 def warn_of_misspelt(cls: type[BaseSettings], environment: Mapping[str, str]) -> None:
-    """One line of the log for each variable that was meant for this program, and sets nothing."""
+    """Log a warning for each environment variable that seems meant for this program but matches no setting."""
     known = {_variable(cls, name) for name in cls.model_fields}
     for name, nearest in misspelt(environment, str(cls.model_config.get("env_prefix", "")), known):
         get_logger().warning("unknown_variable", name=name, **({"did_you_mean": nearest} if nearest else {}))
 
 
 def parse_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
-    """`overrides` (by field name) before the environment before the defaults. Raises BadSettings."""
+    """Build the settings from `overrides` (by field name), then the environment, then the defaults. Raises BadSettings."""
     try:
         return cls.model_validate(dict(overrides))
     except ValidationError as error:
@@ -204,7 +205,7 @@ def parse_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
 
 
 def command_line(cls: type[BaseSettings], argv: Sequence[str], prog: str, description: str | None = None) -> dict[str, object]:
-    """What `argv` (without the program's name) sets, by field name; feed it to `read_settings`. Exits on --help and wrong usage."""
+    """Parse `argv` (without the program name) into overrides for `read_settings`. Exits on --help and on usage errors."""
     parser = argparse.ArgumentParser(prog=prog, description=description, argument_default=argparse.SUPPRESS, allow_abbrev=False)
     for name, field in cls.model_fields.items():
         _add_flag(parser, cls, name, field)
@@ -212,7 +213,7 @@ def command_line(cls: type[BaseSettings], argv: Sequence[str], prog: str, descri
 
 
 def settings_table(cls: type[BaseSettings]) -> str:
-    """Markdown: flag, environment variable, default, bounds and meaning of each field."""
+    """Render a Markdown table with each field's flag, environment variable, default, range and description."""
     rows = [_row(cls, name, field) for name, field in cls.model_fields.items()]
     return "\n".join(["| Flag | Environment | Default | Range | Meaning |", "| --- | --- | --- | --- | --- |", *rows])
 
@@ -249,7 +250,7 @@ def _problem(cls: type[BaseSettings], details: ErrorDetails) -> str:
     if details["type"] == "missing":
         return f"{_sources(cls, name)}: is required"
     if details["type"] == "extra_forbidden":
-        return f"{name}: is no setting"
+        return f"{name}: is not a known setting"
     message = details["msg"].removeprefix("Value error, ")
     return f"{_sources(cls, name)}: {message[:1].lower()}{message[1:]} (got {str(details['input'])[:MAX_SHOWN]!r})"
 
@@ -271,7 +272,7 @@ def _add_flag(parser: argparse.ArgumentParser, cls: type[BaseSettings], name: st
 
 
 def _kind(field: FieldInfo) -> object:
-    """The annotation without its None."""
+    """Return the field's type without `| None`."""
     kinds = [kind for kind in get_args(field.annotation) if kind is not type(None)]
     is_optional = type(None) in get_args(field.annotation)
     return kinds[0] if is_optional and len(kinds) == 1 else field.annotation

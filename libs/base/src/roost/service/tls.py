@@ -1,4 +1,4 @@
-"""The PEM files of one side of a connection, read and checked when it opens."""
+"""Load and validate TLS files, and explain failed connections."""
 
 from __future__ import annotations
 
@@ -16,32 +16,36 @@ from roost.service.auth.bearer_token import BearerToken
 from roost.service.private_files import check_private
 from roost.service.process.startup import CannotStart
 
-# What the words of a failed connection mean for whoever must act. The first that is found holds.
+# Substrings of gRPC connection errors, and their likely cause. The first match wins.
 _FAILURES: Final = (
-    ("WRONG_VERSION_NUMBER", "it speaks plain text there and TLS here: turn TLS on there (tls_certificate, tls_key) or off here"),
-    ("certificate has expired", "its certificate has expired; replace it, it is read again without a restart"),
-    ("certificate is not yet valid", "its certificate is not valid yet; compare the clocks of both machines"),
-    ("is not in peer certificate", "its certificate is for other names than the one that it is called by here"),
-    ("Hostname Verification", "its certificate is for other names than the one that it is called by here"),
-    ("CERTIFICATE_VERIFY_FAILED", "its certificate is not from the authority that is trusted here (tls_authority)"),
-    ("CERTIFICATE_REQUIRED", "it wants a certificate from here (tls_certificate, tls_key)"),
-    ("UNKNOWN_CA", "it does not trust the authority that the certificate here is from"),
+    (
+        "WRONG_VERSION_NUMBER",
+        "the server uses plain text but this client uses TLS: turn TLS on there (tls_certificate, tls_key) or off here",
+    ),
+    ("certificate has expired", "the server's certificate has expired; replace it (no restart is needed)"),
+    ("certificate is not yet valid", "the server's certificate is not valid yet; compare the clocks of both machines"),
+    ("is not in peer certificate", "the server's certificate does not cover the host name that was dialled"),
+    ("Hostname Verification", "the server's certificate does not cover the host name that was dialled"),
+    ("CERTIFICATE_VERIFY_FAILED", "the server's certificate is not signed by the trusted CA (tls_authority)"),
+    ("CERTIFICATE_REQUIRED", "the server requires a client certificate (tls_certificate, tls_key)"),
+    ("UNKNOWN_CA", "the server does not trust the CA that signed the client certificate"),
     ("handshake failed", "the TLS handshake failed"),
-    ("UNIMPLEMENTED", "another service answers there, such as a worker or a gateway: give the port of a coordinator, or of a sidecar"),
-    ("http1.x server", "an HTTP server answers there: give the gRPC port"),
-    ("Failed parsing HTTP/2", "what answers there does not speak gRPC, as a metrics port: give the gRPC port"),
+    ("UNIMPLEMENTED", "the port belongs to another service, such as a worker or a gateway: use the port of a coordinator or sidecar"),
+    ("http1.x server", "the port belongs to an HTTP server: use the gRPC port"),
+    ("Failed parsing HTTP/2", "the port does not speak gRPC (it may be a metrics port): use the gRPC port"),
 )
-_DER: Final = b"\x30\x82"  # a sequence of more than 255 bytes
+_DER: Final = b"\x30\x82"  # the start of an ASN.1 sequence longer than 255 bytes
 _CLOSED: Final = ("Socket closed", "Connection reset", "EOF")
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """`certificate` and `key` name this side (a server has both); `authority` is what the other side's certificate is checked against.
+    """The TLS files of one side of a connection.
 
-    A client without `authority` trusts the system's authorities; a server without it does not ask clients for a certificate. `token`
-    is the file of a secret that a client shows with every call.
+    `certificate` and `key` identify this side; a server needs both. `authority` is the CA that verifies the peer. Without it, a client
+    trusts the system CAs and a server does not request client certificates. `token` is a file with a bearer token that a client sends with
+    every call.
     """
 
     certificate: Path | None = None
@@ -51,18 +55,18 @@ class TlsFiles:
 
 
 def explained(why: str, *, has_tls: bool) -> str:
-    """`why` a connection failed, in gRPC's words, with what it means before it where that is known."""
+    """Prefix gRPC's connection error `why` with its likely cause, if known."""
     meaning = next((meaning for words, meaning in _FAILURES if words in why), "")
     if not meaning and any(words in why for words in _CLOSED):
-        wanted = "it may want a certificate from here, or one of another authority" if has_tls else "it may speak TLS, which is off here"
-        meaning = f"it closed the connection at once: {wanted}"
+        wanted = "it may require a client certificate, or one from another CA" if has_tls else "it may use TLS, which is off here"
+        meaning = f"the server closed the connection immediately: {wanted}"
     return f"{meaning} ({why})" if meaning else why
 
 
 def last_right(read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
-    """What a client makes of its files; while they are replaced, one after the other, what they were before is as good.
+    """Decorate a credentials loader to return its last good result on failure, e.g. while the files are being rotated.
 
-    Raises CannotStart if they never were right since the process began.
+    Raises CannotStart if the files have never been valid in this process.
     """
     kept: dict[TlsFiles, T] = {}
 
@@ -80,7 +84,7 @@ def last_right(read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
 
 @last_right
 def channel_credentials(tls: TlsFiles) -> grpc.ChannelCredentials:
-    """Raises CannotStart if a file cannot be read or holds something else."""
+    """Build a client's gRPC credentials. Raises CannotStart if a file is unreadable or invalid."""
     key, certificate, authority = checked(tls)
     credentials = grpc.ssl_channel_credentials(authority, key, certificate)
     if tls.token is None:
@@ -89,7 +93,7 @@ def channel_credentials(tls: TlsFiles) -> grpc.ChannelCredentials:
 
 
 def checked(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
-    """Key, certificate and authority. Raises CannotStart. Python's own TLS looks at them first: gRPC would not say what is wrong."""
+    """Read the key, certificate and CA, and validate them with `ssl` because gRPC's errors are vague. Raises CannotStart."""
     contents = _read(tls.key, is_secret=True), _read(tls.certificate), _read(tls.authority)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
@@ -101,9 +105,9 @@ def checked(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
         if tls.authority is not None:
             context.load_verify_locations(tls.authority)
     except ssl.SSLError as error:
-        raise CannotStart(f"TLS authority {tls.authority} holds no certificate: {error}") from error
+        raise CannotStart(f"TLS authority {tls.authority} contains no certificate: {error}") from error
     is_as_read = contents == (_read(tls.key), _read(tls.certificate), _read(tls.authority))
-    return contents if is_as_read else checked(tls)  # else they were replaced before they were looked at
+    return contents if is_as_read else checked(tls)  # retry if the files changed during validation
 
 
 def _no_password() -> str:
@@ -116,11 +120,11 @@ def _read(path: Path | None, *, is_secret: bool = False) -> bytes | None:
     try:
         if is_secret:
             check_private(path, "TLS key")
-        content = path.read_bytes().removeprefix(BOM_UTF8)  # gRPC stumbles over it, and names another cause
+        content = path.read_bytes().removeprefix(BOM_UTF8)  # gRPC fails on a BOM with a misleading error
     except OSError as error:
         raise CannotStart(f"TLS file {path} cannot be read: {error.strerror}") from error
     if content.startswith(_DER):
         raise CannotStart(
-            f"TLS file {path} is binary (DER); make a PEM file of it: openssl x509 -inform DER, for a key openssl pkey -inform DER"
+            f"TLS file {path} is binary (DER); convert it to PEM: openssl x509 -inform DER, for a key openssl pkey -inform DER"
         )
     return content

@@ -1,1 +1,1 @@
-"""What operators, and deciders, have workers do: load, unload, drain. Both planes use it; they differ in how a worker is reached."""
+"""Commands from operators and schedulers to workers: load, unload, drain. Shared by the coordinator and the gossip sidecar."""

@@ -1,4 +1,4 @@
-"""Commands, their results, and operators' wishes, to and from the wire."""
+"""Convert worker commands, their results and operator requests to and from protobuf."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from roost.service.admin.operations import OperationResult, Planned
 from roost.v1 import coordinator_pb2, worker_pb2
 
 MAX_GRACE_S: Final = 86_400.0  # a day
-MAX_RESULT_TEXT: Final = 2_000  # characters of a worker's explanation that are passed on
+MAX_RESULT_TEXT: Final = 2_000  # characters of a worker's error message to keep
 
 
 def result_from_wire(result: coordinator_pb2.CommandResult) -> CommandResult:
-    """Raises InvalidField."""
+    """Decode a command result. Raises InvalidField."""
     if not math.isfinite(result.elapsed_s) or result.elapsed_s < 0:
         raise InvalidField("result.elapsed_s", "must be a finite number of seconds, 0 or more")
     return CommandResult(
@@ -75,7 +75,7 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
 
 
 def command_from_wire(command: coordinator_pb2.Command) -> Command:
-    """Raises InvalidField, also for an action that this version does not know."""
+    """Decode a command. Raises InvalidField, also for an unknown action."""
     return Command(command.command_id, _action_from_wire(command), command.term)
 
 
@@ -97,11 +97,11 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
         case "cancel":
             return Cancel(command.cancel.command_id)
         case _:
-            raise InvalidField("action", "is none that this version knows: load_model, unload_model, hand_on, unpin_model, drain, cancel")
+            raise InvalidField("action", "must be one of load_model, unload_model, hand_on, unpin_model, drain, cancel")
 
 
 def drain_from_wire(drain: coordinator_pb2.DrainCommand | coordinator_pb2.DrainWorkerRequest) -> Drain:
-    """Raises InvalidField."""
+    """Decode a drain request. Raises InvalidField."""
     if drain.resume and drain.restart:
         raise InvalidField("restart", "cannot be given together with resume; leave one of them out")
     return Drain(is_resume=drain.resume, grace_s=grace_from_wire(drain), restarts=drain.restart)
@@ -110,7 +110,7 @@ def drain_from_wire(drain: coordinator_pb2.DrainCommand | coordinator_pb2.DrainW
 def grace_from_wire(
     drain: coordinator_pb2.DrainCommand | coordinator_pb2.DrainWorkerRequest | worker_pb2.DrainRequest,
 ) -> float | None:
-    """What runs there has so long; None: no bound. Raises InvalidField."""
+    """Return the seconds that running requests get to finish, or None for no limit. Raises InvalidField."""
     if not drain.HasField("grace_s"):
         return None
     if not 0 <= drain.grace_s <= MAX_GRACE_S:
@@ -119,7 +119,7 @@ def grace_from_wire(
 
 
 def wish_from_wire(request: coordinator_pb2.LoadModelRequest) -> LoadRequest:
-    """Raises InvalidField."""
+    """Decode an operator's load request. Raises InvalidField."""
     if request.replicas and request.worker_id:
         raise InvalidField("replicas", "cannot be given together with worker_id; leave one of them out")
     return LoadRequest(request.model, request.replicas or 1, request.worker_id, is_pinned=request.pin)

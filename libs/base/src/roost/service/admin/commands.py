@@ -1,4 +1,4 @@
-"""What a decider can ask of a worker, and what the worker answers. Values; the wire's form is in `codec`."""
+"""The commands that a scheduler can send to a worker, and their results. `codec` has the wire format."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
 
 @dataclass(frozen=True, slots=True)
 class LoadModel:
-    """Make a model ready; a pinned one is not evicted to make room."""
+    """Load a model. A pinned model is never evicted."""
 
     model: str
     is_pinned: bool = False
@@ -19,9 +19,9 @@ class LoadModel:
 
 @dataclass(frozen=True, slots=True)
 class UnloadModel:
-    """Put a model out that nothing uses; `when_free`: as soon as nothing does, else it is refused meanwhile.
+    """Unload a model. If the model is in use, the command is rejected unless one of these options is set.
 
-    `hands_over`: requests that can go on on other workers do so at once, and the others are waited for.
+    `when_free`: wait until the model is idle. `migrates`: move resumable requests to other workers, and wait for the rest.
     """
 
     model: str
@@ -32,7 +32,7 @@ class UnloadModel:
 
 @dataclass(frozen=True, slots=True)
 class RerouteRequests:
-    """So many of the requests that wait for a model go to other workers, as far as they can."""
+    """Re-route up to `requests` of a model's queued requests to other workers."""
 
     model: str
     requests: int
@@ -49,10 +49,10 @@ class UnpinModel:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Take no new requests; or, with `is_resume`, take them again.
+    """Stop accepting new requests, or accept them again if `is_resume` is set.
 
-    `grace_s`: what has not ended after that goes on on other workers; None: all may end here, however long they take. `restarts`: then the
-    worker's process starts anew.
+    Requests still running after `grace_s` migrate to other workers; None lets them all finish. `restarts`: restart the worker process after
+    the drain.
     """
 
     is_resume: bool = False
@@ -63,7 +63,7 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Call off the command of that id, if it is still under way."""
+    """Cancel a command that is still in progress."""
 
     command_id: str
     kind = "cancel"
@@ -74,7 +74,7 @@ Action = LoadModel | UnloadModel | RerouteRequests | UnpinModel | Drain | Cancel
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One action under way. `command_id` is unique in the life of who sends it; `term` is 0 where it commands alone."""
+    """An action sent to a worker. `command_id` is unique within the sender's epoch. `term` is 0 without leader election."""
 
     command_id: str
     action: Action
@@ -83,9 +83,9 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """What became of a command. `code` is a google.rpc.Code, 0 when done; `reason` is the worker's machine-readable word.
+    """The result of a command. `code` is a google.rpc.Code, 0 for success. `reason` is the worker's machine-readable error reason.
 
-    `unfinished`: after a drain, requests that the worker still has to finish; None where it did not say.
+    `unfinished` is the number of requests left after a drain, or None if the worker did not report it.
     """
 
     command_id: str

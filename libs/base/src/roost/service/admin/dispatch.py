@@ -1,8 +1,7 @@
-"""What a decider wants done by workers, loads and making way: each is a command to its worker, on its way beside everything else.
+"""Send the scheduler's load, evict and re-route effects to workers as concurrent commands.
 
-State: those that were not sent yet, and those under way. Invariants: both together are at most MAX_ERRANDS; a worker is told to load a
-model, or to part with it, once until it has answered. What is beyond is left out, because requests go where there is room whether or not a
-worker did as it was told.
+At most MAX_PENDING_COMMANDS are queued or in flight, and at most 1 per worker and model. Excess commands are dropped. That is safe, because
+requests are placed by the workers' reported state whether or not a command was executed.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from roost.placement.effects import Errand, LoadEffect, RerouteEffect
 from roost.service.admin.commands import Action, CommandResult, LoadModel, RerouteRequests, UnloadModel
 from roost.service.telemetry.logs import Logger
 
-MAX_ERRANDS: Final = 64  # a cluster's workers load one model each at a time; what is beyond is asked for again by those who wait
+MAX_ERRANDS: Final = 64  # each worker loads 1 model at a time; queued requests trigger a dropped load again
 
 
 class Commands(Protocol):
-    """How a plane reaches workers."""
+    """Delivers commands to workers."""
 
     async def command(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
-        """What the worker answers within `timeout_s`, whatever it says. Raises NoCapacity, WorkerUnreachable."""
+        """Send a command and return its result, even a failed one, within `timeout_s`. Raises NoCapacity, WorkerUnreachable."""
         ...
 
 
 class CommandDispatcher:
-    """`timeout_s`: what a worker has for each; what becomes of it is logged. Must be used from one event loop."""
+    """Sends commands with a timeout of `timeout_s` each, and logs their results. Use from one event loop only."""
 
     def __init__(self, *, timeout_s: float, log: Logger) -> None:
         self._timeout_s = timeout_s
@@ -37,7 +36,7 @@ class CommandDispatcher:
         self._under_way: set[tuple[str, str]] = set()
 
     def begin(self, errand: Errand) -> None:
-        """It is sent as soon as `run` comes to it, if there is room for it and the worker was not told so already."""
+        """Queue a command for `run`, unless the queue is full or one is pending for the same worker and model."""
         key = (errand.node_id, errand.model)
         is_sent = key not in self._under_way and len(self._under_way) < MAX_ERRANDS
         if is_sent:
@@ -46,7 +45,7 @@ class CommandDispatcher:
         self._tell(errand)(f"{_word(errand)}_wanted", worker_id=errand.node_id, model=errand.model, is_sent=is_sent, why=errand.why)
 
     async def run(self, commands: Commands) -> None:
-        """Sends them, side by side, until it is cancelled."""
+        """Send queued commands concurrently until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 tasks.create_task(self._one(await self._wanted.get(), commands))
@@ -65,7 +64,7 @@ class CommandDispatcher:
             self._under_way.discard((errand.node_id, model))
 
     def _tell(self, errand: Errand) -> Callable[..., object]:
-        """Requests are handed on as often as they come: that is counted where they waited, and logged for who looks closely."""
+        """Choose the log level. Re-routes are frequent and workers count them, so they are logged at debug level."""
         return self._log.debug if isinstance(errand, RerouteEffect) else self._log.info
 
     def _refused(self, errand: Errand, why: str, *, is_usual: bool = False) -> None:
@@ -73,7 +72,7 @@ class CommandDispatcher:
         tell(f"{_word(errand)}_refused", worker_id=errand.node_id, model=errand.model, why=why)
 
     def __repr__(self) -> str:
-        return f"<Errands {len(self._under_way)} under way>"
+        return f"<CommandDispatcher {len(self._under_way)} pending>"
 
 
 def _action(errand: Errand) -> Action:
@@ -87,7 +86,7 @@ def _action(errand: Errand) -> Action:
 
 
 def _may_be_outrun(errand: Errand) -> bool:
-    """Whether it is for room that goes to whichever decider asks first."""
+    """Return whether this load uses only free memory, which another scheduler may claim first."""
     return isinstance(errand, LoadEffect) and errand.leaving.evicts_no_other
 
 

@@ -1,4 +1,4 @@
-"""What is counted of commands, in both planes."""
+"""Metrics of commands to workers, shared by the coordinator and the gossip sidecar."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from roost.cluster.errors import RoostError
 
 
 class CommandMetrics:
-    """State: the collector, registered once."""
+    """Counts commands by type and result."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._commands = Counter("roost_commands", "Commands to workers, by what became of them.", ["command", "result"], registry=registry)
+        self._commands = Counter("roost_commands", "Commands to workers, by type and result.", ["command", "result"], registry=registry)
 
     def commanded(self, command: str, outcome: object) -> None:
-        """`outcome` is the error of a command that was not done."""
+        """Count a finished command. `outcome` is a RoostError if the command failed."""
         self._commands.labels(command, outcome.reason.lower() if isinstance(outcome, RoostError) else "ok").inc()

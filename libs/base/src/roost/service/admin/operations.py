@@ -1,9 +1,7 @@
-"""What an operator may ask of the cluster: load, unload, unpin, drain, plan. Each becomes commands to workers, sent side by side.
+"""Operator actions on the cluster: load, unload, unpin, drain and plan. Each is sent to workers as concurrent commands.
 
-The rules are the same in both planes; how a worker is reached is a `CommandRouter`: by the streams that workers hold, or by their sidecars.
-
-Keeps no state of its own. A command that fails does not stop the others; the error that is raised at the end names every worker that
-failed, why, and which ones succeeded.
+A `CommandRouter` delivers the commands, over the coordinator's worker streams or through gossip sidecars. A failed command does not stop
+the others. The final error lists the workers that failed, the reasons, and the workers that succeeded.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from roost.service.telemetry.logs import Logger
 
 
 class ClusterSource(Protocol):
-    """What a plane knows, as of now."""
+    """Provides the scheduler's current view of the cluster."""
 
     @property
     def view(self) -> ClusterView: ...
@@ -45,25 +43,25 @@ class ClusterSource(Protocol):
 
 
 class CommandRouter(Protocol):
-    """How a plane reaches workers."""
+    """Delivers commands to workers."""
 
     def __contains__(self, worker_id: object, /) -> bool:
-        """Whether there is a way to that worker now."""
+        """Return whether the worker is reachable."""
 
     async def command(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
-        """What the worker answers within `timeout_s`, whatever it says. Raises NoCapacity, WorkerUnreachable."""
+        """Send a command and return its result, even a failed one, within `timeout_s`. Raises NoCapacity, WorkerUnreachable."""
         ...
 
 
 class CommandCounter(Protocol):
-    """Counts what became of each command; the outcome is the error of one that was not done."""
+    """Counts finished commands. The outcome is a RoostError if the command failed."""
 
     def commanded(self, command: str, outcome: object) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class OperationResult:
-    """What one worker did, and in how many seconds. `unfinished`: requests it still has after a drain, None where it did not say."""
+    """One worker's result of an operation. `unfinished` is the number of requests left after a drain, or None if unknown."""
 
     worker_id: str
     elapsed_s: float = 0.0
@@ -73,7 +71,7 @@ class OperationResult:
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """What a plan would begin, and what came of it; None: nobody wanted it done."""
+    """A step proposed by a plan, and its outcome. The outcome is None for a dry run."""
 
     proposal: Proposal
     outcome: OperationResult | RoostError | None = None
@@ -83,7 +81,7 @@ Attempts = Mapping[str, OperationResult | RoostError]
 
 
 class Operations:
-    """Every method takes `timeout_s`, the time a worker has for its answer, and raises what `_settled` raises."""
+    """Executes operator actions. `timeout_s` is each worker's time to respond. Failures are raised as in `_results_or_raise`."""
 
     def __init__(self, knowledge: ClusterSource, reach: CommandRouter, *, metrics: CommandCounter, log: Logger) -> None:
         self._knowledge = knowledge
@@ -92,18 +90,18 @@ class Operations:
         self._log = log
 
     async def load(self, wish: LoadRequest, timeout_s: float) -> list[OperationResult]:
-        """Returns when the model is ready on all of them. Raises also what `load_targets` raises."""
+        """Load a model and wait until it is ready on all target workers. Also raises the errors of `load_targets`."""
         wish = replace(wish, model=self._knowledge.view.meant(wish.model))
         targets = load_targets(self._knowledge.view, wish, self._knowledge.placer.reserved, self._reach.__contains__)
         done = await self._command(targets.to_load, LoadModel(wish.model, wish.is_pinned), timeout_s)
         return _ordered([*done, *(OperationResult(worker_id, is_unchanged=True) for worker_id in targets.unchanged)])
 
     async def unload(self, model: str, worker_id: str, timeout_s: float, *, when_free: bool = False) -> list[OperationResult]:
-        """From `worker_id`, or from every live worker that has it. Raises also UnknownModel, UnknownWorker."""
+        """Unload a model from `worker_id`, or from every live worker that has it. Also raises UnknownModel, UnknownWorker."""
         return await self._at_holders(UnloadModel(model, when_free), worker_id, timeout_s)
 
     async def unpin(self, model: str, worker_id: str, timeout_s: float) -> list[OperationResult]:
-        """On `worker_id`, or on every live worker that has it. Raises also UnknownModel, UnknownWorker."""
+        """Unpin a model on `worker_id`, or on every live worker that has it. Also raises UnknownModel, UnknownWorker."""
         return await self._at_holders(UnpinModel(model), worker_id, timeout_s)
 
     async def _at_holders(self, action: UnloadModel | UnpinModel, worker_id: str, timeout_s: float) -> list[OperationResult]:
@@ -122,9 +120,9 @@ class Operations:
         )
 
     async def drain(self, worker_id: str, asked: Drain, timeout_s: float) -> int:
-        """The requests that the worker still has to finish. What has not ended after its grace is handed over to others, if there are any.
+        """Drain a worker and return the number of requests that it still has to finish.
 
-        Raises also UnknownWorker.
+        Requests that outlast the grace period migrate, if another worker is available. Also raises UnknownWorker.
         """
         entry = self._knowledge.view.entry(check_worker_name(worker_id, "worker_id"))
         if asked.grace_s is not None and not any(
@@ -138,9 +136,9 @@ class Operations:
         return _unfinished(self._knowledge.view.entries.get(worker_id, entry))
 
     async def plan(self, names: Sequence[str], timeout_s: float, *, carries_out: bool) -> list[Planned]:
-        """What these plans, or all, would begin now; with `carries_out` it is done, side by side, and what fails is told beside the rest.
+        """Return the steps that the named plans (or all plans) propose. With `execute`, also run the steps concurrently.
 
-        Raises InvalidField where there is no such plan.
+        A failed step is returned with its error. Raises InvalidField for an unknown plan.
         """
         for name in names:
             plan_factory(name)
@@ -152,14 +150,14 @@ class Operations:
         return [Planned(each, task.result()) for each, task in zip(proposals, running, strict=True)]
 
     def forecast(self) -> list[Forecast]:
-        """What is expected of each model that was in use."""
+        """Return the demand forecast for each model that has had requests."""
         placer, now = self._knowledge.placer, self._knowledge.now
         fleet, costs, foresight = placer.ground
         return foresight.forecasts(fleet, costs, now)
 
     async def _carry_out(self, step: Step, timeout_s: float) -> OperationResult | RoostError:
         if not self._knowledge.initiative.begins(step, self._knowledge.now):
-            return NoCapacity(f"it was begun within {RESTS_S:g} s, or {MOST_A_MINUTE} steps were within a minute", RESTS_S)
+            return NoCapacity(f"rate limited: this step ran in the last {RESTS_S:g} s, or {MOST_A_MINUTE} steps ran in a minute", RESTS_S)
         action = LoadModel(step.model) if isinstance(step, PlannedLoad) else UnloadModel(step.model, hands_over=True)
         return await self._attempt(step.node_id, action, timeout_s)
 
@@ -191,7 +189,7 @@ class Operations:
 
 
 def _settled(attempts: Attempts) -> list[OperationResult]:
-    """The outcomes if there was no failure. Raises the failure itself if it is the only attempt, else CommandFailed that names them all."""
+    """Return the results if all commands succeeded. Otherwise raise a single command's error, or a CommandFailed that lists all."""
     failures = {worker_id: outcome for worker_id, outcome in sorted(attempts.items()) if isinstance(outcome, RoostError)}
     done = [outcome for outcome in attempts.values() if isinstance(outcome, OperationResult)]
     if not failures:
@@ -205,7 +203,7 @@ def _settled(attempts: Attempts) -> list[OperationResult]:
 
 
 def _told(failures: Mapping[str, RoostError]) -> tuple[str, str]:
-    """The first workers that failed and why, then the others: each named once, those with the same reason together."""
+    """Group the failed workers by reason. Return the first group's worker ids, and a message that covers all groups."""
     workers: dict[str, list[str]] = {}
     for worker_id, failure in failures.items():
         why = str(failure).removeprefix(f"{worker_id}: ").removeprefix(f"{worker_id} ")
@@ -215,7 +213,7 @@ def _told(failures: Mapping[str, RoostError]) -> tuple[str, str]:
 
 
 def _code(failure: RoostError) -> int:
-    """The google.rpc.Code it travels as."""
+    """Return the error's google.rpc.Code."""
     number: int = status_of(failure).value[0]
     return number
 
@@ -225,7 +223,7 @@ def _reason(failure: RoostError) -> str:
 
 
 def _concerns(entry: WorkerEntry, action: UnloadModel | UnpinModel) -> bool:
-    """Whether there is anything to do. What is still loading may have been ordered pinned, which only its worker knows."""
+    """Return whether the action affects this worker. Only the worker knows whether a model that is still loading is pinned."""
     status = entry.state.models.get(action.model)
     return status is not None and (isinstance(action, UnloadModel) or status.is_pinned or not status.is_ready)
 

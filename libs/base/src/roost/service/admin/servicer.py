@@ -1,4 +1,4 @@
-"""The part of `roost.v1.Coordinator` that operators call, as both planes serve it."""
+"""The operator RPCs of `roost.v1.Coordinator`, served by both the coordinator and the gossip sidecar."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ForecastContext = aio.ServicerContext[coordinator_pb2.ForecastRequest, coordinat
 
 
 class OperatorServicer(coordinator_pb2_grpc.CoordinatorServicer):
-    """`command_timeout_s` holds for calls whose caller sets no deadline. What workers call, a plane adds."""
+    """Serves the operator RPCs; subclasses add the worker RPCs. `command_timeout_s` applies to calls without a deadline."""
 
     def __init__(self, operations: Operations, *, command_timeout_s: float) -> None:
         self._operations = operations
@@ -52,5 +52,5 @@ class OperatorServicer(coordinator_pb2_grpc.CoordinatorServicer):
         return coordinator_pb2.ForecastResponse(models=map(forecast_to_wire, self._operations.forecast()))
 
     def _timeout_s(self, remaining_s: float | None) -> float:
-        """A second beyond the caller's deadline, where there is one: it is gRPC that ends the call then, with DEADLINE_EXCEEDED."""
+        """Return the command timeout: 1 s past the caller's deadline if there is one, so that gRPC reports DEADLINE_EXCEEDED first."""
         return self._command_timeout_s if remaining_s is None else remaining_s + 1.0

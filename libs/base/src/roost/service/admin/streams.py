@@ -1,7 +1,7 @@
-"""The commands under way on one worker's stream, whichever plane the stream belongs to.
+"""Track the pending commands on one worker's stream.
 
-State: the commands not yet sent and those not yet answered. Invariants: every command is answered exactly once: by its result, by its
-deadline, or by the end of its stream; a stream has at most MAX_COMMANDS under way. What its sender gave up is called off at the worker.
+Every command completes exactly once: with its result, its timeout, or the end of the stream. At most MAX_COMMANDS are pending per stream. A
+command that its sender abandons is cancelled at the worker.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from roost.cluster.errors import InvalidField, NoCapacity, RoostError, WorkerUnr
 from roost.cluster.worker_state import WorkerState
 from roost.service.admin.commands import Action, Cancel, Command, CommandResult, UnloadModel
 
-MAX_COMMANDS: Final = 64  # a worker runs one load at a time; more waiting ones than this are a caller's loop
+MAX_COMMANDS: Final = 64  # a worker runs 1 load at a time, so a longer queue indicates a caller stuck in a loop
 
 
 class CommandIds:
-    """State: how many were issued. The ids are unique in the life of the process whose `prefix` names its epoch."""
+    """Generates command ids. They are unique across restarts if `prefix` contains the process's epoch."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
@@ -30,14 +30,14 @@ class CommandIds:
 
 
 def alone() -> int:
-    """The term of who commands without others to agree with."""
+    """Return the term that is used without leader election."""
     return 0
 
 
 class WorkerStream:
-    """One stream of one life of a worker; `number` grows with each stream. Must be made where an event loop runs.
+    """One stream of one worker epoch. `number` increases with each stream. Create it inside a running event loop.
 
-    `term` is that in which this process commands; it raises where it does not.
+    `term` returns this process's leadership term, and raises if the process is not the leader.
     """
 
     def __init__(self, worker_id: str, epoch: int, number: int, next_id: Callable[[], str], term: Callable[[], int] = alone) -> None:
@@ -46,13 +46,13 @@ class WorkerStream:
         self.number = number
         self._next_id = next_id
         self._term = term
-        self._outbox: asyncio.Queue[Command] = asyncio.Queue(maxsize=2 * MAX_COMMANDS)  # half for what calls others off
+        self._outbox: asyncio.Queue[Command] = asyncio.Queue(maxsize=2 * MAX_COMMANDS)  # half is reserved for cancellations
         self._pending: dict[str, asyncio.Future[CommandResult]] = {}
-        self._unheard: set[str] = set()  # commands in the outbox whose result nobody waits for
+        self._unheard: set[str] = set()  # ids of queued commands whose result is not awaited
         self._ended: asyncio.Future[RoostError] = asyncio.get_running_loop().create_future()
 
     def check(self, state: WorkerState) -> None:
-        """Raises InvalidField if a further report is of another worker or life, and the reason of the stream's end if it has ended."""
+        """Raise InvalidField if a report has another worker id or epoch. If the stream has ended, raise the reason."""
         if self._ended.done():
             raise self._ended.result()
         if state.node_id != self.worker_id:
@@ -61,14 +61,15 @@ class WorkerStream:
             raise InvalidField("epoch", f"may not change on a stream (was {self.epoch}, is {state.epoch})")
 
     async def command(self, action: Action, timeout_s: float) -> CommandResult:
-        """Sends `action` and waits for its result, whatever it says. Who stops waiting calls it off; a load that takes too long goes on.
+        """Send `action` and return its result, even a failed one.
 
-        Raises NoCapacity (too many under way), WorkerUnreachable (no answer in time, or the stream ended), and what `term` raises.
+        Cancelling the caller cancels the command. A timeout cancels only an unload; a load continues. Raises NoCapacity (too many pending
+        commands), WorkerUnreachable (timeout, or the stream ended) and the errors of `term`.
         """
         if self._ended.done():
             raise WorkerUnreachable(self.worker_id, "its stream has ended")
         if len(self._pending) >= MAX_COMMANDS or self._outbox.qsize() >= MAX_COMMANDS:
-            raise NoCapacity(f"{self.worker_id} has {MAX_COMMANDS} commands under way", 1.0)
+            raise NoCapacity(f"{self.worker_id} has {MAX_COMMANDS} commands pending", 1.0)
         command = Command(self._next_id(), action, self._term())
         answer: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         self._pending[command.command_id] = answer
@@ -80,9 +81,9 @@ class WorkerStream:
             self._call_off(command)
             raise
         except TimeoutError:
-            if isinstance(action, UnloadModel):  # nobody expects a model to be put out later
+            if isinstance(action, UnloadModel):  # a late unload would surprise the caller
                 self._call_off(command)
-            raise WorkerUnreachable(self.worker_id, f"it did not answer {action.kind} within {timeout_s:.3g} s") from None
+            raise WorkerUnreachable(self.worker_id, f"it did not respond to {action.kind} within {timeout_s:.3g} s") from None
         finally:
             del self._pending[command.command_id]
 
@@ -93,7 +94,7 @@ class WorkerStream:
             self._outbox.put_nowait(cancel)
 
     def tell(self, action: Action) -> bool:
-        """Sends `action` without waiting for its result. False if too many are under way, or the stream has ended."""
+        """Send `action` without waiting for its result. Return False if too many commands are pending or the stream has ended."""
         if self._ended.done() or len(self._pending) >= MAX_COMMANDS or self._outbox.qsize() >= MAX_COMMANDS:
             return False
         command = Command(self._next_id(), action, self._term())
@@ -102,7 +103,7 @@ class WorkerStream:
         return True
 
     async def next_command(self) -> Command:
-        """The next command to send; those that nobody waits for any more are skipped."""
+        """Wait for the next command to send, skipping abandoned ones."""
         while True:
             command = await self._outbox.get()
             if command.command_id in self._pending:
@@ -112,7 +113,7 @@ class WorkerStream:
                 return command
 
     def resolve(self, result: CommandResult) -> bool:
-        """False if nobody waits for this result (any more)."""
+        """Deliver a result to its waiting sender. Return False if no sender is waiting."""
         answer = self._pending.get(result.command_id)
         if answer is None or answer.done():
             return False
@@ -120,18 +121,18 @@ class WorkerStream:
         return True
 
     def end(self, why: RoostError) -> None:
-        """Fails what is under way and makes `refuse_when_ended` raise `why`. Idempotent: the first reason stays."""
+        """Fail all pending commands, and make `raise_when_ended` raise `why`. Idempotent: the first reason is kept."""
         if self._ended.done():
             return
         self._ended.set_result(why)
         for answer in self._pending.values():
             if not answer.done():
-                answer.set_exception(WorkerUnreachable(self.worker_id, "its stream ended before it answered"))
+                answer.set_exception(WorkerUnreachable(self.worker_id, "its stream ended before it responded"))
 
     async def refuse_when_ended(self) -> None:
-        """Waits for `end` and raises its reason."""
+        """Wait for `end` and raise its reason."""
         raise await asyncio.shield(self._ended)
 
     def __repr__(self) -> str:
         ended = " ended" if self._ended.done() else ""
-        return f"<WorkerStream {self.worker_id} e{self.epoch} {len(self._pending)} under way{ended}>"
+        return f"<WorkerStream {self.worker_id} e{self.epoch} {len(self._pending)} pending{ended}>"

@@ -1,4 +1,4 @@
-"""Serves one stream of a worker, whichever plane it reports to: reports and results come up, commands go down. No wire types, no gRPC."""
+"""Serve one worker's stream: receive reports and command results, and send commands. Independent of gRPC and protobuf."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ from roost.service.auth.callers import check_speaks_for
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write, stream_tasks
 
-FIRST_REPORT_S: Final = 10.0  # a worker sends it as it connects; a stream without one is not a worker's
+FIRST_REPORT_S: Final = 10.0  # a worker sends its first report as soon as it connects
 
 Upward = WorkerState | CommandResult
 W = TypeVar("W")
 
 
 async def first_report(messages: Incoming[Upward]) -> WorkerState | None:
-    """The first report, or None if the worker left without one. Raises InvalidField, and NotAllowed if it is another worker's."""
+    """Wait for the first report. Return None if the stream ends first.
+
+    Raises InvalidField, or NotAllowed if the report's worker id does not match the caller's identity.
+    """
     try:
         async with asyncio.timeout(FIRST_REPORT_S):
             first = await anext(messages, None)
     except TimeoutError:
-        raise InvalidField("report", f"the first one did not come within {FIRST_REPORT_S:g} s") from None
+        raise InvalidField("report", f"the first report did not arrive within {FIRST_REPORT_S:g} s") from None
     if isinstance(first, CommandResult):
         raise InvalidField("message", "the first message of a stream must be a report")
     if first is not None:
@@ -43,10 +46,10 @@ async def serve_stream(
     report: Callable[[WorkerState], None],
     stop: StopSignal,
 ) -> None:
-    """Says the welcome, then passes on what comes up and sends what is to go down, until the worker ends the stream.
+    """Send `welcome`, then relay reports, results and commands until the worker ends the stream.
 
-    Raises, alone or in a group, InvalidField (a bad message, or a report of another life), what `report` raises, what the stream is ended
-    with, and ServerStopping.
+    Raises, possibly in an exception group: InvalidField (bad message or changed epoch), ServerStopping, the errors of `report`, and the
+    error passed to `stream.end`.
     """
 
     def take(message: Upward) -> None:
@@ -57,7 +60,7 @@ async def serve_stream(
             report(message)
 
     async with stream_tasks() as tasks:
-        await write(welcome)  # also to who ends its stream with its first report
+        await write(welcome)  # sent even if the worker closed the stream after its first report
         companions = (_send(stream, write), stream.refuse_when_ended(), stop.refuse_when_set())
         running = [tasks.create_task(companion) for companion in companions]
         await messages.each(take)

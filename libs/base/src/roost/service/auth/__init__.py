@@ -1,1 +1,1 @@
-"""Who may do what: identities from certificates, tokens and addresses, one table of roles, and the interceptor that holds it."""
+"""Authentication (certificates, tokens, source address), role-based authorization and tenant limits."""

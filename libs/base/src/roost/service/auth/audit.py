@@ -1,4 +1,4 @@
-"""What operators did, and what was refused to others: one structured line each, in a file of its own where there is one."""
+"""Write an audit log with one structured line per operator-only call, including denied calls."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from google.protobuf.message import Message
 from roost.service.auth.callers import Caller
 from roost.service.telemetry.logs import Logger, audit_logger
 
-MOST_TOLD: Final = 200  # characters of one value
-_UNTOLD: Final = frozenset({FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE})  # keys, and what is long
+MOST_TOLD: Final = 200  # per logged value
+_UNTOLD: Final = frozenset({FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE})  # secret keys and large values
 
 
 class Audit:
-    """Writes to `path`, or to `log` where it is None. Raises CannotStart if the file cannot be opened."""
+    """Writes audit lines to `path`, or to `log` if it is None. Raises CannotStart if the file cannot be opened."""
 
     def __init__(self, path: Path | None, log: Logger) -> None:
         self._log = log if path is None else audit_logger(path)
 
     def tell(self, method: str, who: Caller, request: object, result: str, *, via: Caller | None = None) -> None:
-        """`result` is done, failed, or refused. `via` is the gateway that made the call on the operator's behalf."""
+        """Log a call. `result` is "done", "failed" or "refused". `via` is the gateway that called on the operator's behalf."""
         self._log.info(
             "operator_called",
             method=method,
@@ -37,7 +37,7 @@ class Audit:
 
 
 def _subject(request: object) -> Mapping[str, str]:
-    """What was to be done with what, as the call's fields say it; never a key."""
+    """Return the request's fields for the audit line, without bytes fields (keys) and nested messages."""
     if not isinstance(request, Message):
         return {}
     return {field.name: str(value)[:MOST_TOLD] for field, value in request.ListFields() if field.type not in _UNTOLD}

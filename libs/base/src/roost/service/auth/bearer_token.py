@@ -1,4 +1,4 @@
-"""The secret that a caller shows with every call, read from a file of its own."""
+"""Read a client's bearer token from a file and attach it to every call."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from roost.service.process.startup import CannotStart
 
 
 class BearerToken(grpc.AuthMetadataPlugin):
-    """State: the token as it was last read. One that is replaced counts from the next call on."""
+    """Supplies the token from a file. A replaced token is used from the next call on."""
 
     def __init__(self, path: Path) -> None:
-        """Raises CannotStart if it cannot be read, or by others, too."""
+        """Read the token. Raises CannotStart if the file is unreadable or world-readable."""
         self._path = path
         self._token, self._seen = _read(path)
 
     def __call__(self, context: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
-        """Shows it with one of gRPC's own calls."""
-        del context  # every server that is called hears the same
+        """Attach the token to a grpcio call."""
+        del context  # the token is the same for every server
         callback(self.metadata(), None)
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """What goes with a call."""
-        with contextlib.suppress(CannotStart, OSError):  # the old one may still do
+        """Return the `authorization` header, reloading the token if its file has changed."""
+        with contextlib.suppress(CannotStart, OSError):  # the previous token may still be valid
             if self._path.stat().st_mtime_ns != self._seen:
                 self._token, self._seen = _read(self._path)
         return (("authorization", f"Bearer {self._token}"),)

@@ -1,4 +1,4 @@
-"""Who calls: by the name in a certificate, by a token, or, where neither is asked for, by where the call comes from."""
+"""Identify a caller by certificate or token or, if neither is configured, by source address."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from urllib.parse import unquote
 from roost.cluster.errors import NotAllowed
 from roost.service.auth.roles import Role
 
-SAN_KEY: Final = "x509_subject_alternative_name"  # gRPC's name for what a verified certificate says
+SAN_KEY: Final = "x509_subject_alternative_name"  # gRPC's key for the subject alternative names of a verified certificate
 _IDENTITY: Final = re.compile(r"spiffe://(?P<domain>[^/]+)/(?P<role>[a-z]+)/(?P<name>[^/]+)")
 
 
 class Caller(NamedTuple):
-    """`name` is that of a certificate or token, empty where nobody asked for one; `where` is the address, as gRPC writes it.
+    """A caller's identity.
 
-    `tenant`: whose requests it makes, as its token says; empty for nobody's in particular.
+    `name` comes from its certificate or token, and is empty without authentication. `address` is in gRPC's peer format. `tenant` comes from
+    its token, and may be empty.
     """
 
     role: Role
@@ -34,23 +35,23 @@ class Caller(NamedTuple):
         return f"{self.role.value} {self.name or 'without a name'}"
 
 
-caller: ContextVar[Caller | None] = ContextVar("caller", default=None)  # of the call that is being answered
+caller: ContextVar[Caller | None] = ContextVar("caller", default=None)  # of the call being handled
 
 
 def check_speaks_for(node_id: str) -> None:
-    """Raises NotAllowed if the caller is a worker with a name of its own, and this is not it."""
+    """Raise NotAllowed if the caller is authenticated as a worker other than `node_id`."""
     who = caller.get()
     if who is not None and who.role is Role.WORKER and who.name and who.name != node_id:
         raise NotAllowed(str(who), f"report as {node_id}: its certificate or token is for {who.name}")
 
 
-@lru_cache(maxsize=4096)  # asked at each call; a certificate names its holder as long as it lasts
+@lru_cache(maxsize=4096)  # runs on every call, and a certificate's names never change
 def of_certificate(names: tuple[bytes, ...], trust_domain: str) -> Caller | None:
-    """By `spiffe://TRUST_DOMAIN/ROLE/NAME` among the names that a verified certificate has; None where no such name is of that domain."""
+    """Return the identity in a certificate's `spiffe://TRUST_DOMAIN/ROLE/NAME` URI, or None if it has none in this domain."""
     for name in names:
         found = _IDENTITY.fullmatch(name.decode("utf-8", "replace"))
         if found is not None and found["domain"] == trust_domain:
-            with contextlib.suppress(ValueError):  # a role of a later version is none here
+            with contextlib.suppress(ValueError):  # ignore unknown roles, e.g. from a newer version
                 return Caller(Role(found["role"]), unquote(found["name"]))
     return None
 
@@ -66,13 +67,13 @@ def is_roleless(names: tuple[bytes, ...], trust_domain: str) -> bool:
 
 
 def names_in(certificate: Mapping[str, object]) -> tuple[bytes, ...]:
-    """What a verified certificate calls its holder, as Python's TLS tells it."""
+    """Return the subject alternative names of a certificate in the format of `ssl.SSLSocket.getpeercert`."""
     names = cast("tuple[tuple[str, str], ...]", certificate.get("subjectAltName", ()))
     return tuple(name.encode() for _, name in names)
 
 
 def authorization_in(metadata: Iterable[tuple[str, str | bytes]]) -> str:
-    """What the first `authorization` header says, empty if there is none."""
+    """Return the first `authorization` header, or an empty string."""
     for name, value in metadata:
         if name == "authorization" and isinstance(value, str):
             return value
@@ -80,20 +81,20 @@ def authorization_in(metadata: Iterable[tuple[str, str | bytes]]) -> str:
 
 
 def token_in(authorization: str | bytes) -> str:
-    """The token that such a header shows, empty if it shows something else."""
+    """Return the bearer token in an `authorization` header, or an empty string."""
     kind, _, token = (authorization if isinstance(authorization, str) else authorization.decode("latin-1")).partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
 
 
 def is_from_here(peer: str) -> bool:
-    """Whether a call comes from this machine: `peer` is "ipv4:HOST:PORT", "ipv6:[HOST]:PORT" or "unix:…"."""
+    """Return whether a call comes from this machine. `peer` is "ipv4:HOST:PORT", "ipv6:[HOST]:PORT" or "unix:…"."""
     kind, _, address = peer.partition(":")
     return kind == "unix" or (kind in ("ipv4", "ipv6") and _is_own(unquote(address.rpartition(":")[0]).strip("[]")))
 
 
 @lru_cache(maxsize=1024)
 def _is_own(host: str) -> bool:
-    """An address is this machine's if it can be listened on."""
+    """Return whether `host` is an address of this machine, by trying to bind it."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

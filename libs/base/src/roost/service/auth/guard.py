@@ -1,7 +1,7 @@
-"""Holds the table of roles around every call of a server.
+"""A server interceptor that authenticates every call and enforces the role table.
 
-Where certificates or tokens are asked for, a caller is who they say. Where neither is, whoever calls from this machine is its operator,
-and whoever calls from another one is a client, unless the server was told `--insecure`: then everybody is operator.
+If certificates or tokens are configured, they identify the caller. Otherwise local callers are operators and remote callers are clients.
+With `--insecure`, remote callers are operators too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from roost.service.telemetry.logs import Logger
 
 _UNNAMED_ELSEWHERE = "call it from another machine without a certificate or token; see --tls-authority and --tokens, or --insecure"
 
-_OVERHEARD = "send a key in plain text from another machine: give this process a certificate, or call it from its own"
+_OVERHEARD = "send a key in plain text from another machine: enable TLS on this server, or call it from its own machine"
 _CLIENT, _OPERATOR = Caller(Role.CLIENT), Caller(Role.OPERATOR)
 _ROLELESS_OPERATOR: Final = Caller(Role.OPERATOR, "role-less certificate")
 _ROLELESS_HINT: Final = (
@@ -40,10 +40,13 @@ _ROLELESS_WARNING: Final = (
 
 @dataclass(frozen=True, slots=True)
 class AccessConfig:
-    """`trust_domain` is the first part of the names that certificates must have; `has_certificates`: clients must show one.
+    """A server's authentication and authorization settings.
 
-    `has_tenants`: it matters who calls even where everybody may. `audit_log`: where operators' calls are told of, None: in the log.
-    `allows_roleless_certificates`: a certificate without a role may make every call, as it could before roles existed.
+    - `trust_domain`: the SPIFFE trust domain that certificates must use.
+    - `has_certificates`: clients must present a certificate.
+    - `has_tenants`: identify callers even for methods that are open to all, to find their tenant.
+    - `audit_log`: the file that records operator calls; None uses the main log.
+    - `allows_roleless_certificates`: a certificate without a role has operator rights.
     """
 
     trust_domain: str = "roost"
@@ -56,7 +59,7 @@ class AccessConfig:
 
 
 class CredentialSource(NamedTuple):
-    """How a door finds what a call shows: its `authorization` header, empty without one, and the names in its verified certificate."""
+    """Functions that read a call's `authorization` header (empty if absent) and the names in its verified certificate."""
 
     authorization: Callable[[Context], str | bytes]
     names: Callable[[Context], tuple[bytes, ...]]
@@ -67,7 +70,7 @@ def _header_sent(context: Context) -> str:
 
 
 def _names_verified(context: Context) -> tuple[bytes, ...]:
-    """Not by `auth_context`, which copies the certificate each time."""
+    """Return the peer certificate's names. Avoids `auth_context`, which copies the certificate on each call."""
     return tuple(context.peer_identities() or ()) if context.peer_identity_key() == SAN_KEY else ()
 
 
@@ -75,13 +78,10 @@ SHOWN_TO_GRPC: Final = CredentialSource(_header_sent, _names_verified)
 
 
 class Guard(WrappingInterceptor):
-    """State: the tokens. The audit hears of every call that only an operator may make, refused ones too; `log` of every refusal."""
+    """Authorizes each call. Writes operator-only calls to the audit log, including denied ones, and logs every denial."""
 
     def __init__(self, terms: AccessConfig, log: Logger, *, is_plain: bool = True, shown: CredentialSource = SHOWN_TO_GRPC) -> None:
-        """`is_plain`: calls come in plain text.
-
-        Raises CannotStart if the tokens cannot be read or the audit not be written.
-        """
+        """`is_plain` means that the server does not use TLS. Raises CannotStart if the tokens or the audit log cannot be opened."""
         super().__init__()
         self._terms = terms
         self._log = log
@@ -118,10 +118,10 @@ class Guard(WrappingInterceptor):
 
         @handing_on
         def guarded(request: object, context: Context) -> Awaitable[object]:
-            who = (known and known(header_of(context))) or who_is(method, context)  # most who have a token have a known one
+            who = (known and known(header_of(context))) or who_is(method, context)  # fast path: a valid token
             if who.role not in allowed:
                 raise self._refusal(method, who, context)
-            callers.caller.set(who)  # for as long as the call's own task lasts
+            callers.caller.set(who)  # scoped to the call's task
             return behaviour(request, context)
 
         return guarded
@@ -142,7 +142,7 @@ class Guard(WrappingInterceptor):
         return watched
 
     def _audited(self, method: str, allowed: frozenset[Role], behaviour: Behaviour) -> Behaviour:
-        """What an operator did is one line: who, from where, what, and whether it came to an end."""
+        """Authorize a privileged call, and write an audit line with its caller, address, request and result."""
         is_exposed = self._is_plain and method in WITH_SECRETS
 
         async def guarded(request: object, context: Context) -> object:
@@ -176,7 +176,7 @@ class Guard(WrappingInterceptor):
         return NotAllowed(str(who), what or (f"call {method.removeprefix('/')}" if self._names_callers else _UNNAMED_ELSEWHERE))
 
     def _who(self, method: str, context: Context) -> Caller:
-        """Without its address. Raises NotIdentified."""
+        """Return the caller's identity, without its address. Raises NotIdentified."""
         if not self._names_callers:
             return _OPERATOR if self._terms.is_insecure or is_from_here(context.peer()) else _CLIENT
         if self._tokens is not None and (shown := self._header_of(context)):
@@ -190,7 +190,7 @@ class Guard(WrappingInterceptor):
         names = self._names_of(context)
         if self._terms.allows_roleless_certificates and is_roleless(names, self._terms.trust_domain):
             return _ROLELESS_OPERATOR
-        # A certificate that the authority signed without such a name opens the door for requests, and for nothing else.
+        # A certificate from the trusted CA that has no role gets client rights.
         return of_certificate(names, self._terms.trust_domain) or _CLIENT
 
     def _unknown(self, method: str, who: str, context: Context) -> NotIdentified:

@@ -1,9 +1,10 @@
-"""Who looks at a page of the metrics port. The rules are the guard's, for what speaks HTTP.
+"""Authenticate and authorize HTTP requests to the metrics port, with the same roles as for gRPC.
 
-Over TLS a caller is who its token or certificate says. In plain text a token has to be shown where tokens are asked for, and only from this
-machine: from elsewhere all could read it. Where only certificates are, nobody can say who they are. Where neither is, whoever calls from
-this machine is its operator and everybody else a client, as for gRPC; a call that a proxy handed on, or that was sent to a name, comes from
-elsewhere whatever its address.
+- Over TLS, a token or certificate identifies the caller.
+- In plaintext with tokens configured, a token is required. It is accepted only from this machine, since the network would expose it.
+- In plaintext with only certificates configured, every request is denied.
+- Without authentication, local callers are operators and others are clients. A request that was proxied, or addressed to a host name,
+  counts as remote.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
 from roost.service.auth.tokens import KnownTokens
 
-CERTIFICATE: Final = "roost.certificate"  # in a request's environment, where it came over TLS: what the other side showed, or nothing
+CERTIFICATE: Final = "roost.certificate"  # WSGI environment key, set only over TLS: the client's certificate, or an empty dict
 
 
 class Browser(NamedTuple):
-    """One request: the address it comes from, what its headers say, and the names in its certificate (None: it showed none)."""
+    """An HTTP request's source address, relevant headers, and client certificate names (None without a certificate)."""
 
     address: str
     host: str = ""
@@ -33,35 +34,35 @@ class Browser(NamedTuple):
 
     @property
     def is_here(self) -> bool:
-        """A page of a stranger may have a browser of this machine call it, by a name that leads here: not by an address."""
+        """Whether the request is local and not proxied. The Host header must be an IP address or localhost, against DNS rebinding."""
         address = f"[{self.address}]" if ":" in self.address else self.address
         family = "ipv6" if ":" in self.address else "ipv4"
         return not self.is_handed_on and _is_plain(self.host) and is_from_here(f"{family}:{address}:0")
 
 
 class BrowserGuard:
-    """State: the tokens."""
+    """Identifies and authorizes HTTP callers."""
 
     def __init__(self, terms: AccessConfig) -> None:
-        """Raises CannotStart if the tokens cannot be read."""
+        """Load the tokens. Raises CannotStart if they cannot be read."""
         self._terms = terms
         self._tokens = None if terms.tokens is None else KnownTokens(terms.tokens)
 
     def who(self, browser: Browser) -> Caller:
-        """Raises NotIdentified, NotAllowed."""
+        """Identify the caller. Raises NotIdentified, NotAllowed."""
         if browser.is_secure and (self._tokens is not None or self._terms.has_certificates):
             return self._named(browser)._replace(where=browser.address)
         if self._tokens is None:
             if self._terms.has_certificates:
                 raise NotAllowed(
                     "a browser",
-                    "see this in plain text where only certificates say who calls: start it with --metrics-tls, or with --tokens",
+                    "read this in plain text when only certificates are accepted: start the server with --metrics-tls or --tokens",
                 )
             return Caller(Role.OPERATOR if self._terms.is_insecure or browser.is_here else Role.CLIENT, where=browser.address)
         if not browser.is_here:
             raise NotAllowed(
                 "a browser",
-                "show a token from another machine in plain text: start it with --metrics-tls, or forward the port to this one (ssh -L)",
+                "send a token from another machine in plain text: start the server with --metrics-tls, or forward the port (ssh -L)",
             )
         found = self._tokens.caller(browser.authorization)
         if found is None:
@@ -79,13 +80,13 @@ class BrowserGuard:
 
     @staticmethod
     def check(caller: Caller, method: str) -> None:
-        """Raises NotAllowed if the caller's role does not have that call."""
+        """Raise NotAllowed if the caller's role may not call `method`."""
         if caller.role not in roles_for(method):
             raise NotAllowed(str(caller), f"call {method.removeprefix('/')}")
 
 
 def browser_of(environ: WSGIEnvironment) -> Browser:
-    """As the metrics port's server tells of a request."""
+    """Extract the fields needed for authentication from a WSGI request."""
     certificate = environ.get(CERTIFICATE)
     return Browser(
         address=environ["REMOTE_ADDR"],
@@ -98,7 +99,7 @@ def browser_of(environ: WSGIEnvironment) -> Browser:
 
 
 def _is_plain(host: str) -> bool:
-    """Whether a Host header is an address, or the one name that is never looked up; a browser sends it always, tools may leave it out."""
+    """Return whether a Host header is an IP address, localhost or empty. Browsers always send the header; tools may omit it."""
     name = host.rpartition(":")[0] if host.count(":") == 1 or "]:" in host else host
     if not name or name == "localhost":
         return True

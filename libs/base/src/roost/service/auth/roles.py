@@ -1,4 +1,4 @@
-"""The one table of who may call what. What is not in it nobody may call."""
+"""The table of which roles may call which RPC. An unlisted method is denied to all."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Final
 
 
 class Role(enum.Enum):
-    """What a caller is, as the second part of its certificate's URI and of a token's line says."""
+    """A caller's role, taken from its certificate's URI or its line in the tokens file."""
 
-    CLIENT = "client"  # asks where requests run, and runs them
-    GATEWAY = "gateway"  # a client that speaks for others
-    WORKER = "worker"  # reports as itself, and as nobody else
-    SIDECAR = "sidecar"  # hands an operator's commands on to another sidecar, and a request's where that one decides
+    CLIENT = "client"  # schedules and runs requests
+    GATEWAY = "gateway"  # a client that may act on behalf of tenants
+    WORKER = "worker"  # reports its own state only
+    SIDECAR = "sidecar"  # forwards operator and scheduler commands to other sidecars
     COORDINATOR = "coordinator"
     OPERATOR = "operator"  # may do everything
     MONITOR = "monitor"  # read-only: cluster state, and the metrics of all tenants
 
-    __hash__ = object.__hash__  # it is looked up in each call, and Enum's own would hash its name anew
+    __hash__ = object.__hash__  # hashed on every call; Enum's default hashes the name each time
 
 
 _ALL: Final = frozenset(Role)
@@ -35,7 +35,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "ScheduleStream": _ASKING,
         "GetClusterState": _ALL,
         "WatchClusterState": _ALL,
-        "ExplainDecision": _OPERATING,  # of anybody's request
+        "ExplainDecision": _OPERATING,  # covers any tenant's request
     },
     "roost.v1.Coordinator": {
         "Connect": _REPORTING,
@@ -54,7 +54,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "LoadModel": _COMMANDING,
         "UnloadModel": _COMMANDING,
         "Drain": _COMMANDING,
-        "ExportState": _CONTINUING,  # what a prompt has become: no client's
+        "ExportState": _CONTINUING,  # a KV cache reveals the prompt, so clients may not read it
     },
     "roost.v1.Gossip": {
         "Publish": _REPORTING,
@@ -85,19 +85,19 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
 ROLES: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
     {f"/{service}/{method}": roles for service, methods in _BY_SERVICE.items() for method, roles in methods.items()}
 )
-# What they bring must not be overheard.
+# These requests carry secrets, so remote callers must use TLS.
 WITH_SECRETS: Final = frozenset({"/roost.v1.Gossip/InstallKey"})
-# Load balancers and container engines look after a process without being anybody.
+# Load balancers and container engines check health without credentials.
 OPEN_TO_ALL: Final = frozenset({"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Watch"})
 
 
 def roles_for(method: str) -> frozenset[Role]:
-    """Who may call "/package.Service/Method": nobody, if no row says who."""
+    """Return the roles that may call "/package.Service/Method". Empty for an unlisted method."""
     return ROLES.get(method, frozenset())
 
 
 def roles_table() -> str:
-    """Markdown: who may call each method."""
+    """Render a Markdown table of the roles that may call each method."""
     rows = ["| RPC | " + " | ".join(role.value for role in Role) + " |", "| --- |" + " --- |" * len(Role)]
     for method, roles in ROLES.items():
         if not method.startswith("/grpc."):

@@ -1,13 +1,14 @@
-"""What each tenant may have: a file that is read again when it changes, and who has how much of it now.
+"""Load per-tenant limits from a file, reload it on change, and enforce the limits.
 
-The file is TOML, a table for each tenant; `[others]` is for those without one, and for callers that have no tenant:
+The file is TOML, with one table per tenant. `[others]` applies to unlisted tenants and to callers without a tenant. Keys:
 
-    [research]
-    weight = 3              # of what there is to share, compared with the others'; 1 where it is not said
-    priority = 5            # the highest priority that counts against other tenants; default 0
-    requests_per_s = 20     # where it calls; 0, or not said: no bound, here and below
-    at_once = 64            # requests that a gateway serves for it
-    waiting = 200           # requests that wait for a worker
+- `weight`: fair share relative to other tenants; default 1.
+- `priority`: the highest priority that counts against other tenants; default 0.
+- `requests_per_s`: rate limit, per server that the tenant calls.
+- `at_once`: concurrent requests per gateway.
+- `waiting`: queued requests.
+
+For the last three, 0 (the default) means unlimited.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ from roost.service.process.startup import CannotStart
 
 OTHERS: Final = "others"
 MAX_TENANTS: Final = 10_000
-BURST_S: Final = 1.0  # who asked for nothing in the last second may ask for all of the next one's at once
-RETRY_S: Final = 1.0  # room for one more comes when any of its requests ends
-SPEAKING: Final = frozenset({Role.GATEWAY, Role.OPERATOR})  # may say for whom they call
+BURST_S: Final = 1.0  # an idle tenant may send this many seconds' worth of requests at once
+RETRY_S: Final = 1.0  # retry delay at the concurrency limit; a slot frees up when any of the tenant's requests ends
+SPEAKING: Final = frozenset({Role.GATEWAY, Role.OPERATOR})  # roles that may call on behalf of a tenant
 
 
 class TenantLimits(NamedTuple):
-    """One table of the file. 0 is no bound, but of `priority`."""
+    """One tenant's limits. 0 means unlimited, except for `priority`."""
 
     weight: float = 1.0
     priority: int = 0  # anything higher lets the tenant exceed its share, so the operator must grant it
@@ -62,10 +63,10 @@ _NO_TERMS: Final = TenantLimits()
 
 
 class Tenants:
-    """State: the file, when each tenant has used up what it asked for, and how many requests of each are served."""
+    """Enforces each tenant's rate, concurrency and priority limits."""
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
-        """Raises CannotStart."""
+        """Read the tenants file. Raises CannotStart."""
         self._has_tables = False
         self._file = ReloadedFile(path, "tenants", self._read, clock)
         self._clock = clock
@@ -81,15 +82,18 @@ class Tenants:
         return tenants
 
     def terms(self, name: str) -> TenantLimits:
-        """Of now."""
+        """Return a tenant's current limits."""
         known = self._file.now()
         return known.get(name) or known.get(OTHERS, _NO_TERMS)
 
     def admitted(self, request: PlacementRequest) -> PlacementRequest:
-        """The request as its tenant may have it. Raises NotAllowed if its caller names another's tenant, and TenantLimit."""
+        """Attach the caller's tenant to the request and cap its priority.
+
+        Raises TenantLimit, or NotAllowed if the caller may not act for the tenant that the request names.
+        """
         claimed = "" if request.tenant is None else request.tenant.name
         name = tenant_of_caller(claimed)
-        if not claimed:  # else whoever speaks for the tenant has counted it
+        if not claimed:  # otherwise the gateway has already counted the request
             self.take(name)
         terms, priority = self.terms(name), request.priority
         tenant = Tenant(name, terms.weight, terms.waiting)
@@ -98,7 +102,7 @@ class Tenants:
         return replace(request, tenant=tenant, priority=terms.priority, asked_priority=request.asked_priority or priority)
 
     def take(self, name: str) -> None:
-        """One more request now. Raises TenantLimit if its tenant asks too often."""
+        """Count one request against the tenant's rate limit. Raises TenantLimit if the limit is exceeded."""
         rate = self.terms(name).requests_per_s
         if not rate:
             return
@@ -113,7 +117,7 @@ class Tenants:
 
     @contextmanager
     def serving(self, name: str) -> Iterator[None]:
-        """While one of its requests is served. Raises TenantLimit if as many are as may, or it asks too often."""
+        """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit."""
         most = self.terms(name).at_once
         if 0 < most <= self._running[name]:
             raise TenantLimit(name, f"{most} requests at once", "at_once", RETRY_S)
@@ -131,13 +135,13 @@ class Tenants:
 
 
 def tenant_of_caller(claimed: str = "") -> str:
-    """Whom the call that is being answered is for; empty for nobody in particular. Raises NotAllowed if that is not its caller's to say."""
+    """Return the current call's tenant, or an empty string. Raises NotAllowed if the caller may not act for `claimed`."""
     who = caller.get()
     own = "" if who is None else who.tenant
     if not claimed or claimed == own:
         return own
     if who is None or who.role not in SPEAKING:
-        raise NotAllowed("a caller without a name" if who is None else str(who), f"speak for tenant {claimed}")
+        raise NotAllowed("a caller without a name" if who is None else str(who), f"act for tenant {claimed}")
     return claimed
 
 
@@ -171,7 +175,7 @@ def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 
 def _terms(tenant: str, table: object) -> TenantLimits:
-    """Raises InvalidField. Keys may be in any case, with hyphens; numbers may be quoted."""
+    """Parse one tenant's table. Keys may use any case and hyphens, and numbers may be quoted. Raises InvalidField."""
     if not isinstance(table, dict):
         raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")
     values: dict[str, Any] = {}
@@ -180,7 +184,7 @@ def _terms(tenant: str, table: object) -> TenantLimits:
         if isinstance(value, dict):
             raise InvalidField(key, f'is a nested table; a name with dots needs quotes: ["{_dotted_name(tenant, table)}"]')
         if name not in _BOUNDS or name in values:
-            raise InvalidField(key, "is given twice" if name in values else f"is none of {', '.join(_BOUNDS)}")
+            raise InvalidField(key, "is given twice" if name in values else f"is not one of {', '.join(_BOUNDS)}")
         least, most = _BOUNDS[name]
         kind = type(TenantLimits._field_defaults[name])
         number = float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value

@@ -1,8 +1,7 @@
-"""KnownTokens of people and gateways: what they hold is a secret, what a server keeps is its hash, with a role and a name.
+"""Bearer tokens. A server stores only each token's hash, with a role and a name.
 
-In memory it also remembers which of them were shown since it read the file, so that each is hashed once and not in every call.
-A line of the file is `ROLE NAME SHA256`, and may end with a tenant; `#` begins a comment. A token has 256 random bits, so one round of a
-fast hash guards it.
+Each line of the file is `ROLE NAME SHA256 [TENANT]`, and `#` starts a comment. A token has 256 random bits, so one round of a fast hash is
+enough. Valid tokens are cached until the file is reloaded, so each is hashed only once.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from roost.service.auth.roles import Role
 from roost.service.config_reload import ReloadedFile
 from roost.service.process.startup import CannotStart
 
-PREFIX: Final = "roost-"  # by which scanners for leaked secrets know one
+PREFIX: Final = "roost-"  # lets secret scanners recognize a leaked token
 MAX_TOKENS: Final = 100_000
 _FIELDS: Final = (3, 4)
 
 
 def new_token() -> str:
-    """A secret that nobody can guess."""
+    """Generate a random 256-bit token."""
     return PREFIX + secrets.token_urlsafe(32)
 
 
 def line_for(token: str, role: Role, name: str, tenant: str = "") -> str:
-    """What a server's file says of the token."""
+    """Return the token's line for the tokens file."""
     return f"{role.value} {name} {_hash(token)} {tenant}".rstrip()
 
 
 class _File(NamedTuple):
-    """As it was read. `shown`: the headers with tokens that are in it, as text and as bytes: it never has more than two for each."""
+    """The parsed tokens file. `by_header` caches valid `authorization` headers, at most 2 per token (str and bytes)."""
 
     by_hash: Mapping[str, Caller]
     shown: dict[str | bytes, Caller]
@@ -47,15 +46,15 @@ class KnownTokens:
     """The tokens that the file lists now. A file that breaks after startup keeps only its valid lines; a deleted one has no tokens."""
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
-        """Raises CannotStart."""
+        """Read the tokens file. Raises CannotStart."""
         self._file = ReloadedFile(path, "tokens", _read, clock, recover=_recover)
 
     def caller(self, authorization: str | bytes) -> Caller | None:
-        """Whose token such a header shows, None if nobody's. A server that has it as bytes need not read it in each call."""
+        """Return the caller that an `authorization` header identifies, or None. Accepts bytes, to save decoding on each call."""
         by_hash, shown = self._file.now()
         who = shown.get(authorization)
         if who is None and authorization and (who := by_hash.get(_hash(token := token_in(authorization)))) is not None:
-            usual = f"Bearer {token}"  # as nearly everybody writes it; each other way would be one more
+            usual = f"Bearer {token}"  # cache only the canonical form, to keep the cache bounded
             shown[usual if isinstance(authorization, str) else usual.encode()] = who
         return who
 
@@ -83,7 +82,7 @@ def _read(path: Path) -> _File:
     if errors:
         raise errors[0]
     if len(callers) > MAX_TOKENS:
-        raise CannotStart(f"tokens file {path} has {len(callers)} tokens; {MAX_TOKENS} are read")
+        raise CannotStart(f"tokens file {path} has {len(callers)} tokens; the limit is {MAX_TOKENS}")
     return _File(callers, {})
 
 
@@ -127,7 +126,7 @@ def _parse(text: str, path: Path) -> tuple[dict[str, Caller], list[CannotStart]]
 
 def _caller(fields: list[str], where: str) -> Caller:
     if len(fields) not in _FIELDS or len(fields[2]) != hashlib.sha256().digest_size * 2:
-        raise CannotStart(f"{where}: must be ROLE NAME SHA256, and TENANT where it has one, as `roost token` prints it")
+        raise CannotStart(f"{where}: must be ROLE NAME SHA256 [TENANT], as `roost token` prints it")
     try:
         return Caller(Role(fields[0]), fields[1], tenant="".join(fields[3:]))
     except ValueError as error:

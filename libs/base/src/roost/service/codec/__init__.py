@@ -1,1 +1,1 @@
-"""TODO."""
+"""Convert worker reports and scheduling decisions to and from protobuf messages."""

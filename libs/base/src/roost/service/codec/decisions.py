@@ -1,7 +1,4 @@
-"""What a scheduler is asked and what it decides, to wire messages and back. Workers and models are in `roost.service.codec.workers`.
-
-`*_from_wire` raises InvalidField, named as on the wire.
-"""
+"""Convert scheduling requests and decisions to and from protobuf. `*_from_wire` raises InvalidField with the proto field name."""
 
 from __future__ import annotations
 
@@ -26,13 +23,13 @@ _ACTION_OF: Final = {number: action for action, number in ACTIONS.items()}
 
 
 def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = "") -> PlacementRequest:
-    """`fallback_id` names a request whose caller gave no request_id. Raises InvalidField."""
+    """Decode a request. `fallback_id` is used if it has no request_id. Raises InvalidField."""
     excluded = wire.excluded_workers
     if excluded:
         check_length("excluded_workers", len(excluded), MAX_EXCLUDED)
         for name in excluded:
             check_worker_name(name, "excluded_workers")
-    request = PlacementRequest(  # the hot path: the fields are in their order because naming them costs half as much again
+    request = PlacementRequest(  # hot path: keyword arguments would be 50% slower
         wire.request_id or fallback_id,
         wire.model_required,
         wire.priority,
@@ -41,7 +38,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         wire.deadline_s,
         frozenset(excluded) if excluded else NO_WORKERS,
         wire.allow_queueing,
-        tuple(wire.prefix_blocks[:]),  # see `codec.listed`
+        tuple(wire.prefix_blocks[:]),  # see `workers.bounded_list`
     )
     if not wire.tenant:
         return request
@@ -72,9 +69,9 @@ def decision_to_wire(decision: Decision, plane: scheduler_pb2.Plane.ValueType) -
 
 
 def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, plane: scheduler_pb2.Plane.ValueType) -> bool:
-    """Fills an empty response, one field after the other: quicker than by keywords, and a response inside a message is not copied.
+    """Fill an empty response in place, which is faster than keyword arguments and avoids copying a nested message.
 
-    True if it has only what every decision has: then the response is as good as an empty one for the next.
+    Return True if only the fields common to all decisions were set. The message can then be reused without clearing it.
     """
     wire.worker_id = decision.worker_id
     wire.action = ACTIONS[decision.action]
@@ -97,7 +94,7 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
 
 
 def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
-    """Raises InvalidField if the action is none that this version knows."""
+    """Decode a decision. Raises InvalidField for an unknown action."""
     action = _ACTION_OF.get(wire.action)
     if action is None:
         raise InvalidField("action", f"{wire.action} is not one of SERVE, COLD_START, MIGRATE")

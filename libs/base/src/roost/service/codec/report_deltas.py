@@ -1,8 +1,8 @@
-"""Reports that tell what has changed since the one before, on the wire: for streams, whose messages come all and in order.
+"""Encode and decode delta reports on a worker's stream, which delivers every message in order.
 
-A stream begins with a full report. Where its reader has said that it takes changes, a later one names its base, the last report on the
-stream, and lists of models and times only those that differ from it. Another base than the last report is refused with the stream: the
-worker opens it anew, with a full one. A catalogue that is too large for one report comes with several.
+A stream starts with a full report. If the receiver accepts deltas, each later report names its base (the previous report) and lists only
+the models and timings that changed. A wrong base ends the stream, and the worker reconnects with a full report. A catalogue that is too
+large for one report is split across several.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from roost.service.codec.workers import (
 from roost.service.rpc.channels import MAX_REPORT_BYTES
 from roost.v1 import messages_pb2
 
-SPARE_BYTES: Final = 64 * 1024  # of a message, for what stands around a report
-ENTRY_BYTES: Final = 6  # around an entry of a list, at most
+SPARE_BYTES: Final = 64 * 1024  # reserved for the message that wraps a report
+ENTRY_BYTES: Final = 6  # maximum encoding overhead per list entry
 
 T = TypeVar("T")
 
 
 class CatalogueParts:
-    """Makes the reports of one stream fit into messages. State: the entries that are still to be told, ordered by name."""
+    """Splits a large catalogue across the reports of one stream. Holds the unsent entries, ordered by name."""
 
     def __init__(self, most_bytes: int = MAX_REPORT_BYTES - SPARE_BYTES) -> None:
         self._most_bytes = most_bytes
@@ -49,11 +49,11 @@ class CatalogueParts:
 
     @property
     def has_more(self) -> bool:
-        """Whether the next report is due at once."""
+        """Whether entries remain, so the next report should be sent immediately."""
         return bool(self._untold)
 
     def fit(self, wire: messages_pb2.WorkerLoadReport) -> None:
-        """Leaves as much of a catalogue in the report, or adds as much of the last one, as it has room for, and one entry at least."""
+        """Trim the report's catalogue to the size limit, or add unsent entries of the previous one. At least 1 entry is sent."""
         if wire.HasField("catalogue"):
             self._untold = ()
             if wire.ByteSize() <= self._most_bytes:
@@ -71,18 +71,18 @@ class CatalogueParts:
         self._untold = untold[fitting:]
 
     def __repr__(self) -> str:
-        return f"<CatalogueParts {len(self._untold)} entries to tell>"
+        return f"<CatalogueParts {len(self._untold)} entries unsent>"
 
 
 class ReportReader:
-    """Reads the reports of one stream. State: the last one, and the catalogue as far as it was told."""
+    """Decodes the reports of one stream. Holds the last state and the catalogue entries received so far."""
 
     def __init__(self) -> None:
         self._last: WorkerState | None = None
         self._catalogue: tuple[CatalogueModel, ...] = ()
 
     def read(self, wire: messages_pb2.WorkerLoadReport) -> WorkerState:
-        """The worker's whole state by this report. Raises InvalidField."""
+        """Return the worker's full state after this report. Raises InvalidField."""
         last = self._last
         state = state_from_wire(wire) if last is None or not wire.base_sequence else _changed_state(wire, last)
         if state.catalogue is not None:
@@ -94,7 +94,7 @@ class ReportReader:
 
 
 def changes_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
-    """What differs from the report that `state` was made to follow, ordered by name; a full report where it follows none."""
+    """Encode the delta from the previous report, ordered by name, or a full report if `state` has no valid delta."""
     changes = state.changes
     if changes is None or changes.models is not state.models or changes.timings is not state.timings:
         return state_to_wire(state)
@@ -119,13 +119,13 @@ def _changed_state(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> 
     if not before.epoch or (wire.node_id, wire.epoch, wire.base_sequence) != (before.node_id, before.epoch, before.sequence):
         raise InvalidField(
             "base_sequence",
-            f"must be {before.sequence}, the last report of this worker's life on this stream (got {wire.base_sequence}); "
-            "open the stream anew with a full report",
+            f"must be {before.sequence}, the last report of this worker epoch on this stream (got {wire.base_sequence}); "
+            "reopen the stream with a full report",
         )
     if wire.address != before.address or wire.http_address != before.http_address or wire.peer_address != before.peer_address:
         check_addresses(wire)
     if wire.loaded_models:
-        raise InvalidField("loaded_models", "must be empty in a report of changes")
+        raise InvalidField("loaded_models", "must be empty in a delta report")
     named, measured = models_from_wire(wire), timings_from_wire(wire)
     removed = listed("removed_models", wire.removed_models, MAX_RESIDENT_MODELS)
     forgotten = listed("removed_timings", wire.removed_timings, MAX_TIMINGS)
@@ -141,11 +141,11 @@ def _changed_state(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> 
 
 
 def _changed(field: str, before: Mapping[str, T], named: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
-    """What was known, changed; the same value where nothing was."""
+    """Apply updates and removals to `before`. Returns the same object if there are none."""
     if not named and not removed:
         return before
     if removed and (len(set(removed)) != len(removed) or any(name in named for name in removed)):
-        raise InvalidField(f"removed_{field}", f"names one twice, or one that `{field}` lists")
+        raise InvalidField(f"removed_{field}", f"contains a duplicate, or a name that is also in `{field}`")
     for name in removed:
         check_model_name(name, f"removed_{field}")
     return edited(before, named, removed)

@@ -1,6 +1,6 @@
-"""Workers and models to wire messages and back. Here and in `decision_codec` alone stands in code what a wire field means.
+"""Convert worker and model state to and from protobuf.
 
-`*_from_wire` raises InvalidField, named as on the wire, and bounds every list before it looks at it. `*_to_wire` is deterministic.
+`*_from_wire` checks each list's length before reading it, and raises InvalidField with the proto field name. `*_to_wire` is deterministic.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ from roost.cluster.worker_state import (
 from roost.service.process.addresses import is_every_address
 from roost.v1 import scheduler_pb2, state_pb2
 
-MAX_CATALOGUE: Final = 10_000  # as many as may be resident
+MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
 MAX_TIMINGS: Final = 256
 MAX_ADDRESS: Final = 300  # a host name has at most 253 characters, a port 5
 MAX_ENGINE_NAME: Final = 64
-_HOST: Final = re.compile(r"[A-Za-z0-9._-]+|\[(?=[^\]]*:[^\]]*:)[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?\]")  # two colons make an IPv6 address
+# an IPv6 address has at least 2 colons
+_HOST: Final = re.compile(r"[A-Za-z0-9._-]+|\[(?=[^\]]*:[^\]]*:)[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?\]")
 
 PHASES: Final[Mapping[ModelPhase, state_pb2.ModelPhase.ValueType]] = {
     ModelPhase.LOADING: state_pb2.MODEL_PHASE_LOADING,
@@ -73,7 +74,7 @@ def check_length(field: str, length: int, at_most: int) -> None:
 
 
 def listed(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
-    """A repeated field as a list: a loop over the field itself ends with an exception, and takes twice as long. Raises InvalidField."""
+    """Check a repeated field's length and copy it to a list, which is twice as fast to iterate. Raises InvalidField."""
     length = len(entries)
     if length > at_most:
         check_length(field, length, at_most)
@@ -97,7 +98,7 @@ def model_to_wire(status: ModelStatus) -> state_pb2.ModelStatus:
 
 
 def model_from_wire(wire: state_pb2.ModelStatus) -> ModelStatus:
-    """Raises InvalidField."""
+    """Decode a model's status. Raises InvalidField."""
     phase = _PHASE_OF.get(wire.phase)
     if phase is None:
         raise InvalidField("models.phase", f"must be MODEL_PHASE_LOADING or MODEL_PHASE_READY (got {wire.phase} for {wire.name[:80]!r})")
@@ -117,7 +118,7 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
 
 
 def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
-    """Raises InvalidField."""
+    """Decode a catalogue entry. Raises InvalidField."""
     if len(wire.engine) > MAX_ENGINE_NAME:
         raise InvalidField("catalogue.engine", f"has {len(wire.engine)} characters; at most {MAX_ENGINE_NAME} are allowed")
     return CatalogueModel(
@@ -126,12 +127,12 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
 
 
 def catalogue_to_wire(models: Iterable[CatalogueModel]) -> state_pb2.Catalogue:
-    """Ordered by name."""
+    """Encode a catalogue, ordered by name."""
     return state_pb2.Catalogue(models=map(catalogue_model_to_wire, sorted(models, key=lambda model: model.name)))
 
 
 def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]:
-    """Ordered by name. Raises InvalidField if a name comes twice."""
+    """Decode a catalogue, ordered by name. Raises InvalidField for a duplicate name."""
     check_length("catalogue.models", len(wire.models), MAX_CATALOGUE)
     models = {model.name: model for model in map(catalogue_model_from_wire, wire.models)}
     if len(models) != len(wire.models):
@@ -143,7 +144,7 @@ def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]
 
 
 def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
-    """A full report. Models and timings ordered by name."""
+    """Encode a full report, with models and timings ordered by name."""
     wire = rest_to_wire(state)
     wire.loaded_models.extend(state.ready_models)
     wire.models.extend([model_to_wire(state.models[name]) for name in sorted(state.models)])
@@ -152,7 +153,7 @@ def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
 
 
 def rest_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
-    """Everything but models and timings."""
+    """Encode all fields of a report except models and timings."""
     wire = state_pb2.WorkerLoadReport(
         node_id=state.node_id,
         queue_depth=state.queue_depth,
@@ -182,9 +183,9 @@ def rest_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
 
 
 def state_from_wire(wire: state_pb2.WorkerLoadReport) -> WorkerState:
-    """A full report. A simple reporter's `loaded_models` become ready models of unknown size. Raises InvalidField."""
+    """Decode a full report. If it lists only `loaded_models`, they become ready models of unknown size. Raises InvalidField."""
     if wire.base_sequence:
-        raise InvalidField("base_sequence", "must be 0 here: a report of changes follows a full one on the same stream")
+        raise InvalidField("base_sequence", "must be 0 here: a delta report must follow a full report on the same stream")
     if wire.removed_models or wire.removed_timings:
         raise InvalidField("removed_models" if wire.removed_models else "removed_timings", "must be empty in a full report")
     check_addresses(wire)
@@ -194,8 +195,8 @@ def state_from_wire(wire: state_pb2.WorkerLoadReport) -> WorkerState:
 def state_of(
     wire: state_pb2.WorkerLoadReport, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming], changes: ReportDelta | None
 ) -> WorkerState:
-    """These models and times, and everything else as the report says it."""
-    return WorkerState(  # by position: by name it takes twice as long
+    """Build a WorkerState from the given models and timings and the report's other fields."""
+    return WorkerState(  # positional: keyword arguments take twice as long
         wire.node_id,
         models,
         wire.queue_depth,
@@ -224,18 +225,18 @@ def state_of(
 
 @lru_cache(MAX_SEEN)
 def check_address(address: str, field: str = "address") -> None:
-    """Clients dial it, so it must not be anything that gRPC reads as more than a host and a port. Raises InvalidField."""
+    """Require a plain host:port, because clients dial the address and gRPC would interpret other syntax. Raises InvalidField."""
     if not address:
         return
     host, _, port = address.rpartition(":")
     if len(address) > MAX_ADDRESS or not _HOST.fullmatch(host) or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 65536:
         raise InvalidField(field, f"must be host:port as clients reach it, or empty (got {address[:80]!r})")
     if is_every_address(host):
-        raise InvalidField(field, f"is what is listened on, which nobody can dial; give one by which clients reach it (got {address!r})")
+        raise InvalidField(field, f"is a wildcard address, which cannot be dialled; use one that clients can reach (got {address!r})")
 
 
 def check_addresses(wire: state_pb2.WorkerLoadReport) -> None:
-    """That they can be dialled. Raises InvalidField."""
+    """Validate all addresses in a report. Raises InvalidField."""
     check_address(wire.address)
     check_address(wire.http_address, "http_address")
     check_address(wire.peer_address, "peer_address")
@@ -249,7 +250,7 @@ def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
 
 
 def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelStatus]:
-    """Those of a full report, by either of its lists."""
+    """Decode a full report's resident models from `models` or `loaded_models`."""
     names, models = listed("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire)
     loaded = set(names)
     if len(loaded) != len(names):
@@ -262,7 +263,7 @@ def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelS
 
 
 def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]:
-    """Those that the report lists under `models`. Raises InvalidField."""
+    """Decode the report's `models` field. Raises InvalidField."""
     models: dict[str, ModelStatus] = {}
     for each in listed("models", wire.models, MAX_RESIDENT_MODELS):
         status = model_from_wire(each)
@@ -273,7 +274,7 @@ def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]
 
 
 def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
-    """Those that the report lists. Raises InvalidField."""
+    """Decode the report's `timings` field. Raises InvalidField."""
     timings: dict[str, ModelTiming] = {}
     for each in listed("timings", wire.timings, MAX_TIMINGS):
         name = check_model_name(each.name, "timings.name")

@@ -1,1 +1,1 @@
-"""The page that shows a cluster as one process knows it: what is looked at, the picture made of it, and who may see it."""
+"""The web console: a live view of the cluster, served on the metrics port."""

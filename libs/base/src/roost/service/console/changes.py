@@ -1,4 +1,4 @@
-"""What has happened between two looks: lives of workers, and models that came and went. Pure."""
+"""Diff two console snapshots into events: worker liveness changes, and model loads and unloads. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
 
 
 class RecentChanges(NamedTuple):
-    """`at` is in seconds since the Unix epoch. `is_bad`: somebody may want to look after it."""
+    """One console event. `at` is Unix time in seconds. `is_bad` marks an event that may need an operator's attention."""
 
     at: float
     text: str
@@ -18,7 +18,7 @@ class RecentChanges(NamedTuple):
 
 
 def happened(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[RecentChanges]:
-    """In the order of the workers."""
+    """Yield the events between two snapshots, in worker order."""
     earlier = by_name(before.workers)
     for seen in after.workers:
         name = seen.state.node_id
@@ -30,7 +30,7 @@ def happened(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[Recent
         if was.state.models is not seen.state.models and seen.liveness is not Liveness.DEAD:
             yield from (RecentChanges(after.at, text) for text in _models(was, seen))
     for name in earlier:
-        yield RecentChanges(after.at, f"{name} is forgotten")
+        yield RecentChanges(after.at, f"{name} was removed")
 
 
 def by_name(workers: Iterable[ConsoleWorker]) -> dict[str, ConsoleWorker]:
@@ -39,7 +39,7 @@ def by_name(workers: Iterable[ConsoleWorker]) -> dict[str, ConsoleWorker]:
 
 _LIVES: Mapping[Liveness, tuple[str, bool]] = {
     Liveness.LIVE: ("is back", False),
-    Liveness.SUSPECT: ("is suspect: it gets no new requests until it is heard of", True),
+    Liveness.SUSPECT: ("is suspect: it gets no new requests until it reports again", True),
     Liveness.DEAD: ("is dead", True),
 }
 
@@ -50,9 +50,9 @@ def _lives(was: ConsoleWorker, seen: ConsoleWorker) -> Iterator[tuple[str, bool]
         text, is_bad = _LIVES[seen.liveness]
         yield f"{name} {text}", is_bad
     if was.state.epoch != seen.state.epoch:
-        yield f"{name} was started anew", False
+        yield f"{name} restarted", False
     elif was.state.is_draining != seen.state.is_draining:
-        yield f"{name} {'drains: its requests go on elsewhere' if seen.state.is_draining else 'takes requests again'}", False
+        yield f"{name} {'is draining: its requests migrate' if seen.state.is_draining else 'accepts requests again'}", False
 
 
 def _models(was: ConsoleWorker, seen: ConsoleWorker) -> Iterator[str]:
@@ -62,7 +62,7 @@ def _models(was: ConsoleWorker, seen: ConsoleWorker) -> Iterator[str]:
         if status.is_ready and (before is None or not before.is_ready):
             yield f"{model} is ready on {name}"
         elif before is None:
-            yield f"{name} loads {model}"
+            yield f"{name} is loading {model}"
     for model in earlier:
         if model not in now:
-            yield f"{model} left {name}"
+            yield f"{model} was unloaded from {name}"

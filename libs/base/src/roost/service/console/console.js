@@ -1,7 +1,7 @@
-// The page's program: reads the stream of pictures and draws each. Whatever comes from models and strangers is set as text, never as markup.
+// Reads the console's stream of frames and renders each one. Untrusted values are always inserted as text, never as HTML.
 
-const WINDOW = 120; // pictures that rates are drawn of
-const RECENT = 10; // of which the numbers are
+const WINDOW = 120; // frames shown in the sparkline
+const RECENT = 10; // frames that the rate and the hit rate are averaged over
 const RETRY_MS = 1000;
 const $ = (id) => document.getElementById(id);
 
@@ -20,10 +20,10 @@ function make(tag, attributes = {}, ...children) {
 }
 
 /**
- * One child for each of `values`, in their order. What is shown already stays where it is: an element that leaves the page, even for a
- * moment, loses the focus, and the key or click that is on its way to it.
+ * Render one child per value, in order. Unchanged children stay in place, because a detached element loses its focus and any
+ * pending key press or click.
  */
-function renew(element, values, child) {
+function syncChildren(element, values, child) {
   const keys = values.map((value) => JSON.stringify(value));
   const staying = new Set(keys);
   for (const each of [...element.children]) if (!staying.has(each.drawn)) each.remove();
@@ -41,9 +41,9 @@ const seconds = (value) => (value < 0.0005 ? "0 s" : value < 0.9995 ? `${Math.ro
 const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hour12: false });
 const share = (part, whole) => (whole > 0 ? `${Math.round((100 * part) / whole)} %` : "–");
 const lives = (counts) => Object.entries(counts).map(([life, count]) => `${count} ${life}`).join(", ");
-const isWell = (counts) => !counts.suspect && !counts.dead;
+const isHealthy = (counts) => !counts.suspect && !counts.dead;
 
-// --- the whole cluster --------------------------------------------------------------------------------------------------
+// --- cluster totals -----------------------------------------------------------------------------------------------------
 
 const requests = (totals) => totals.hits + totals.cold_starts + totals.joins;
 
@@ -56,7 +56,7 @@ function rates() {
 
 function sparkline(values) {
   const most = Math.max(1, ...values);
-  const last = Math.max(WINDOW / 4, values.length) - 1; // a line that begins is no dot in a corner
+  const last = Math.max(WINDOW / 4, values.length) - 1; // stretch a short history so that it is visible
   const points = values.map((value, index) => `${(100 * index) / last},${19 - (18 * value) / most}`);
   const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
   svg.setAttribute("viewBox", "0 0 100 20");
@@ -75,36 +75,36 @@ function drawTotals({ totals }) {
   const asked = requests(to) - requests(from);
   const rate = recent.length > 1 ? Math.max(0, asked) / (recent.at(-1).at - recent[0].at) : -1;
   const tiles = [
-    ["Requests a second", rate < 0 ? "–" : rate.toFixed(rate < 10 ? 1 : 0), sparkline(all)],
-    ["Found their model ready", share(to.hits - from.hits, asked), asked > 0 ? `of the last ${asked}` : "no requests now"],
+    ["Requests per second", rate < 0 ? "–" : rate.toFixed(rate < 10 ? 1 : 0), sparkline(all)],
+    ["Model cache hit rate", share(to.hits - from.hits, asked), asked > 0 ? `of the last ${asked}` : "no recent requests"],
     ["Slots in use", `${totals.busy} of ${totals.slots}`, share(totals.busy, totals.slots)],
     ["Queued at workers", totals.queued, ""],
     ["Waiting for a worker", totals.waiting, ""],
-    ["Live workers", totals.lives.live ?? 0, make("span", { class: !isWell(totals.lives) && "bad" }, lives(totals.lives) || "none has come yet")],
+    ["Live workers", totals.lives.live ?? 0, make("span", { class: !isHealthy(totals.lives) && "bad" }, lives(totals.lives) || "none has joined yet")],
   ];
   $("totals").replaceChildren(
     ...tiles.map(([name, value, more]) => make("div", {}, make("dt", {}, name), make("dd", {}, String(value), make("small", {}, more)))),
   );
 }
 
-// --- who holds what -----------------------------------------------------------------------------------------------------
+// --- model placement ----------------------------------------------------------------------------------------------------
 
 function drawMap({ rows, models, more_models: more }) {
   $("map").classList.toggle("many", models.length > 6 || matchMedia("(max-width: 40rem)").matches);
   const body = $("map").tBodies[0];
-  renew($("map").tHead, [models], mapHead);
-  renew(body, rows.map(({ first, last, workers }) => [first, last, workers]), mapRow);
+  syncChildren($("map").tHead, [models], mapHead);
+  syncChildren(body, rows.map(({ first, last, workers }) => [first, last, workers]), mapRow);
   rows.forEach((row, index) => {
     const line = body.rows[index];
     while (line.cells.length > 1) line.lastElementChild.remove();
     line.append(...facts(row), ...row.cells.map((cell, column) => mapCell(cell, row, models[column])));
   });
   $("number").textContent = rows.some(({ workers }) => workers > 1)
-    ? "ready on so many of these workers"
-    : "ready: it runs so many requests, + those that queue";
+    ? "number of workers with the model ready"
+    : "ready: running + queued requests";
   $("more").hidden = !more;
   $("map").hidden = !rows.length;
-  $("more").textContent = `${more} more models are held, those that least is asked of.`;
+  $("more").textContent = `${more} less busy models are not shown.`;
   const { first, last } = page.scope;
   $("back").hidden = !first;
   $("part").textContent = first ? `${first} to ${last}` : "";
@@ -126,7 +126,7 @@ function mapRow([first, last, workers]) {
 function facts({ lives: counts, age_s: age, busy, slots, queued, used, workers }) {
   const state = workers > 1 ? lives(counts) : Object.keys(counts)[0];
   return [
-    make("td", { class: isWell(counts) ? "state" : "state unwell" }, age > 3 && workers === 1 ? `${state}, heard ${seconds(age)} ago` : state),
+    make("td", { class: isHealthy(counts) ? "state" : "state unwell" }, age > 3 && workers === 1 ? `${state}, last report ${seconds(age)} ago` : state),
     make("td", { class: "number" }, `${busy}/${slots}`),
     make("td", { class: "number" }, String(queued)),
     make("td", { class: "number memory" }, share(used, 1)),
@@ -141,7 +141,7 @@ function mapCell(cell, { workers, slots }, model) {
   const words = [
     isGroup ? `ready on ${ready} of ${workers}` : ready && "ready",
     loading && (isGroup ? `loading on ${loading}` : "loading"),
-    running && `${running} running`, queued && `${queued} queued`, pinned && "pinned", going && "its worker drains",
+    running && `${running} running`, queued && `${queued} queued`, pinned && "pinned", going && "worker is draining",
   ].filter(Boolean).join(", ");
   const text = isGroup ? String(ready) : loading ? "…" : `${going ? "→ " : ""}${running}${queued ? `+${queued}` : ""}`;
   const box = make("td", { class: `cell ${kind}${pinned ? " pinned" : ""}`, title: `${model}: ${words}` });
@@ -151,19 +151,19 @@ function mapCell(cell, { workers, slots }, model) {
   return box;
 }
 
-// --- requests, and what has happened --------------------------------------------------------------------------------------
+// --- requests and events --------------------------------------------------------------------------------------------------
 
 function drawRequests({ told }) {
   const isOpen = Array.isArray(told);
   $("told").hidden = !isOpen;
-  $("untold").textContent = isOpen ? (told.length ? "" : "None yet.") : "Only operators see who asked for what.";
-  if (isOpen) renew($("told"), told, requestRow);
+  $("untold").textContent = isOpen ? (told.length ? "" : "None yet.") : "Only operators can see individual requests.";
+  if (isOpen) syncChildren($("told"), told, requestRow);
 }
 
 function requestRow([at, id, model, worker, action, wait, reason, prices]) {
   const others = prices.slice(1, 4).map(([name, price]) => `${name} ${seconds(price)}`);
-  const price = prices.length ? ` Price: ${seconds(prices[0][1])}${others.length ? `; ${others.join(", ")}` : ""}.` : "";
-  const how = make("span", { class: worker ? "none" : "bad" }, ` ${(action || "waits").replace("_", " ")}`);
+  const price = prices.length ? ` Cost: ${seconds(prices[0][1])}${others.length ? `; ${others.join(", ")}` : ""}.` : "";
+  const how = make("span", { class: worker ? "none" : "bad" }, ` ${(action || "queued").replace("_", " ")}`);
   return make(
     "li", {},
     make("time", {}, clock(at)),
@@ -175,38 +175,38 @@ function requestRow([at, id, model, worker, action, wait, reason, prices]) {
   );
 }
 
-function drawNews({ happened }) {
+function drawEvents({ happened }) {
   $("quiet").hidden = happened.length > 0;
   const line = ([at, text, isBad]) => make("li", { class: isBad && "bad" }, make("time", {}, clock(at)), text);
-  renew($("happened"), happened.toReversed(), line);
+  syncChildren($("happened"), happened.toReversed(), line);
 }
 
 // --- one request ----------------------------------------------------------------------------------------------------------
 
 async function explain(id) {
-  const answer = await ask(`explain?${new URLSearchParams({ request_id: id })}`).catch(() => null);
-  const told = answer ? await answer.json() : { problem: "This process does not answer." };
+  const response = await fetchWithToken(`explain?${new URLSearchParams({ request_id: id })}`).catch(() => null);
+  const body = response ? await response.json() : { problem: "The server is not responding." };
   $("asked").textContent = id;
-  $("story").replaceChildren(...(told.problem ? [make("p", {}, told.problem)] : told.decisions.flatMap(decisionStory)));
+  $("story").replaceChildren(...(body.problem ? [make("p", {}, body.problem)] : body.decisions.flatMap(describeDecision)));
   $("explained").showModal();
 }
 
-const OUTCOMES = { HIT: "it found the model ready", COLD_START: "it made the worker load the model", JOIN: "it waited for a load under way", REFUSED: "the worker turned it away" };
+const OUTCOMES = { HIT: "the model was ready", COLD_START: "the worker had to load the model", JOIN: "the request joined a load in progress", REFUSED: "the worker rejected the request" };
 
-function decisionStory({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed }) {
+function describeDecision({ decided_at: at, request, response, refusal, considered, outcome, waited_s: waited, passed_over: passed }) {
   const found = OUTCOMES[outcome.replace("CACHE_RESULT_", "")];
   const lines = [
-    `${clock(at)}: ${request.model_required}, priority ${request.priority}.${waited ? ` It had waited ${seconds(waited)} for a worker.` : ""}`,
-    response ? `${response.worker_id}, to start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Refused: ${refusal.message}`,
-    ...passed.map((each) => `Passed over: ${each.worker_id}, because ${each.why}.`),
-    response && (found ? `There ${found}.` : "The worker has not told yet what became of it."),
+    `${clock(at)}: ${request.model_required}, priority ${request.priority}.${waited ? ` Queued for ${seconds(waited)}.` : ""}`,
+    response ? `${response.worker_id}, estimated start in ${seconds(response.estimated_wait_time)}: ${response.reason}.` : `Rejected: ${refusal.message}`,
+    ...passed.map((each) => `Skipped ${each.worker_id}: ${each.why}.`),
+    response && (found ? `Outcome: ${found}.` : "The worker has not reported the outcome yet."),
   ];
   return [...lines.filter(Boolean).map((line) => make("p", {}, line)), ...(considered.length ? [consideredTable(considered)] : [])];
 }
 
 function consideredTable(considered) {
-  const parts = [["For a slot", "queue_s"], ["Load", "load_s"], ["For memory", "memory_s"], ["Eviction", "eviction_s"], ["First token", "first_token_s"], ["Crowding", "crowding_s"]];
-  const heads = ["Worker", "Model there", "Slots", "Queue", ...parts.map(([name]) => name), "Total"];
+  const parts = [["Slot wait", "queue_s"], ["Load", "load_s"], ["Memory wait", "memory_s"], ["Eviction", "eviction_s"], ["First token", "first_token_s"], ["Crowding", "crowding_s"]];
+  const heads = ["Worker", "Model state", "Slots", "Queue", ...parts.map(([name]) => name), "Total"];
   const row = ({ worker_id: name, phase, busy_slots: busy, slots, queue_depth: queue, cost }) => {
     const there = phase.replace("MODEL_PHASE_", "").toLowerCase().replace("unspecified", "absent");
     const costs = parts.map(([, part]) => (cost ? seconds(cost[part]) : "–"));
@@ -215,52 +215,52 @@ function consideredTable(considered) {
   };
   const table = make("table", { id: "considered" }, make("thead", {}, make("tr", {}, ...heads.map((name) => make("th", { scope: "col" }, name)))));
   table.append(make("tbody", {}, ...considered.map(row)));
-  return make("div", { class: "scroll", role: "region", "aria-label": "What was considered", tabindex: "0" }, table);
+  return make("div", { class: "scroll", role: "region", "aria-label": "Candidate workers", tabindex: "0" }, table);
 }
 
 // --- the stream -----------------------------------------------------------------------------------------------------------
 
-function ask(path, signal) {
+function fetchWithToken(path, signal) {
   const token = sessionStorage.getItem("token");
   return fetch(path, { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} });
 }
 
-async function* pictures(signal) {
-  const answer = await ask(`events?${new URLSearchParams(page.scope)}`, signal);
-  if (!answer.ok) throw Object.assign(new Error((await answer.json()).problem), { status: answer.status });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+async function* frames(signal) {
+  const response = await fetchWithToken(`events?${new URLSearchParams(page.scope)}`, signal);
+  if (!response.ok) throw Object.assign(new Error((await response.json()).problem), { status: response.status });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ; ) {
     const { value, done } = await reader.read();
     if (done) return;
     const events = (rest + value).split("\n\n");
     rest = events.pop();
-    if (events.length) yield JSON.parse(events.at(-1).slice("data: ".length)); // what is older is no news
+    if (events.length) yield JSON.parse(events.at(-1).slice("data: ".length)); // only the latest frame matters
   }
 }
 
-function say(text, isBad = false) {
+function setStatus(text, isBad = false) {
   if ($("status").textContent !== text) $("status").textContent = text;
   $("status").classList.toggle("bad", isBad);
 }
 
-function draw(picture) {
-  if (picture.problem) return say(picture.problem, true);
-  page.history = [...page.history, { at: picture.at, totals: picture.totals }].slice(-WINDOW);
+function draw(frame) {
+  if (frame.problem) return setStatus(frame.problem, true);
+  page.history = [...page.history, { at: frame.at, totals: frame.totals }].slice(-WINDOW);
   if (page.paused) return undefined;
-  say("live");
+  setStatus("live");
   $("door").hidden = true;
   $("shown").hidden = false;
-  $("about").textContent = `${picture.who} · ${picture.plane} plane · policy ${picture.policy}`;
-  document.title = `Roost: ${picture.who}`;
-  for (const part of [drawTotals, drawMap, drawRequests, drawNews]) part(picture);
+  $("about").textContent = `${frame.who} · ${frame.plane} plane · policy ${frame.policy}`;
+  document.title = `Roost: ${frame.who}`;
+  for (const part of [drawTotals, drawMap, drawRequests, drawEvents]) part(frame);
   return undefined;
 }
 
-function closeDoor(error) {
+function showAccessError(error) {
   $("door").hidden = error.status !== 401;
   $("shown").hidden = true;
   $("why-closed").textContent = error.message;
-  say(error.message, true);
+  setStatus(error.message, true);
 }
 
 async function show(scope) {
@@ -269,12 +269,12 @@ async function show(scope) {
   const opened = (page.opened = new AbortController());
   while (!opened.signal.aborted) {
     try {
-      for await (const picture of pictures(opened.signal)) draw(picture);
-      if (!opened.signal.aborted) say("this process has stopped; looking for it", true);
+      for await (const frame of frames(opened.signal)) draw(frame);
+      if (!opened.signal.aborted) setStatus("the server has stopped; reconnecting", true);
     } catch (error) {
       if (opened.signal.aborted) return;
-      if (error.status === 401 || error.status === 403) return closeDoor(error);
-      say(error.status ? error.message : "this process does not answer; looking for it", true);
+      if (error.status === 401 || error.status === 403) return showAccessError(error);
+      setStatus(error.status ? error.message : "the server is not responding; reconnecting", true);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -285,7 +285,7 @@ $("close").addEventListener("click", () => $("explained").close());
 $("pause").addEventListener("click", () => {
   page.paused = !page.paused;
   $("pause").setAttribute("aria-pressed", page.paused);
-  say(page.paused ? "paused" : "live");
+  setStatus(page.paused ? "paused" : "live");
 });
 $("door").addEventListener("submit", (event) => {
   event.preventDefault();

@@ -1,8 +1,7 @@
-"""Between the threads that serve the page and the event loop that knows: one look for everybody, as seldom as it must be.
+"""Share one cluster snapshot among all console viewers, bridging the HTTP threads and the event loop.
 
-State, behind one lock: the last look, the pictures made of it, and the last MOST_HAPPENINGS happenings. Invariants: the event loop is asked
-for references alone, and what is made of them takes about a hundredth of the process's time, however large the cluster is and however many
-watch; nothing is done while nobody does.
+The event loop only collects references. The refresh interval adapts so that rendering takes about 1% of the process's time, whatever the
+cluster's size and the number of viewers. Without viewers, no work is done.
 """
 
 from __future__ import annotations
@@ -26,16 +25,16 @@ from roost.service.scheduler.recorder import REST_S
 from roost.v1 import scheduler_pb2
 
 EVERY_S: Final = 1.0
-RESTS: Final = 100  # times as long as it works
+RESTS: Final = 100  # the refresh interval is at least this many times the rendering time
 MOST_HAPPENINGS: Final = 50
 ANSWER_S: Final = 5.0
-MOST_WATCHERS: Final = 32  # each has a thread, and may look at another part
+MOST_WATCHERS: Final = 32  # each viewer has a thread, and may have its own scope
 
 T = TypeVar("T")
 
 
 class Hub:
-    """Must be made in the event loop that `source` is called in. Its other methods are called from any other thread."""
+    """Caches snapshots and rendered frames behind one lock. Create it in the event loop of `source`; call it from other threads."""
 
     def __init__(self, source: ConsoleSource) -> None:
         self._source = source
@@ -44,7 +43,7 @@ class Hub:
         self._watchers = 0
         self._closing = threading.Event()
         self._look: ConsoleSnapshot | None = None
-        self._followed: ConsoleSnapshot | None = None  # the look that the next one's news are told against
+        self._followed: ConsoleSnapshot | None = None  # the snapshot that the next one is diffed against
         self._looked_at = -EVERY_S
         self._every_s = EVERY_S
         self._worked_s = 0.0
@@ -52,9 +51,9 @@ class Hub:
         self._happened: deque[RecentChanges] = deque(maxlen=MOST_HAPPENINGS)
 
     def watch(self, scope: Scope, *, with_requests: bool) -> Generator[bytes, None, None]:
-        """A picture now and each time there is a new one, until the process stops; or why there is none.
+        """Yield a JSON frame, or an error, at each refresh until the process stops. Close the generator to disconnect.
 
-        `with_requests`: also who asked for what. Raises NoCapacity. Close it to leave.
+        `with_requests` includes the recent requests. Raises NoCapacity if there are too many viewers.
         """
         with self._lock:
             if self._watchers >= MOST_WATCHERS:
@@ -71,33 +70,33 @@ class Hub:
             with self._lock:
                 self._watchers -= 1
                 if not self._watchers:
-                    self._followed = None  # what changes while nobody watches is no news
+                    self._followed = None  # do not report changes made while there was no viewer
 
     def picture(self, scope: Scope, *, with_requests: bool) -> bytes:
-        """JSON. Raises RoostError."""
+        """Return the current frame as JSON. Raises RoostError."""
         with self._lock:
             if time.monotonic() >= self._looked_at + self._every_s:
                 self._look_again()
             if self._look is None:
-                raise NoCapacity("the cluster could not be looked at", EVERY_S)
+                raise NoCapacity("the cluster state is unavailable", EVERY_S)
             look, key = self._look, (scope, with_requests)
             if key not in self._pictures:
                 if len(self._pictures) >= MOST_WATCHERS:
-                    raise NoCapacity(f"{MOST_WATCHERS} parts of the cluster are watched already", EVERY_S)
+                    raise NoCapacity(f"{MOST_WATCHERS} different worker ranges are already being watched", EVERY_S)
                 self._pictures[key] = self._timed(lambda: self._drawn(look, scope, with_requests=with_requests))
             return self._pictures[key]
 
     def explain(self, request_id: str) -> bytes:
-        """JSON: every decision on that request that is remembered. Raises RoostError."""
+        """Return a request's recorded decisions as JSON. Raises RoostError."""
         records = self._asked(lambda: self._source.explain(request_id))()
         return dumps({"request_id": request_id, "decisions": [_record(record) for record in records]}).encode()
 
     def close(self) -> None:
-        """Whoever watches is sent away."""
+        """End all viewers' streams."""
         self._closing.set()
 
     def _look_again(self) -> None:
-        """Raises RoostError, and then nothing is shown until the next time."""
+        """Take a new snapshot. On RoostError there is no snapshot until the next refresh."""
         self._look = None
         self._pictures.clear()
         self._every_s, self._worked_s = max(EVERY_S, RESTS * self._worked_s), 0.0
@@ -121,7 +120,7 @@ class Hub:
             self._worked_s += time.thread_time() - began
 
     def _asked(self, ask: Callable[[], Coroutine[object, object, T]]) -> T:
-        """What the event loop answers. Raises RoostError, also where it does not."""
+        """Run a coroutine in the event loop and return its result. Raises RoostError, also on a timeout."""
         question = ask()
         try:
             answer = asyncio.run_coroutine_threadsafe(question, self._loop)
@@ -132,11 +131,11 @@ class Hub:
             return answer.result(ANSWER_S)
         except (TimeoutError, CancelledError) as error:
             answer.cancel()
-            raise NoCapacity(f"whoever knows the cluster has not answered within {ANSWER_S:g} s", EVERY_S) from error
+            raise NoCapacity(f"the scheduler did not respond within {ANSWER_S:g} s", EVERY_S) from error
 
 
 def _record(record: scheduler_pb2.DecisionRecord) -> Json:
-    """As on the wire, but for what is made of the prompt."""
+    """Convert a decision record to JSON, without the prompt's prefix hashes."""
     told = MessageToDict(record, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
     told["request"].pop("prefix_blocks")
     return told

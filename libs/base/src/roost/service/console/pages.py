@@ -1,4 +1,4 @@
-"""The console over HTTP, beside /metrics: the page, its program, its stream of pictures, and what is remembered of one request."""
+"""Serve the console over HTTP: the page, its script, the stream of frames, and explanations of requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
 
 PATH: Final = "/console/"
-SEEING: Final = "/roost.v1.Scheduler/GetClusterState"  # whoever may call it may see as much here
+SEEING: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may view the console
 EXPLAINING: Final = "/roost.v1.Scheduler/ExplainDecision"
 _STATUSES: Final[Mapping[type[RoostError], str]] = {
     NotIdentified: "401 Unauthorized",
@@ -40,10 +40,10 @@ _STYLE: Final = re.compile(rb"<style>(.*?)</style>", re.DOTALL)
 
 
 class Console:
-    """A WSGI application that answers what is under PATH, and sends people who ask for the root there."""
+    """A WSGI application that serves PATH, and redirects the root to it."""
 
     def __init__(self, hub: Hub, terms: AccessConfig) -> None:
-        """Raises CannotStart if the tokens cannot be read or the audit not be written."""
+        """Load the page. Raises CannotStart if the tokens or the audit log cannot be opened."""
         self._hub = hub
         self._audit = Audit(terms.audit_log, get_logger())
         self._guard = BrowserGuard(terms)
@@ -60,7 +60,7 @@ class Console:
         if environ["REQUEST_METHOD"] == "HEAD" and name in self._files:
             return self._say(start_response, "200 OK", *self._files[name])[:0]
         if environ["REQUEST_METHOD"] != "GET":
-            return self._say(start_response, "405 Method Not Allowed", "text/plain", b"ask by GET\n")
+            return self._say(start_response, "405 Method Not Allowed", "text/plain", b"use GET\n")
         if environ["PATH_INFO"] in {"/", PATH.rstrip("/")}:
             start_response("307 Temporary Redirect", [("Location", PATH)])
             return []
@@ -73,7 +73,7 @@ class Console:
             return self._say(start_response, status, "application/json", dumps({"problem": str(error)}).encode())
 
     def _answer(self, name: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """What depends on who asks. Raises RoostError."""
+        """Serve an endpoint that requires authorization. Raises RoostError."""
         browser = browser_of(environ)
         caller = self._guard.who(browser)
         self._guard.check(caller, SEEING)
@@ -87,7 +87,7 @@ class Console:
         return self._say(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
 
     def _explain(self, caller: Caller, request_id: str) -> bytes:
-        """The audit hears of it, as of the call that it stands for. Raises RoostError."""
+        """Explain a request, and audit that as an ExplainDecision call. Raises RoostError."""
         result = "refused"
         previous = callers.caller.set(caller)  # the event loop inherits it: a gateway names the operator to the cluster
         try:
@@ -105,7 +105,7 @@ class Console:
         return [body]
 
     def _stream(self, start_response: StartResponse, scope: Scope, caller: Caller, browser: Browser) -> Iterable[bytes]:
-        """Server-sent events until either side leaves or the caller's token is revoked. Raises NoCapacity before the first."""
+        """Send server-sent events until either side closes or the token is revoked. Raises NoCapacity before the first event."""
         with closing(self._hub.watch(scope, with_requests=caller.role in roles_for(EXPLAINING))) as pictures:
             first = next(pictures, b"{}")
             write = start_response("200 OK", [*self._headers, ("Content-Type", "text/event-stream")])
@@ -115,7 +115,7 @@ class Console:
                     if not self._still_identifies(browser, caller):
                         break  # the page reconnects, gets 401 and asks for a token
                     write(b"data: " + picture + b"\n\n")
-            except OSError:  # who watched has left, or does not read any more
+            except OSError:  # the viewer disconnected or stopped reading
                 pass
         return []
 
@@ -128,7 +128,7 @@ class Console:
 
 @contextmanager
 def console(source: ConsoleSource, terms: AccessConfig) -> Iterator[WSGIApplication]:
-    """The console of what `source` knows while the block runs. To be entered in the event loop. Raises CannotStart."""
+    """Yield the console application for `source`. Enter it in the event loop. Raises CannotStart."""
     hub = Hub(source)
     try:
         yield Console(hub, terms)
@@ -137,7 +137,7 @@ def console(source: ConsoleSource, terms: AccessConfig) -> Iterator[WSGIApplicat
 
 
 def _headers(page: bytes) -> list[tuple[str, str]]:
-    """What a browser may do with the page: run its one program, apply its one style, ask this process alone, make no markup of text."""
+    """Return security headers that allow only the page's own script and style, same-origin requests, and no HTML from strings."""
     style = _STYLE.search(page)
     digest = base64.b64encode(hashlib.sha256(style[1] if style else b"").digest()).decode()
     policy = (
@@ -158,5 +158,5 @@ def _one(asked: Mapping[str, list[str]], name: str) -> str:
 
 
 def _scope(asked: Mapping[str, list[str]]) -> Scope:
-    """Raises InvalidField."""
+    """Parse the worker range from the query string. Raises InvalidField."""
     return Scope(*(check_worker_name(name, field) if (name := _one(asked, field)) else "" for field in ("first", "last")))

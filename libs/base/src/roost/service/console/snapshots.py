@@ -1,4 +1,4 @@
-"""What a process knows at one moment, as the console shows it, and who can be asked for it."""
+"""The cluster snapshot that the console displays, and the interface that provides it."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import NamedTuple, Protocol
 from roost.cluster.worker_state import CacheCounters, Liveness, WorkerState
 from roost.v1 import scheduler_pb2
 
-LAST_DECISIONS = 15  # as many as people read
+LAST_DECISIONS = 15  # recent requests to display
 
 
 class ConsoleWorker(NamedTuple):
-    """A worker as it was last heard of, `age_s` ago."""
+    """A worker's last reported state, `age_s` seconds old."""
 
     state: WorkerState
     liveness: Liveness
@@ -21,9 +21,9 @@ class ConsoleWorker(NamedTuple):
 
 
 class LatestRequest(NamedTuple):
-    """One of the last requests. `at` is in seconds since the Unix epoch; `wait_s` until it runs, as expected or as it was.
+    """A recent request. `at` is Unix time in seconds. `wait_s` is the estimated or measured time until it starts.
 
-    `prices` are the seconds that each worker that was weighed would have cost, the chosen one first. A refusal has no worker.
+    `prices` gives each candidate worker's cost in seconds, the chosen worker first. A rejected request has no worker.
     """
 
     at: float
@@ -38,9 +38,9 @@ class LatestRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSnapshot:
-    """`who` looks, at `at` (seconds since the Unix epoch). `waiting` requests have no worker yet; `counts` are those of all caches.
+    """The cluster as seen by the process `title` at Unix time `at`.
 
-    `told` has the latest first.
+    `waiting` counts the requests that have no worker yet. `counts` covers all workers' caches. `recent_requests` is newest first.
     """
 
     who: str
@@ -54,12 +54,12 @@ class ConsoleSnapshot:
 
 
 class ConsoleSource(Protocol):
-    """Both are called in the event loop, and take no more than references there; what they return is called in another thread."""
+    """Provides console data. Both methods only collect references in the event loop, and return a function for another thread."""
 
     async def look(self) -> Callable[[], ConsoleSnapshot]:
-        """All that is known now. Raises RoostError."""
+        """Capture the current state, and return a function that builds the snapshot. Raises RoostError."""
         ...
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
-        """Every decision on that request that is remembered. Raises RoostError."""
+        """Capture a request's recorded decisions, and return a function that encodes them. Raises RoostError."""
         ...

@@ -1,7 +1,7 @@
-"""A look as the page draws it: rows of workers, columns of models. Pure.
+"""Turn a snapshot into the console's grid, with workers as rows and models as columns. Pure.
 
-Where there are more than MOST_ROWS workers, a row is a group of neighbours, and whoever opens it sees its part alone, drawn by the same
-rule: so a picture is as large for a large cluster as for a small one.
+With more than MAX_ROWS workers, each row is a group of adjacent workers that can be expanded by the same rule. A frame's size is therefore
+bounded for any cluster.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Final, NamedTuple
 from roost.cluster.worker_state import Liveness
 from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
 
-MOST_ROWS: Final = 40  # what fits a large screen
-MOST_MODELS: Final = 24  # the others are counted
-REST_EVERY: Final = 50  # workers
+MOST_ROWS: Final = 40  # fits a large screen
+MOST_MODELS: Final = 24  # further models are only counted
+REST_EVERY: Final = 50  # workers processed between calls to `pause`
 
 Json = dict[str, "Json"] | Sequence["Json"] | str | int | float
 _NUMBERS: Final = re.compile(r"(\d+)")
 
 
 class Scope(NamedTuple):
-    """The workers from `first` to `last`, in the order of people, both included; empty: all."""
+    """The workers from `first` to `last` inclusive, in natural sort order. An empty bound is open."""
 
     first: str = ""
     last: str = ""
@@ -36,14 +36,14 @@ class Scope(NamedTuple):
 EVERYTHING: Final = Scope()
 
 
-@lru_cache(maxsize=20_000)  # as many as a view holds; they are the same every second
+@lru_cache(maxsize=20_000)  # the view's worker limit; the same names recur every second
 def in_order(name: str) -> tuple[tuple[int, str], ...]:
-    """worker-9 before worker-10."""
+    """Return a natural sort key, so that worker-9 sorts before worker-10."""
     return tuple((int(part[:18]), part) if part.isdecimal() else (-1, part) for part in _NUMBERS.split(name))
 
 
 class _Cell:
-    """One model on the workers of one row. State: counted worker by worker; the last four are of requests, workers and workers."""
+    """One model's counts over the workers of one row. `running` and `queued` count requests; the other fields count workers."""
 
     __slots__ = ("going", "loading", "pinned", "queued", "ready", "running")
 
@@ -55,7 +55,7 @@ class _Cell:
 
 
 def picture(look: ConsoleSnapshot, scope: Scope = EVERYTHING, rest: Callable[[], None] = lambda: None) -> dict[str, Json]:
-    """What the page is sent. `rest` is called now and then, for whoever else needs the interpreter."""
+    """Build the frame that is sent to the page. `pause` is called periodically to release the GIL."""
     workers = sorted((seen for seen in look.workers if scope.holds(seen.state.node_id)), key=lambda seen: in_order(seen.state.node_id))
     size = _group_size(len(workers))
     rows: list[tuple[Sequence[ConsoleWorker], dict[str, _Cell]]] = []
@@ -82,7 +82,7 @@ def picture(look: ConsoleSnapshot, scope: Scope = EVERYTHING, rest: Callable[[],
 
 
 def _group_size(count: int) -> int:
-    """1, or as few whole powers of a screen as leave no more than a screen of rows."""
+    """Return the workers per row: the smallest power of MAX_ROWS that gives at most MAX_ROWS rows."""
     size = 1
     while count > MOST_ROWS * size:
         size *= MOST_ROWS
@@ -110,7 +110,7 @@ def _cells(workers: Iterable[ConsoleWorker]) -> dict[str, _Cell]:
 
 
 def _columns(rows: Iterable[dict[str, _Cell]]) -> list[str]:
-    """Every resident model, those that most is asked of first."""
+    """Return all resident models, busiest first."""
     weights: Counter[str] = Counter()
     for cells in rows:
         for name, cell in cells.items():
@@ -119,7 +119,7 @@ def _columns(rows: Iterable[dict[str, _Cell]]) -> list[str]:
 
 
 def _row(workers: Sequence[ConsoleWorker], cells: Iterable[_Cell | None]) -> Json:
-    """`used` is the fullest memory of them, `age_s` the oldest news of one that is not dead."""
+    """Summarize a row. `used` is its highest memory utilization, and `age_s` the oldest report of a worker that is not dead."""
     return {
         "first": workers[0].state.node_id,
         "last": workers[-1].state.node_id,

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Process setup and lifecycle: signals, addresses, file descriptors and memory limits."""

@@ -1,6 +1,6 @@
-"""Addresses of this machine: whether one can be listened on, and by which one others reach what listens on all of them.
+"""Check that an address can be bound, and find the address at which other machines reach a wildcard listener.
 
-Whether it can be listened on is asked before it is done: gRPC says only that it failed, and is content with one of several.
+Binding is tested in advance because gRPC gives no reason for a failure, and succeeds if any one of a host's addresses binds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from roost.service.process.startup import PortTaken
 
 
 def check_free(host: str, port: int, *, flag: str = "--port") -> str:
-    """The first numeric address of `host`. Raises PortTaken, naming `flag`, if it or any other address of it cannot be listened on."""
+    """Return the first numeric address of `host`. Raises PortTaken, naming `flag`, if any of its addresses cannot be bound."""
     name = join(host, port)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -35,18 +35,18 @@ def check_free(host: str, port: int, *, flag: str = "--port") -> str:
     return str(found[0][4][0])
 
 
-# Documentation addresses (RFC 5737, RFC 3849). Nothing is sent: connecting a UDP socket only asks the system which way it would go.
+# Documentation addresses (RFC 5737, RFC 3849). Nothing is sent: connecting a UDP socket only looks up the route.
 _SOMEWHERE = {socket.AF_INET: ("192.0.2.1", 9), socket.AF_INET6: ("2001:db8::1", 9)}
 
 
 def is_every_address(host: str) -> bool:
-    """Whether it stands for all addresses of a machine ("0.0.0.0", "::", however written): it can be listened on and not dialled."""
+    """Return whether `host` is a wildcard address ("0.0.0.0" or "::", in any spelling), which can be bound but not dialled."""
     digits = host.strip("[]").lower().removeprefix("::ffff:")
     return ("0" in digits or ":" in digits) and not digits.strip("0x.:")
 
 
 def is_here_only(host: str) -> bool:
-    """Whether only this machine reaches what listens there. A name counts as others' business, but for localhost."""
+    """Return whether `host` is a loopback address or "localhost". Other names count as remotely reachable."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -54,24 +54,24 @@ def is_here_only(host: str) -> bool:
 
 
 def plain_host(written: str) -> str:
-    """A host as a setting gives it, without the brackets that an IPv6 address has beside a port. Raises ValueError for anything more."""
+    """Validate a host setting and strip its IPv6 brackets. Raises ValueError if it contains anything else, such as a port."""
     host = written.strip()
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     if re.search(r"[\s/,@\[\]]", host):
-        raise ValueError("must be a host's name or address alone")
+        raise ValueError("must be only a host name or address")
     try:
         return host if ":" not in host else str(ipaddress.IPv6Address(host))
     except ValueError:
-        raise ValueError("must be a host alone; its port has a setting of its own") from None
+        raise ValueError("must not include a port; the port is a separate setting") from None
 
 
 def reachable_host(host: str, *, towards: Iterable[tuple[str, int]] = (), by_name: bool = False, is_ipv6_only: bool = False) -> str:
-    """How others call what listens on `host`: by `host`, or where that is every address by the one that this machine speaks from.
+    """Return the address to advertise for a listener on `host`: `host` itself, or for a wildcard, this machine's outbound address.
 
-    `towards` are (host, port) of peers, asked for first: of several networks theirs is meant. `by_name` prefers the machine's name if
-    it is known to the resolver, for certificates that have names. What listens on every IPv6 address has the IPv4 ones too, unless
-    `is_ipv6_only`. A machine without a network calls itself loopback. Blocking: names are looked up.
+    Routes to the peers in `towards` (host, port) are tried first, which picks the right one of several networks. `by_name` prefers the
+    machine's host name if it resolves, for certificates with DNS names. An IPv6 wildcard also covers IPv4 unless `is_ipv6_only`. Without a
+    network, the result is loopback. Blocks on DNS lookups.
     """
     if not is_every_address(host):
         return host
@@ -85,7 +85,7 @@ def reachable_host(host: str, *, towards: Iterable[tuple[str, int]] = (), by_nam
 
 
 def _is_known_elsewhere(name: str) -> bool:
-    """Debian gives a machine its own name on loopback, which says nothing of other machines."""
+    """Return whether `name` resolves to non-loopback addresses only. Debian maps a machine's own name to loopback."""
     try:
         found = socket.getaddrinfo(name, None)
     except (OSError, UnicodeError):
@@ -110,7 +110,7 @@ def family_of(address: str) -> socket.AddressFamily:
 
 
 def join(host: str, port: int) -> str:
-    """HOST:PORT, with the brackets that IPv6 needs."""
+    """Format HOST:PORT, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -120,5 +120,5 @@ def _why(error: OSError, flag: str) -> str:
     if error.errno == errno.EACCES:
         return f"ports below 1024 need privileges; choose a higher one with {flag}"
     if error.errno == errno.EADDRNOTAVAIL:
-        return f"it is no address of this machine; use 127.0.0.1, 0.0.0.0 or another one with {flag.replace('port', 'host')}"
+        return f"it is not an address of this machine; use 127.0.0.1, 0.0.0.0 or another one with {flag.replace('port', 'host')}"
     return f"{os.strerror(error.errno or 0)}; choose another address with {flag}"

@@ -1,4 +1,4 @@
-"""What a process does before it imports anything large."""
+"""Process setup that must run before any large import."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import signal
 
 
 def begin_to_serve() -> None:
-    """A SIGHUP that comes before it is heard ends nothing, and `import_quickly`."""
+    """Ignore SIGHUP until its handler is installed, and disable garbage collection during imports."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     import_quickly()
 
 
 def import_quickly() -> None:
-    """No garbage is looked for until `collect_garbage`: what is imported stays, and to look through it again and again takes time."""
+    """Disable garbage collection until `freeze_and_enable_gc`. Imported objects are permanent, so scanning them wastes time."""
     gc.disable()
 
 
 def collect_garbage() -> None:
-    """From now on it is, in what comes after."""
+    """Exempt all existing objects from garbage collection, and enable it for new ones."""
     gc.freeze()
     gc.enable()

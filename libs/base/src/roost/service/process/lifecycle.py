@@ -1,6 +1,6 @@
-"""The life of a process: signals ask it to stop, a second one ends it at once, and its exit code says what happened.
+"""Run a service's main coroutine, handle signals, and map the outcome to an exit code.
 
-SIGHUP never ends it: a terminal that closed is no reason to stop serving, and operators use it to have files read again.
+The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits immediately. SIGHUP only reloads files.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from roost.service.telemetry import logs
 
 EXIT_OK: Final = 0
 EXIT_BUG: Final = 1
-LARGE_BLOCK_BYTES: Final = 1024 * 1024  # far beyond what is asked for at each request: giving one back costs page faults
+LARGE_BLOCK_BYTES: Final = 1024 * 1024  # well above a typical request's allocations, because unmapping a block causes page faults later
 M_MMAP_THRESHOLD: Final = -3  # malloc.h
-LOOK_AGAIN_S: Final = 1.0  # whether files were changed
-LAST_WORDS_S: Final = 0.2  # what a second signal still waits for the log
+LOOK_AGAIN_S: Final = 1.0  # interval between checks for changed files
+LAST_WORDS_S: Final = 0.2  # how long a forced exit waits for the log
 
 
 @dataclass(frozen=True, slots=True)
 class Signals:
-    """What the process was asked to do: `stop` by SIGINT or SIGTERM, once; `hangup` by SIGHUP, cleared by whoever acts on it."""
+    """Signal events. SIGINT or SIGTERM sets `stop`, once. SIGHUP sets `hangup`, which its consumer clears."""
 
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     hangup: asyncio.Event = field(default_factory=asyncio.Event)
@@ -42,10 +42,10 @@ Main = Callable[[Signals], Awaitable[None]]
 
 
 def run(main: Main, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> int:
-    """Runs `main(signals)` and returns the exit code: 0 when it returned, 2 when it could not start (CannotStart), 1 on a bug (logged).
+    """Run `main(signals)` and return the exit code: 0 on success, 2 for CannotStart, 1 for any other exception (logged).
 
-    It runs on a loop of `loop_factory`, asyncio's own where there is none.
-    The first SIGINT or SIGTERM sets `stop`, and `main` is to end by itself; the second exits at once with 128 + its number.
+    `loop_factory` defaults to asyncio's event loop. The first SIGINT or SIGTERM sets `stop`, and `main` must then return. The second exits
+    immediately with 128 + the signal number.
     """
     log = logs.get_logger()
     give_back_large_blocks()
@@ -69,30 +69,30 @@ def run(main: Main, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | N
 
 
 def start_anew() -> NoReturn:
-    """This process becomes what it was at its start: the same command, number and parent, with the program and settings as they are now.
+    """Re-execute this process's command line, keeping its PID and parent, so that a restart needs no supervisor.
 
-    So it needs nobody who would start it again. To be called when everything is closed.
+    The new process loads the current code and settings. Close all resources before calling this.
     """
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - its own command
 
 
 def give_back_large_blocks() -> None:
-    """What a large request took goes back to the machine with it. Left to itself, glibc learns from the first one to keep such blocks.
+    """Fix glibc's mmap threshold, so that the memory of large requests is returned to the OS.
 
-    A worker that had read 256 prompts of 8 MiB held 470 MB for good. Other C libraries have no such habit, nor the call.
+    By default glibc raises the threshold after the first large free: a worker kept 470 MB after 256 prompts of 8 MiB. Other C libraries
+    have neither this behaviour nor `mallopt`.
     """
     with contextlib.suppress(AttributeError, OSError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
 
 
-COLLECTED_EVERY: Final = 20_000  # objects more than there were: some megabytes
+COLLECTED_EVERY: Final = 20_000  # net object allocations between collections: a few MB
 
 
 def freeze_after_start() -> None:
-    """Takes what the start made out of the garbage collector's sight: a full collection then looks only at what came since.
+    """Exempt startup objects from garbage collection, and collect less often.
 
-    It also looks less often: what requests make has no cycles and goes by itself, and to look through it every 700 objects, as Python does,
-    takes a twentieth of a busy process's time.
+    Request objects have no cycles, so reference counting frees them. Python's default threshold of 700 costs a busy process 5% CPU.
     """
     collect_garbage()
     gc.set_threshold(COLLECTED_EVERY)
@@ -100,7 +100,7 @@ def freeze_after_start() -> None:
 
 @asynccontextmanager
 async def reloading(hangup: asyncio.Event, reload: Callable[[], Awaitable[None]], is_due: Callable[[], bool]) -> AsyncIterator[None]:
-    """While the block runs, `reload` is called by each `hangup`, and when `is_due` says so, which is asked every second; one at a time."""
+    """During the block, call `reload` on each `hangup` and whenever `is_due` (polled every second) is true. Calls never overlap."""
 
     async def obey() -> None:
         while True:
@@ -124,7 +124,7 @@ async def _until_stopped(main: Main) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, _on_signal, number, signals.stop)
     loop.add_signal_handler(signal.SIGHUP, signals.hangup.set)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))  # some starters have them blocked
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))  # some launchers block these
     await main(signals)
 
 

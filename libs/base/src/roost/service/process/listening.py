@@ -1,4 +1,4 @@
-"""How a server of asyncio's stops listening without losing anybody."""
+"""Stop asyncio servers from listening without leaking connections that were just accepted."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ from collections.abc import Iterable
 
 
 async def stop_listening(servers: Iterable[asyncio.Server]) -> None:
-    """Takes no new connection, and returns when the protocols of those that were taken know of them. Idempotent.
+    """Stop accepting connections, and wait until every accepted connection has reached its protocol. Idempotent.
 
-    `asyncio.Server.close` alone forgets a connection that was accepted in the same turn of the event loop: nobody hears of it, and it stays
-    open until its memory is collected.
+    `asyncio.Server.close` alone loses a connection accepted in the same loop iteration, which stays open until garbage collection.
     """
     closing = list(servers)
     loop = asyncio.get_running_loop()
     for server in closing:
         for listening in server.sockets:
             loop.remove_reader(listening)
-    for _ in range(2):  # in the first a connection gets its transport, in the second its protocol is told
+    for _ in range(2):  # iteration 1 creates the transport, iteration 2 calls `connection_made`
         await asyncio.sleep(0)
     for server in closing:
         server.close()

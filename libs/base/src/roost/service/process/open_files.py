@@ -1,4 +1,4 @@
-"""Connections are open files: a process may have as many as the system lets it, and says so where that is too few."""
+"""Raise the open file limit, which also limits connections, and warn when it is reached."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ TOLD_EVERY_S: Final = 10.0
 
 
 def allow_many() -> None:
-    """As many open files as the system allows this process; a shell allows 1,024 of them at first."""
+    """Raise the soft limit on open files (often 1,024) to the hard limit."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 class FileLimitWarning:
-    """What a loop does with errors that nobody waits for: as ever, but for connections that find no file left.
+    """An event loop exception handler that logs "too many open files" as a rate-limited warning.
 
-    Those wait until there is one. asyncio would log a traceback for each place in the queue of connections, every second: megabytes.
+    New connections wait until a descriptor is free. asyncio would log a traceback per backlog entry every second: megabytes of logs. Other
+    errors go to the default handler.
     """
 
     def __init__(self) -> None:
@@ -36,5 +37,5 @@ class FileLimitWarning:
         elif loop.time() - self._told_at >= TOLD_EVERY_S:
             self._told_at = loop.time()
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-            hint = "connections wait; allow more open files (ulimit -n, LimitNOFILE=)"
+            hint = "new connections are waiting; allow more open files (ulimit -n, LimitNOFILE=)"
             get_logger().warning("too_many_open_files", limit=limit, hint=hint)

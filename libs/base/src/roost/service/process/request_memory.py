@@ -1,4 +1,4 @@
-"""How much memory the requests that a process holds may take, waiting ones and running ones together."""
+"""Limit the total memory used by a process's queued and running requests."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final
 from roost.cluster.errors import NoCapacity
 from roost.cluster.sizes import format_size
 
-RETRY_S: Final = 1.0  # the longest prompts take seconds to read
+RETRY_S: Final = 1.0  # the longest prompts take seconds to prefill
 
 
 class RequestMemory:
-    """State: the bytes that are held. One request is always taken, however long."""
+    """Tracks the bytes held by requests. A request of any size is admitted if no other is held."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
@@ -21,11 +21,14 @@ class RequestMemory:
 
     @contextmanager
     def holding(self, taken_bytes: int, coming_bytes: int = 0) -> Iterator[None]:
-        """A request that takes so much is held inside; `coming_bytes` is what it takes more as it comes. Raises NoCapacity."""
+        """Reserve `taken_bytes` for the duration of the block. Raises NoCapacity if the limit would be exceeded.
+
+        `transient_bytes` is extra memory needed only while the request arrives. It counts for admission, but is not reserved.
+        """
         needed = taken_bytes + coming_bytes
         if self.bytes and self.bytes + needed > self._limit_bytes:
             raise NoCapacity(
-                f"this request takes {format_size(needed)} of memory and others hold {format_size(self.bytes)} of "
+                f"this request needs {format_size(needed)} of memory and others hold {format_size(self.bytes)} of "
                 f"{format_size(self._limit_bytes)} (request_memory)",
                 RETRY_S,
             )
@@ -36,12 +39,14 @@ class RequestMemory:
             self.bytes -= taken_bytes
 
     def __repr__(self) -> str:
-        return f"<HeldRequests {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"
+        return f"<RequestMemory {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"
 
 
 def let_go(ended: BaseException) -> None:
-    """Of a request that ended with an error, the memory. gRPC and tasks keep the error, its frames keep the request, and what they remember
-    of errors keeps the frames: a circle, which would hold megabytes of a refused prompt until the garbage collector comes by.
+    """Clear a failed request's tracebacks and chained exceptions, to free its memory immediately.
+
+    gRPC and tasks keep the exception, and its frames reference both the request and the exception. That cycle would keep a rejected prompt
+    of several MB alive until the next garbage collection.
     """
     left: list[BaseException | None] = [ended]
     while left:

@@ -1,4 +1,4 @@
-"""The three streams that every process is born with, where whoever started it has closed some (`>&-`, cron, some supervisors)."""
+"""Reopen stdin, stdout and stderr if the launcher closed them (`>&-`, cron, some supervisors)."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import sys
 
 
 def keep_standard_streams() -> None:
-    """Those that are closed lead nowhere from now on.
+    """Point closed standard streams at /dev/null.
 
-    Their numbers would go to the next connections, and what is printed into those; and to Python they are None, on which nothing can print.
+    Otherwise new sockets would reuse their descriptors and receive printed output, and Python would leave `sys.stdout` as None.
     """
     for number in (0, 1, 2):
         try:
             os.fstat(number)
         except OSError:
-            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # which has the lowest number that is free
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # `open` takes the lowest free descriptor
     sys.stdin = sys.stdin or open(0, encoding="utf-8", closefd=False)  # noqa: SIM115 - they live as long as the process
     sys.stdout = sys.stdout or open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(2, "w", encoding="utf-8", closefd=False)  # noqa: SIM115

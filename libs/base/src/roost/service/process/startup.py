@@ -1,4 +1,4 @@
-"""What keeps a process from starting although its code is right: settings, files, ports. Each is one clear line and exit code 2."""
+"""Startup errors caused by settings, files or ports. Each prints one line and exits with code 2."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ EXIT_CANNOT_START = 2
 
 
 class CannotStart(Exception):
-    """Something outside the process must change before it can start. The message is one line that names what, and the fix."""
+    """The process cannot start until its environment changes. The message is one line that names the cause and the fix."""
 
 
 class PortTaken(CannotStart):
-    """The address cannot be listened on."""
+    """The address cannot be bound."""
 
     def __init__(self, address: str, why: str) -> None:
         super().__init__(f"cannot listen on {address}: {why}")
@@ -23,14 +23,15 @@ class PortTaken(CannotStart):
 
 
 def python_module(module: str, *arguments: str) -> list[str]:
-    """The command that runs a module with this Python, and takes nothing from the folder that it is run in: with `-m` alone a `logging.py`
-    there stands for Python's own.
+    """Return the command line that runs a module with this interpreter.
+
+    `-P` keeps the working directory off `sys.path`, so that a local `logging.py` cannot shadow the standard library.
     """
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def refuse_to_start(lines: Iterable[str]) -> NoReturn:
-    """Says each line on stderr and exits 2."""
+    """Print each line to stderr and exit with code 2."""
     for line in lines:
         sys.stderr.write(f"{' '.join(line.split())}\n")
     sys.exit(EXIT_CANNOT_START)

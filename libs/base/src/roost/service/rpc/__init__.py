@@ -1,1 +1,1 @@
-"""TODO."""
+"""gRPC servers, channels, interceptors and streaming helpers."""

@@ -1,4 +1,4 @@
-"""Handlers that answer nearly every call without waiting: their first step needs no task, which costs as much as a small answer."""
+"""Run a handler's first step without a task. Most calls finish in that step, and a task costs as much as a small response."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ _MARK: Final = "is_prompt"
 
 
 def prompt(handler: Handling) -> Handling:
-    """Marks one that awaits nothing but futures: whatever asks for the current task, as timeouts and task groups do, finds none there."""
+    """Mark a handler as safe to start outside a task. It may await only futures: timeouts and task groups need a current task."""
     vars(handler)[_MARK] = True
     return handler
 
 
 def is_prompt(handler: object) -> bool:
-    """Whether it was marked so."""
+    """Return whether the handler is marked with `eager`."""
     return getattr(handler, _MARK, False)
 
 
 async def rest_of(serving: Serving, awaited: object) -> None:
-    """For a task: the rest of a coroutine whose first step was taken outside of one, and led to waiting for `awaited`."""
+    """Continue, inside a task, a coroutine that was started outside one and is suspended on `awaited`."""
     await _going_on(serving, awaited)
 
 
@@ -33,7 +33,7 @@ def _going_on(serving: Serving, awaited: object) -> Generator[object, object, No
         while True:
             try:
                 heard = yield awaited
-            except BaseException as error:  # noqa: BLE001 - a cancellation, or what the future ended with: the coroutine's own affair
+            except BaseException as error:  # noqa: BLE001 - cancellation or the future's error: forward it to the coroutine
                 awaited = serving.throw(error)
             else:
                 awaited = serving.send(heard)

@@ -1,4 +1,4 @@
-"""What comes on a stream, as its handler wants it: no wire types, and bytes that are no message are their sender's mistake."""
+"""Decode the messages of a request stream into domain types."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Incoming(Generic[T]):
-    """The messages of one stream, each as `read` makes it. Reading raises InvalidField, and what `read` raises."""
+    """Iterates over a stream's messages, decoded by `read`. Raises InvalidField for malformed bytes, and the errors of `read`."""
 
     def __init__(self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:
         self._next: Callable[[], Awaitable[object]] = aiter(wires).__anext__
@@ -32,9 +32,10 @@ class Incoming(Generic[T]):
         return self._read(wire)
 
     async def each(self, take: Callable[[T], Rest | None]) -> None:
-        """Gives `take` all that are left, each when the rest of the one before is done, and returns after the last. Raises what it raises.
+        """Call `handle` on each remaining message until the stream ends, awaiting any continuation before the next message.
 
-        Behind the native front a message is taken as its bytes come: to wake a task for it costs a fifth of a report.
+        The native server calls `handle` directly as bytes arrive, because waking a task would add 20% to the cost of a report. Errors from
+        `handle` propagate.
         """
         if self._at_once is not None:
             read = self._read

@@ -1,7 +1,7 @@
-"""What happens around every call: errors become statuses, and the call is counted. Handlers know of neither.
+"""Server interceptors that map errors to gRPC statuses and record call metrics.
 
-A handler is wrapped once, when its method is first called; after that an interceptor costs one dictionary lookup. Streaming answers
-are written from inside the wrapper, so that a handler's generator is closed, and frees what it holds, as soon as the call has ended.
+A handler is wrapped once, on its method's first call; after that an interceptor costs 1 dictionary lookup. The wrapper writes streaming
+responses itself, so that a handler's generator is closed as soon as the call ends.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ _MAKERS: Final = {
     (True, False): ("stream_unary", grpc.stream_unary_rpc_method_handler),
     (True, True): ("stream_stream", grpc.stream_stream_rpc_method_handler),
 }
-_UNREADABLE: Final = object()  # in place of a request whose bytes are no message
+_UNREADABLE: Final = object()  # stands in for a request that could not be parsed
 _HANDS_ON: Final = "hands_on"
 _CODE_NAMES: Final = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
 def handing_on(behaviour: Behaviour) -> Behaviour:
-    """Marks a plain function that returns what a coroutine function answered: one coroutine less in each call. Not for the outermost."""
+    """Mark a plain function that returns a handler's awaitable, saving 1 coroutine per call. Not for the outermost interceptor."""
     vars(behaviour)[_HANDS_ON] = True
     return behaviour
 
 
 class WrappingInterceptor(grpc.aio.ServerInterceptor):
-    """State: method -> its wrapped handler. Only registered methods get there, so it is as bounded as they are."""
+    """Base class for interceptors that wrap each handler once. The cache is bounded by the number of registered methods."""
 
     def __init__(self) -> None:
         self._wrapped: dict[str, Handler[object, object]] = {}
@@ -62,7 +62,7 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler[Request, Response] | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Handler[Request, Response] | None:
-        """The wrapped handler; None where there is no such method, which grpc answers with UNIMPLEMENTED."""
+        """Return the wrapped handler, or None for an unknown method, which gRPC reports as UNIMPLEMENTED."""
         method = handler_call_details.method
         wrapped = self._wrapped.get(method)
         if wrapped is None:
@@ -74,14 +74,14 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
 
     @abstractmethod
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
-        """`behaviour` with what this interceptor adds; `method` is "/package.Service/Method"."""
+        """Wrap `behaviour` with this interceptor's logic. `method` is "/package.Service/Method"."""
 
-    def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:  # noqa: ARG002 - for those who need it
-        """How the handler's requests are read."""
+    def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:  # noqa: ARG002 - subclasses use it
+        """Return the request deserializer for the wrapped handler."""
         return handler.request_deserializer
 
     def wrapped(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
-        """The handler with what this interceptor adds; as it is, if it blocks."""
+        """Return the wrapped handler. Synchronous handlers are returned unchanged."""
         _, make = _MAKERS[bool(handler.request_streaming), bool(handler.response_streaming)]
         behaviour = behaviour_of(handler)
         if behaviour is None:
@@ -90,7 +90,7 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
 
 
 def behaviour_of(handler: Handler[object, object]) -> Behaviour | None:
-    """One form for coroutine functions and async generator functions; None for the blocking kind, which grpc runs in threads."""
+    """Normalize a coroutine or async generator handler to a coroutine function. Return None for a synchronous handler."""
     attribute, _ = _MAKERS[bool(handler.request_streaming), bool(handler.response_streaming)]
     behaviour: Behaviour | Generating = getattr(handler, attribute)
     if inspect.iscoroutinefunction(behaviour) or hasattr(behaviour, _HANDS_ON):
@@ -108,10 +108,10 @@ def behaviour_of(handler: Handler[object, object]) -> Behaviour | None:
 
 
 class ErrorInterceptor(WrappingInterceptor):
-    """A RoostError ends the call with its status; any other exception is a bug: logged once with its traceback, INTERNAL to the caller.
+    """Maps a RoostError to its gRPC status. Any other exception is logged with its traceback and returned as INTERNAL.
 
-    A group that holds nothing but RoostErrors (a handler's TaskGroup ended with them) counts as the first of them. Bytes that are no
-    message are their sender's mistake: gRPC itself would log a traceback for each, and answer UNKNOWN.
+    An exception group of only RoostErrors counts as its first error. A malformed request gets INVALID_ARGUMENT; gRPC itself would log a
+    traceback and return UNKNOWN.
     """
 
     def __init__(self, log: Logger) -> None:
@@ -126,7 +126,7 @@ class ErrorInterceptor(WrappingInterceptor):
                 return await behaviour(request, context)
             except (asyncio.CancelledError, grpc.aio.AbortError):
                 raise
-            except grpc.aio.InternalError as error:  # the transport takes no more answers: the peer is gone, as in a cancelled call
+            except grpc.aio.InternalError as error:  # the write failed because the peer is gone: treat as cancelled
                 raise asyncio.CancelledError from error
             except Exception as error:
                 await self._end(method, error, context)
@@ -135,7 +135,7 @@ class ErrorInterceptor(WrappingInterceptor):
         return guarded
 
     def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
-        """A stream's messages are read inside its handler, which is where their errors arise; a single one is read before it."""
+        """Catch parse errors of unary requests, which are parsed before the handler runs. Streams are parsed inside the handler."""
         read = super().reading(method, handler)
         if read is None or handler.request_streaming:
             return read
@@ -178,7 +178,7 @@ async def _abort(context: Context, code: grpc.StatusCode, status: status_pb2.Sta
 
 
 class MetricsInterceptor(WrappingInterceptor):
-    """Counts each call by its code and takes its time. The outermost: it sees the code that the caller sees."""
+    """Records each call's status code and duration. Must be the outermost interceptor, to see the code that the client sees."""
 
     def __init__(self, metrics: GrpcMetrics) -> None:
         super().__init__()
@@ -190,7 +190,7 @@ class MetricsInterceptor(WrappingInterceptor):
 
         async def counted(request: object, context: Context) -> object:
             started = time.perf_counter()
-            code = "UNKNOWN"  # what grpc makes of an exception that nobody named
+            code = "UNKNOWN"  # gRPC's code for an unhandled exception
             try:
                 answer = await behaviour(request, context)
                 code = "OK"
@@ -214,8 +214,8 @@ def _why_cancelled(context: Context) -> str:
 
 
 def _code_set(context: Context) -> str | None:
-    """The code that the handler set or ended the call with, None if it did neither."""
-    code: object = context.code()  # None or a number, whatever grpc's types say
+    """Return the name of the status code that the handler set, or None."""
+    code: object = context.code()  # may be None or an int, despite gRPC's type hints
     if code is None:
         return None
     return code.name if isinstance(code, grpc.StatusCode) else _CODE_NAMES.get(cast("int", code))

@@ -1,4 +1,4 @@
-"""What listens and brings calls to handlers: ours in `roost.service.rpc.h2.server`, or gRPC's own server here. Behind either stand the same."""
+"""The interface of a gRPC server implementation, and its grpcio version. The native version is in `roost.service.rpc.h2.server`."""
 
 from __future__ import annotations
 
@@ -17,48 +17,44 @@ from roost.service.tls import TlsFiles
 Front: TypeAlias = Literal["native", "grpc"]
 DEFAULT_FRONT: Final[Front] = "native"
 
-MAX_PENDING_REQUESTS: Final = 100_000  # without it grpc.aio ended half of 5,000 report streams that were opened at once
-MIN_PING_INTERVAL_S: Final = 10.0  # clients ping every 20 s; one that pings twice as often still does no harm
+MAX_PENDING_REQUESTS: Final = 100_000  # with the default, grpc.aio dropped half of 5,000 report streams opened at once
+MIN_PING_INTERVAL_S: Final = 10.0  # clients ping every 20 s; allow twice that rate
 
 SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
-    ("grpc.so_reuseport", 0),  # on, a second server silently takes half of the connections: a taken port must be an error
+    ("grpc.so_reuseport", 0),  # otherwise a second server on the port silently takes half of the connections
     ("grpc.server.max_pending_requests", MAX_PENDING_REQUESTS),
     ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_REQUESTS),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.max_metadata_size", MAX_HEADERS_BYTES),  # beyond this one gRPC refuses some calls, and lets others pass
+    ("grpc.max_metadata_size", MAX_HEADERS_BYTES),  # above this soft limit gRPC rejects calls at random
     ("grpc.absolute_max_metadata_size", MAX_HEADERS_BYTES),
     ("grpc.http2.min_ping_interval_without_data_ms", round(MIN_PING_INTERVAL_S * 1000)),
-    *keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S),  # a client that vanished is noticed, and its streams end, within 25 s
+    *keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S),  # ends a dead client's streams within 25 s
 )
 
 
 class Listener(Protocol):
-    """Is furnished with services, then listens, then stops."""
+    """A gRPC server implementation: register services, then call `listen`, then `stop`."""
 
     @property
     def registry(self) -> grpc.aio.Server:
-        """What generated code adds services to."""
+        """The object that generated `add_*Servicer_to_server` functions register services with."""
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
-        """The port, a free one for 0. Raises PortTaken, CannotStart."""
+        """Start listening and return the port; 0 picks a free port. Raises PortTaken, CannotStart."""
 
     async def stop(self, grace_s: float) -> None:
-        """Takes no new calls, gives running ones `grace_s`, then cancels them. Idempotent."""
+        """Stop accepting calls, give running calls `grace_s` to finish, then cancel them. Idempotent."""
 
 
 class GrpcListener:
-    """gRPC's own server."""
+    """A `Listener` backed by grpcio's server."""
 
     def __init__(self, around: Sequence[WrappingInterceptor], *, longest: int, shares_port: bool) -> None:
-        """`around`: what happens around every call, the outermost first. A message has at most `longest` bytes: more are not even received.
-
-        With `shares_port` further processes, which are all the same, may listen there.
-        """
+        """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
         own = {"grpc.max_receive_message_length": longest, "grpc.so_reuseport": int(shares_port)}
         self.registry = grpc.aio.server(interceptors=around, options=tuple((dict(SERVER_OPTIONS) | own).items()))
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
-        """As `Listener` says."""
         address = join(host, port)
         try:
             if tls is None:
@@ -71,5 +67,4 @@ class GrpcListener:
         return listens_at
 
     async def stop(self, grace_s: float) -> None:
-        """As `Listener` says."""
         await self.registry.stop(grace_s)

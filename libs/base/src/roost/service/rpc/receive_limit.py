@@ -1,4 +1,4 @@
-"""How many large requests are received at once. gRPC reads a request as soon as its call has begun, however many calls have."""
+"""Limit how many large requests are received concurrently. By default, gRPC reads every request as soon as its call starts."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from roost.cluster.errors import InvalidField
 from roost.service.rpc.interceptors import Behaviour, Context, Deserialize, Handler, WrappingInterceptor, behaviour_of
 from roost.service.rpc.streams import garbage
 
-AT_ONCE: Final = 8  # 128 MiB where each is as large as a message may be, unpacked; a small one takes less than a millisecond
-FEW: Final = 2  # while large ones come: those that are held already are counted, those that arrive are not
+AT_ONCE: Final = 8  # 128 MiB if all have the maximum size; a small request takes under 1 ms
+FEW: Final = 2  # limit while large requests arrive, because `request_memory` counts a request only once it is received
 LARGE_BYTES: Final = 1024 * 1024
-LONGEST_S: Final = 2.0  # of one that does not come, or comes slowly; after it the next is received as well
+LONGEST_S: Final = 2.0  # a slow or stalled request releases its slot after this time
 
 
 class ReceiveLimiter:
-    """State: the receptions in progress, by the timers that end them, who waits to begin one, first come first, and how many may be in
-    progress: few after a large one, one more after each that was small.
+    """A FIFO semaphore for receiving requests, whose slots expire after a timeout.
+
+    The limit drops to LARGE_CONCURRENCY after a large request, and grows by 1 after each small one.
     """
 
     def __init__(self, at_once: int = AT_ONCE, longest_s: float = LONGEST_S) -> None:
@@ -32,7 +33,7 @@ class ReceiveLimiter:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def enter(self) -> None:
-        """Returns when a reception may begin."""
+        """Wait for a slot to receive a request."""
         if len(self._open) >= self._allowed or self._waiting:
             turn = asyncio.get_running_loop().create_future()
             self._waiting.append(turn)
@@ -40,13 +41,13 @@ class ReceiveLimiter:
                 await turn
             except asyncio.CancelledError:
                 if turn.done() and not turn.cancelled():
-                    self._close()  # its turn had come
+                    self._close()  # release the slot that was just granted
                 raise
         else:
             self._begin()
 
     def leave(self, size_bytes: int = 0) -> None:
-        """A request of that size has arrived; which one does not matter, for they are only counted."""
+        """Release a slot after a request of `size_bytes` has arrived. Slots are interchangeable."""
         self._allowed = min(self._at_once, FEW if size_bytes >= LARGE_BYTES else self._allowed + 1)
         self._close()
 
@@ -59,7 +60,7 @@ class ReceiveLimiter:
         self._open.append(asyncio.get_running_loop().call_later(self._longest_s, self._expire))
 
     def _expire(self) -> None:
-        """The oldest: timers all take equally long."""
+        """Release the oldest slot. All slots have the same timeout, so it is the one that expired."""
         self._open.popleft()
         self._let_in()
 
@@ -71,28 +72,25 @@ class ReceiveLimiter:
                 turn.set_result(None)
 
     def __repr__(self) -> str:
-        return f"<ReceptionGate {len(self._open)}/{self._allowed} being received, {len(self._waiting)} waiting>"
+        return f"<ReceiveLimiter {len(self._open)}/{self._allowed} being received, {len(self._waiting)} waiting>"
 
 
 class ReceiveLimitInterceptor(WrappingInterceptor):
-    """Receives the request of `methods` ("/package.Service/Method", one request a call) itself, through the gate.
+    """Receives the requests of the unary-request `methods` ("/package.Service/Method") through a ReceiveLimiter.
 
-    To gRPC such a method takes a stream, which is the same on the wire: of one that takes a single request it keeps the bytes, and the
-    message, for as long as the call lasts. So a handler that needs its request no more can let go of it. The innermost: it changes what a
-    handler is.
+    Each method is registered as client-streaming, which is identical on the wire. gRPC keeps a unary request in memory for the whole call;
+    this way the handler can release it early. Must be the innermost interceptor, because it changes the handler's type.
     """
 
     def __init__(self, gate: ReceiveLimiter | None, methods: Collection[str], others: ReceiveLimiter | None = None) -> None:
-        """Without a gate what listens sees to it itself that few are received at once. `others` is for the other methods that take one
-        request, where their senders could make them as long; None: those pass.
-        """
+        """Pass `limiter=None` if the listener limits receiving itself. `others` limits the remaining unary-request methods, if given."""
         super().__init__()
         self._gate = gate
         self._methods = frozenset(methods)
         self._others = others
 
     def wrapped(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
-        """As a method that takes a stream."""
+        """Re-register a unary-request handler as a client-streaming one."""
         behaviour = behaviour_of(handler)
         if behaviour is None or handler.request_streaming or not (method in self._methods or self._others):
             return handler
@@ -100,7 +98,7 @@ class ReceiveLimitInterceptor(WrappingInterceptor):
         return make(self.around(method, behaviour), self.reading(method, handler), handler.response_serializer)
 
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
-        """The handler gets its request when it has arrived."""
+        """Receive the request through the limiter, then call the handler."""
         gate = self._gate_of(method)
 
         async def receiving(requests: object, context: Context) -> object:
@@ -109,7 +107,7 @@ class ReceiveLimitInterceptor(WrappingInterceptor):
         return receiving
 
     def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
-        """As before, and the gate hears that a request has arrived."""
+        """Return a deserializer that also releases the limiter's slot."""
         read, gate = super().reading(method, handler), self._gate_of(method)
         if gate is None:
             return read
@@ -125,7 +123,7 @@ class ReceiveLimitInterceptor(WrappingInterceptor):
 
 
 async def _only(requests: AsyncIterable[object], gate: ReceiveLimiter | None) -> object:
-    """Raises InvalidField for what is no message."""
+    """Receive a stream's single request. Raises InvalidField if it is missing or malformed."""
     if gate is not None:
         await gate.enter()
     coming = cast("AsyncGenerator[object, None]", aiter(requests))
@@ -134,6 +132,6 @@ async def _only(requests: AsyncIterable[object], gate: ReceiveLimiter | None) ->
     except DecodeError:
         raise garbage() from None
     except StopAsyncIteration:
-        raise InvalidField("message", "is missing: this method takes one") from None
+        raise InvalidField("message", "is missing: this method requires one request message") from None
     finally:
-        await coming.aclose()  # it holds what it gave
+        await coming.aclose()  # the generator keeps a reference to the message

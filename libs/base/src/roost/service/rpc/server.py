@@ -1,4 +1,4 @@
-"""A gRPC server as every Roost service has it: limits, health, reflection, errors, metrics, TLS."""
+"""Build a gRPC server with Roost's common setup: size limits, health, reflection, error mapping, metrics, auth and TLS."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GrpcMetrics
 from roost.service.tls import TlsFiles
 
-STOP_GRACE_S: Final = 0.5  # calls that are left when the service has drained get this long
+STOP_GRACE_S: Final = 0.5  # grace period for calls that remain after the service has drained
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 _SHOWN: Final[Mapping[Front, CredentialSource]] = {"native": SHOWN, "grpc": SHOWN_TO_GRPC}
@@ -34,9 +34,9 @@ _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @dataclass(frozen=True, slots=True)
 class ServiceBinding:
-    """One service of a server: its full name, how its servicer is added, and its methods whose single requests may be megabytes long.
+    """A gRPC service to register: its full name, a function that adds its servicer, and the methods with multi-MB unary requests.
 
-    A server without any such method takes no message longer than a worker's report.
+    A server without any such method limits messages to MAX_REPORT_BYTES.
     """
 
     name: str
@@ -45,7 +45,7 @@ class ServiceBinding:
 
 
 class RpcServer:
-    """A server that listens. Made by `rpc_server`."""
+    """A running gRPC server, created by `rpc_server`."""
 
     def __init__(self, door: Listener, health: health_aio.HealthServicer, port: int, names: Sequence[str]) -> None:
         self._door = door
@@ -54,13 +54,13 @@ class RpcServer:
         self.port = port
 
     async def set_serving(self, is_serving: bool, *names: str) -> None:  # noqa: FBT001 - reads as a sentence
-        """What health says of these services; of all, and of the server as a whole, where none is named."""
+        """Set the health status of the named services. Without names, set it for all services and the server itself."""
         status = _SERVING if is_serving else _NOT_SERVING
         for name in names or ("", *self._names):
             await self._health.set(name, status)
 
     async def stop(self, grace_s: float = STOP_GRACE_S) -> None:
-        """Takes no new calls, gives running ones `grace_s`, then cancels them. Idempotent."""
+        """Stop accepting calls, give running calls `grace_s` to finish, then cancel them. Idempotent."""
         await self._door.stop(grace_s)
 
     def __repr__(self) -> str:
@@ -68,7 +68,7 @@ class RpcServer:
 
 
 @asynccontextmanager
-async def rpc_server(  # noqa: PLR0913  # a server has that many sides
+async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
     *,
     host: str,
     port: int,
@@ -80,13 +80,12 @@ async def rpc_server(  # noqa: PLR0913  # a server has that many sides
     front: Front = DEFAULT_FRONT,
     interceptors: Sequence[WrappingInterceptor] = (),
 ) -> AsyncIterator[RpcServer]:
-    """A server that listens, and says it serves, for as long as the block lasts. Port 0 takes a free one (`.port`).
+    """Run a gRPC server that reports SERVING for the duration of the block. Port 0 picks a free port; see `RpcServer.port`.
 
-    With `shares_port` several processes may listen there, among which the system spreads connections. `access` says who may call what;
-    None: as on a server that asks for no names. `front` is what listens; whichever it is, calls find the same behind it.
-    `interceptors` run inside the access check, the outermost first.
+    `shares_port` lets several processes listen on the port (SO_REUSEPORT). `access` configures authentication; None means none. `front`
+    selects the server implementation. `interceptors` run after authorization, outermost first.
 
-    Raises PortTaken if the address cannot be listened on, CannotStart if a TLS file or the file of tokens cannot be read.
+    Raises PortTaken if the address cannot be bound, and CannotStart if a TLS or tokens file cannot be read.
     """
     if not shares_port:
         check_free(host, port)
@@ -97,7 +96,7 @@ async def rpc_server(  # noqa: PLR0913  # a server has that many sides
         Guard(AccessConfig() if access is None else access, log, is_plain=tls is None, shown=_SHOWN[front]),
         *interceptors,
     )
-    door = _door(front, around, services, shares_port=shares_port)
+    door = _create_listener(front, around, services, shares_port=shares_port)
     health = health_aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(health, door.registry)
     for service in services:
@@ -112,17 +111,19 @@ async def rpc_server(  # noqa: PLR0913  # a server has that many sides
         await listening.stop()
 
 
-def _door(front: Front, around: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool) -> Listener:
+def _create_listener(
+    front: Front, around: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool
+) -> Listener:
     bulky = [f"/{service.name}/{method}" for service in services for method in service.bulky]
     longest = MAX_MESSAGE_BYTES if bulky else MAX_REPORT_BYTES
     if front == "native":
         return NativeListener((*around, ReceiveLimitInterceptor(None, bulky)), longest=longest, shares_port=shares_port)
-    others = ReceiveLimiter() if bulky else None  # of their own: a health check does not wait behind prompts
+    others = ReceiveLimiter() if bulky else None  # a separate limiter, so health checks do not queue behind prompts
     return GrpcListener((*around, ReceiveLimitInterceptor(ReceiveLimiter(), bulky, others)), longest=longest, shares_port=shares_port)
 
 
 def _add_reflection(server: grpc.aio.Server, names: Sequence[str]) -> None:
-    """v1alpha, and the same answers under v1's name, which newer tools ask first: the messages are the same on the wire."""
+    """Register reflection as v1alpha and as v1, which newer tools try first. Both have the same wire format."""
     listed = [*names, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME]
     handler = grpc.stream_stream_rpc_method_handler(
         reflection.aio.ReflectionServicer(listed).ServerReflectionInfo,

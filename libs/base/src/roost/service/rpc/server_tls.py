@@ -1,4 +1,4 @@
-"""A server's PEM files, which are read again when they were replaced."""
+"""Build server TLS credentials that reload their PEM files when the files change."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ T = TypeVar("T")
 
 
 def server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
-    """Raises CannotStart if a file cannot be read or holds something else. Files that are replaced count from the next connection on."""
+    """Build grpcio credentials. Replaced files apply from the next connection on. Raises CannotStart for a missing or invalid file."""
     current = _CurrentFiles(tls, _configuration)
-    fetch = cast("Callable[[], grpc.ServerCertificateConfiguration]", current.changed)  # None is "as before", which its types do not say
+    fetch = cast("Callable[[], grpc.ServerCertificateConfiguration]", current.changed)  # None means unchanged, despite the type hints
     return grpc.dynamic_ssl_server_credentials(current.first, fetch, require_client_authentication=tls.authority is not None)
 
 
 def server_context(tls: TlsFiles, speaks: str = "h2", *, insists: bool = True) -> ssl.SSLContext:
-    """The same for Python's own TLS; `speaks` is what clients are told that follows: "h2" or "http/1.1".
+    """Build an `ssl` context that reloads its files. `alpn_protocol` is "h2" or "http/1.1".
 
-    Where there is an authority, clients must show a certificate; they may, if this side does not insist.
+    If a CA is configured, a client certificate is required, or optional with `requires_certificate=False`.
     """
     current = _CurrentFiles(tls, partial(_context, speaks=speaks, asks=ssl.CERT_REQUIRED if insists else ssl.CERT_OPTIONAL))
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, first: ssl.SSLContext) -> None:
-        """Called when a handshake begins, whether or not it names a server."""
+        """Switch to the latest context. Runs at the start of every handshake, even without SNI."""
         del name, first
         current.changed()
         connection.context = current.latest
@@ -45,18 +45,18 @@ def server_context(tls: TlsFiles, speaks: str = "h2", *, insists: bool = True) -
 
 
 class _CurrentFiles(Generic[T]):
-    """State: the files as they were last looked at. New ones that make no sense, or not yet, change nothing, and are told once."""
+    """Reloads TLS files when they change. Invalid new files are logged once and ignored."""
 
     def __init__(self, tls: TlsFiles, read: Callable[[TlsFiles], T]) -> None:
-        """Raises CannotStart."""
+        """Read the files. Raises CannotStart."""
         self._tls = tls
         self._read = read
-        self._lock = threading.Lock()  # gRPC asks from threads of its own
+        self._lock = threading.Lock()  # gRPC calls in from its own threads
         self._seen = self._versions()
         self.first = self.latest = read(tls)
 
     def changed(self) -> T | None:
-        """What is new for the handshake that begins; None if nothing is."""
+        """Return the reloaded configuration if the files have changed and are valid, else None."""
         with self._lock:
             versions = self._versions()
             if versions == self._seen:
@@ -65,7 +65,7 @@ class _CurrentFiles(Generic[T]):
             try:
                 self.latest = self._read(self._tls)
             except CannotStart as error:
-                log.error("certificate_not_reloaded", why=str(error))  # noqa: TRY400 - a mistake of whoever wrote the files, not ours
+                log.error("certificate_not_reloaded", why=str(error))  # noqa: TRY400 - a configuration error needs no traceback
                 return None
             log.info("certificate_reloaded", certificate=str(self._tls.certificate))
             return self.latest
@@ -82,7 +82,7 @@ def _configuration(tls: TlsFiles) -> grpc.ServerCertificateConfiguration:
 
 
 def _context(tls: TlsFiles, speaks: str, asks: ssl.VerifyMode) -> ssl.SSLContext:
-    _configuration(tls)  # says what is wrong, as for gRPC's own
+    _configuration(tls)  # for its clear error messages
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_alpn_protocols([speaks])
     context.load_cert_chain(cast("Path", tls.certificate), tls.key)

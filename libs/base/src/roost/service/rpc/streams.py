@@ -1,6 +1,6 @@
-"""What every streaming call needs: tasks that live as long as the call, its quiet end, and its polite end when the process stops.
+"""Helpers for streaming calls: per-call task groups, handling of disconnected peers, and graceful shutdown.
 
-Streams are served as coroutines that are given the requests and a `write`, because several tasks of a call answer on it.
+Stream handlers are coroutines that take a `write` function, not generators, because several tasks may write to one stream.
 """
 
 from __future__ import annotations
@@ -20,37 +20,37 @@ T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
 
 Rest = Callable[[], Awaitable[None]]
-"""What is left of a step that nearly always ends at once, and then returns None: a coroutine for each would cost a tenth of the work."""
+"""The asynchronous remainder of a step. Most steps finish synchronously and return None, which saves the 10% cost of a coroutine."""
 
 
 class Write(Protocol[T_contra]):
-    """Sends one answer and returns when the transport has taken it: this is the flow control. Raises PeerGone."""
+    """Sends one response and returns once the transport accepts it, which provides backpressure. Raises PeerGone."""
 
     def __call__(self, answer: T_contra, /) -> Awaitable[None]: ...
 
 
 class PeerGone(Exception):
-    """The other end of the stream is not there any more: nobody's mistake, and nobody to tell."""
+    """The other end of the stream has disconnected. This is not an error to report."""
 
 
 class CallEnded(PeerGone, aio.InternalError):
-    """The same, as the native front says it: who writes to gRPC's own calls knows it, too."""
+    """PeerGone as raised by the native server. It is also an `aio.InternalError`, which grpcio raises in the same case."""
 
 
 class Answering(Protocol[T_contra]):
-    """The part of a call's context that answers on it."""
+    """The part of a gRPC call context that writes responses."""
 
     async def send_initial_metadata(self, initial_metadata: tuple[()], /) -> None: ...
     async def write(self, message: T_contra, /) -> None: ...
 
 
 async def open_writer(call: Answering[T]) -> Write[T]:
-    """The call's own `write`, one answer at a time (gRPC allows no two at once), with its broken-call error named PeerGone.
+    """Return a `write` function that serializes concurrent writes, as gRPC requires, and raises PeerGone on a broken call.
 
-    The metadata goes ahead of the first answer: if a cancelled `write` had taken it along, grpc.aio would send it twice and fail.
+    Initial metadata is sent first. If it went with a `write` that was cancelled, grpc.aio would send it again and fail.
     """
     await call.send_initial_metadata(())
-    if getattr(call, "is_shared", False):  # several may write to it at once, and it raises PeerGone itself
+    if getattr(call, "is_shared", False):  # native calls allow concurrent writes, and raise PeerGone
         return call.write
     turn = asyncio.Lock()
 
@@ -65,8 +65,9 @@ async def open_writer(call: Answering[T]) -> Write[T]:
 
 
 async def open_poster(call: Answering[T]) -> Callable[[T], Rest | None]:
-    """As `open_writer`, but that an answer is sent by a plain call where the transport can; whoever posts awaits the rest, if any, and
-    may change the answer at once.
+    """Like `open_writer`, but return a function that sends synchronously if the transport allows.
+
+    The caller must await the returned continuation, if any. It may modify the message as soon as the function returns.
     """
     write = await open_writer(call)
     return getattr(call, "post", lambda answer: partial(write, copy.copy(answer)))
@@ -74,7 +75,7 @@ async def open_poster(call: Answering[T]) -> Callable[[T], Rest | None]:
 
 @contextlib.asynccontextmanager
 async def stream_tasks() -> AsyncIterator[asyncio.TaskGroup]:
-    """A TaskGroup for one call; PeerGone ends the call quietly. Refusals leave in a group, which the error interceptor knows."""
+    """Open a TaskGroup for one call, in which PeerGone ends the call silently. Other errors propagate as an exception group."""
     try:
         async with asyncio.TaskGroup() as tasks:
             yield tasks
@@ -83,15 +84,15 @@ async def stream_tasks() -> AsyncIterator[asyncio.TaskGroup]:
 
 
 def garbage() -> InvalidField:
-    """The refusal of bytes that are no message."""
-    return InvalidField("message", "cannot be read: its bytes are no message of this call")
+    """Return the error for a message that cannot be parsed."""
+    return InvalidField("message", "cannot be parsed as this method's request type")
 
 
 class StopSignal:
-    """Set once, when the process begins to stop; long calls end by it with a refusal that says so."""
+    """Set once at shutdown. Long-running calls wait on it, and end with ServerStopping."""
 
     def __init__(self, name: str) -> None:
-        """`name` says who is stopping, such as "the coordinator"."""
+        """`name` identifies the process in the error message, e.g. "the coordinator"."""
         self._name = name
         self._event = asyncio.Event()
 
@@ -103,6 +104,6 @@ class StopSignal:
         self._event.set()
 
     async def refuse_when_set(self) -> None:
-        """Waits for `set`, then raises ServerStopping."""
+        """Wait for `set`, then raise ServerStopping."""
         await self._event.wait()
         raise ServerStopping(self._name)

@@ -1,1 +1,1 @@
-"""`roost.v1.Scheduler` for whoever has a view and a placer: the coordinator and every sidecar serve it with this code."""
+"""The `roost.v1.Scheduler` service, shared by the coordinator and the gossip sidecar."""

@@ -1,4 +1,4 @@
-"""What whoever asks a decider can ask, whatever door they come by: handlers translate, call this, and do nothing else. No wire types."""
+"""Transport-independent scheduler API, called by the RPC handlers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ Check = Callable[[], object]
 Admit = Callable[[PlacementRequest], PlacementRequest]
 """Applies the caller's tenant limits to a request, or raises."""
 Each = Callable[[Callable[[StreamedRequest], Rest | None]], Awaitable[None]]
-"""Gives all questions of a stream to its argument, as `Incoming.each` does."""
+"""Passes every request of a stream to its argument, like `Incoming.each`."""
 
 
 class SchedulerApi:
-    """Serves any number of callers at once. Without `check` this process always leads; without `admit` tenants are ignored."""
+    """The scheduler's operations. Without `check`, this process is always the leader. Without `admit`, tenants are ignored."""
 
     def __init__(
         self,
@@ -45,18 +45,18 @@ class SchedulerApi:
         self._sidecars = sidecars or Sidecars()
 
     async def ask(self, request: PlacementRequest) -> Decision:
-        """Where the request should run, at once or when there is room.
+        """Choose a worker for the request, waiting in the queue if necessary.
 
-        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (none now, or none in time), NoCapacity, ServerStopping, and what
-        `check` and `admit` raise.
+        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (none available, or none in time), NoCapacity, ServerStopping, and
+        the errors of `check` and `admit`.
         """
         answer = self._shell.ask(self._admitted(request))
         return await self._shell.answer(answer) if isinstance(answer, Ticket) else answer
 
     def preview(self, request: PlacementRequest) -> Decision:
-        """Return where the request would run now, without reserving or counting it. Raises like `ask`, and InvalidField if it may queue."""
+        """Return where the request would run, without side effects. Raises like `schedule`, and InvalidField if it may queue."""
         if request.may_queue:
-            raise InvalidField("allow_queueing", "has no meaning with dry_run, which is answered at once; leave one of them out")
+            raise InvalidField("allow_queueing", "cannot be combined with dry_run, which never queues; leave one of them out")
         return self._shell.preview(self._admitted(request))
 
     def _decide(self, question: StreamedRequest, request: PlacementRequest) -> Decision | Ticket:
@@ -70,21 +70,21 @@ class SchedulerApi:
         return request if request.tenant is None else replace(request, tenant=None, asked_priority=0)
 
     async def stream(self, each: Each, post: Callable[[StreamedResponse], Rest | None]) -> None:
-        """Returns when every question is answered and no more come. Raises ServerStopping."""
+        """Serve a scheduling stream until it has ended and every request has a response. Raises ServerStopping."""
         async with stream_tasks() as tasks:
             watch = tasks.create_task(self._stop.refuse_when_set())
-            async with asyncio.TaskGroup() as waiting:  # left when all that wait are answered
+            async with asyncio.TaskGroup() as waiting:  # exits when all queued requests have a response
                 await each(ScheduleSession(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
             watch.cancel()
 
     def state(self) -> SchedulerState:
-        """All that is known."""
+        """Return the scheduler's current state."""
         shell = self._shell
         is_alone = not (shell.placer.is_view_shared or self._sidecars.version)
         return SchedulerState(shell.view, shell.placer, shell.now, is_alone)
 
     async def watch(self, interval_s: float, write: Write[SchedulerState]) -> None:
-        """All that is known, now and after each change, but not more often than that. Raises NoCapacity, ServerStopping."""
+        """Write the state now and after each change, at most once per `interval_s`. Raises NoCapacity, ServerStopping."""
         changes = self._shell.changes
         async with stream_tasks() as tasks:
             with changes.watching():
@@ -97,12 +97,12 @@ class SchedulerApi:
                     await changes.until(lambda mark=mark: _mark_of(self.state()) != mark)  # type: ignore[misc]
 
     def explain(self, request_id: str) -> tuple[DecisionRecord, ...]:
-        """Every decision on that request that is remembered, or without a name the last ones, in order. Raises UnknownRequest."""
+        """Return a request's recorded decisions in order, or the latest decisions for an empty id. Raises UnknownRequest."""
         return remembered(self._shell.decider, request_id)
 
     @property
     def now(self) -> float:
-        """The decider's time."""
+        """The current time on the scheduler's clock."""
         return self._shell.now
 
 
@@ -110,7 +110,7 @@ Mark = tuple[int, int, int, int, int, int]
 
 
 def _mark_of(known: SchedulerState) -> Mark:
-    """Differs from an earlier one if and only if something that a watcher sees has changed."""
+    """Return a value that changes exactly when the state visible to watchers changes."""
     view, placer, *_ = known
     counts = placer.statistics
     return (view.version, placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

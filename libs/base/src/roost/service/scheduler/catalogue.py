@@ -1,4 +1,4 @@
-"""A decider's own catalogue while it runs: what was changed is read again, and told to the decider, as is what holds only at some hours."""
+"""Keep the scheduler's catalogue up to date as its file changes and as `keep_warm` windows open and close."""
 
 from __future__ import annotations
 
@@ -14,26 +14,23 @@ from roost.service.telemetry.logs import Logger
 
 
 class SchedulerCatalogue:
-    """Calling it reads the file again. A file with a mistake is told in the log and changes nothing.
-
-    State: the file, and how many copies were last said to be the least of each model that is kept at some hours.
-    """
+    """The scheduler's catalogue. Calling the object reloads it; an invalid file is logged and ignored."""
 
     def __init__(self, path: Path | None, variable: str, *, log: Logger, wall: Callable[[], float] = time.time) -> None:
-        """`path` None is the catalogue that ships; `variable` is named where the file cannot be read; `wall` gives seconds since 1970.
+        """Read the file, or the built-in catalogue if `path` is None. `wall` returns Unix time in seconds.
 
-        Raises CannotStart.
+        Raises CannotStart, which names the environment `variable` if the file is unreadable.
         """
         self._wall = wall
         self._file = CatalogueFile(path, variable)
         self._log = log
-        self.hear: Callable[[CatalogueChanged], object] | None = None  # whoever decides, once there is somebody
+        self.hear: Callable[[CatalogueChanged], object] | None = None  # set once the scheduler exists
         self._least = self._least_now()
         self._is_changed = False
 
     @property
     def models(self) -> tuple[CatalogueModel, ...]:
-        """What it says of models, as it was last read whole."""
+        """The models of the last valid catalogue, with their current replica limits."""
         return tuple(self._file.catalogue.catalogue_models(self._wall()))
 
     def _least_now(self) -> tuple[int, ...]:
@@ -41,7 +38,7 @@ class SchedulerCatalogue:
         return tuple(spec.copies.at_least_at(wall_s) for spec in self._file.timed)
 
     def is_due(self) -> bool:
-        """Whether the file was changed since, or other hours have begun."""
+        """Return whether the file has changed, or a `keep_warm` window has opened or closed."""
         self._is_changed = self._file.is_changed()
         return self._is_changed or self._least_now() != self._least
 

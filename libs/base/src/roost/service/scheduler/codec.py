@@ -1,4 +1,4 @@
-"""The scheduler's streams, to and from the wire. Requests and decisions are in `roost.service.codec.decisions`."""
+"""Convert the messages of scheduler streams to and from protobuf. See also `roost.service.codec.decisions`."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from roost.v1 import scheduler_pb2
 DEFAULT_WATCH_S: Final = 1.0
 SHORTEST_WATCH_S: Final = 0.05
 LONGEST_WATCH_S: Final = 60.0
-USES: Final = 32  # of one message, which keeps all that was ever written into it; to make one takes a quarter of the time of an answer
+USES: Final = 32  # reuse saves 25% per response, but a message retains the memory of every write
 
 
 class ScheduleStreamCodec:
-    """One ScheduleStream, both ways. `plane` is what its answers say of who decided."""
+    """Encodes and decodes one ScheduleStream. `plane` is reported in each response."""
 
     def __init__(
         self,
@@ -38,14 +38,14 @@ class ScheduleStreamCodec:
         self._uses = self._number = 0
 
     def read(self, message: scheduler_pb2.ScheduleStreamRequest) -> StreamedRequest:
-        """Raises nothing: what is wrong with the request becomes its answer."""
-        wire = message.request  # made anew each time that nobody holds it
+        """Decode a stream message. Never raises: a validation error becomes the request's response."""
+        wire = message.request  # keep a reference, or protobuf rebuilds the wrapper on each access
         if wire.traceparent:
             self._spans.asked(message)
         return _question(message, wire)
 
     def post(self, answer: StreamedResponse) -> Rest | None:
-        """As `streams.open_poster` says."""
+        """Encode and send a response. The caller must await the returned continuation, if any."""
         result = answer.result
         wire = self._decided(answer, result) if isinstance(result, Decision) else _undecided(answer, result)
         if self._spans.is_any_open:
@@ -53,7 +53,7 @@ class ScheduleStreamCodec:
         return self._send(wire)
 
     def _decided(self, answer: StreamedResponse, decision: Decision) -> scheduler_pb2.ScheduleStreamResponse:
-        """Good until the next one."""
+        """Encode a decision into a reused message, which is valid until the next call."""
         if self._uses >= USES:
             self._wire = scheduler_pb2.ScheduleStreamResponse()
             self._response, self._uses = self._wire.response, 0
@@ -78,8 +78,8 @@ def _question(message: scheduler_pb2.ScheduleStreamRequest, wire: scheduler_pb2.
 
 
 def _withdrawn(message: scheduler_pb2.ScheduleStreamRequest) -> InvalidField:
-    """What is answered to one that names no question."""
-    return InvalidField("number", f"is {message.number} beside withdrawn; name the question that is withdrawn")
+    """Return the error for a withdrawal that has no request number."""
+    return InvalidField("number", f"must identify the request to withdraw (got {message.number})")
 
 
 def _undecided(answer: StreamedResponse, result: RoostError | QueuePosition | tuple[str, ...]) -> scheduler_pb2.ScheduleStreamResponse:
@@ -93,7 +93,7 @@ def _undecided(answer: StreamedResponse, result: RoostError | QueuePosition | tu
 
 
 def watch_interval(interval_s: float) -> float:
-    """Seconds between the answers of a watching call, 0 meaning 1. Raises InvalidField."""
+    """Validate a watch interval in seconds; 0 means 1 s. Raises InvalidField."""
     chosen_s = interval_s or DEFAULT_WATCH_S
     if not SHORTEST_WATCH_S <= chosen_s <= LONGEST_WATCH_S:
         raise InvalidField("interval_s", f"must be {SHORTEST_WATCH_S:g}-{LONGEST_WATCH_S:g} seconds, or 0 for 1 (got {interval_s:g})")

@@ -1,4 +1,4 @@
-"""What a decider knows, for the console: references are taken in the event loop, and read where that holds up nobody."""
+"""Provide the scheduler's state to the console. The event loop only collects references; another thread processes them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PLANES = {scheduler_pb2.PLANE_CENTRAL: "central", scheduler_pb2.PLANE_GOSSIP: "
 
 
 class SchedulerConsoleSource:
-    """`who` it is, in words."""
+    """A `ConsoleSource` for a local scheduler. `title` describes the process in the page header."""
 
     def __init__(self, shell: DeciderShell, who: str, plane: scheduler_pb2.Plane.ValueType) -> None:
         self._shell = shell
@@ -27,13 +27,13 @@ class SchedulerConsoleSource:
         self._plane = plane
 
     async def look(self) -> Callable[[], ConsoleSnapshot]:
-        """All that is known now."""
+        """Capture the current state, and return a function that builds the snapshot."""
         shell = self._shell
         placer, records, counts = shell.placer, shell.decider.records, shell.placer.statistics
         return partial(
             self._read,
             tuple(shell.view.entries.values()),
-            # Where others decide, too, the workers have counted for all.
+            # With several schedulers, only the workers' counters cover the whole cluster.
             None if placer.is_view_shared else CacheCounters(counts.hits, counts.cold_starts, counts.joins),
             () if records is None else records.latest(LAST_DECISIONS),
             now=shell.now,
@@ -64,7 +64,7 @@ class SchedulerConsoleSource:
         )
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
-        """Every decision on that request that is remembered, in order. Raises UnknownRequest."""
+        """Capture a request's recorded decisions, and return a function that encodes them. Raises UnknownRequest."""
         records, wall_offset_s = remembered(self._shell.decider, request_id), time.time() - self._shell.now
         return lambda: [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
 

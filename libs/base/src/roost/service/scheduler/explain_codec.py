@@ -1,4 +1,4 @@
-"""Decision records, to the wire."""
+"""Look up decision records and convert them to protobuf."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from roost.v1 import scheduler_pb2, state_pb2
 
 
 def explained_from_wire(wire: scheduler_pb2.ExplainDecisionRequest) -> str:
-    """The request's name, empty for the last ones. Raises InvalidField."""
+    """Return the id of the request to explain; empty means the latest decisions. Raises InvalidField."""
     return check_request_id(wire.request_id)
 
 
 def remembered(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...]:
-    """Every decision on that request, or without a name the last ones, in order. Raises UnknownRequest if there is none any more."""
+    """Return a request's recorded decisions in order, or the latest decisions for an empty id. Raises UnknownRequest."""
     records = decider.records
     if not request_id:
         return () if records is None else records.last()
@@ -33,7 +33,7 @@ def remembered(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...]:
 
 
 def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType, *, wall_offset_s: float) -> scheduler_pb2.DecisionRecord:
-    """`wall_offset_s`: wall clock minus the clock of the record."""
+    """Encode a decision record. `wall_offset_s` is Unix time minus the scheduler's clock."""
     result = record.result
     is_refused = isinstance(result, RoostError)
     return scheduler_pb2.DecisionRecord(

@@ -1,4 +1,4 @@
-"""What a decider knows, for whoever tells it further."""
+"""The scheduler's state, as passed to the RPC layer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from roost.placement.placer import Placer
 
 
 class SchedulerState(NamedTuple):
-    """What the decider knows, as of `now`, its own time. `is_alone`: nobody else decides for the same workers."""
+    """The scheduler's state at `now` on its clock. `is_only_scheduler`: no other scheduler places requests on these workers."""
 
     view: ClusterView
     placer: Placer

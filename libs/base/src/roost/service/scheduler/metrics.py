@@ -1,4 +1,4 @@
-"""What a decider measures of its decisions, whichever plane it decides on."""
+"""Prometheus metrics of scheduling decisions, shared by the coordinator and the gossip sidecar."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ from roost.service.telemetry.labels import BoundedLabels
 # A decision costs from under a microsecond (an index) to milliseconds (a scan of 10,000 workers).
 DECISION_BUCKETS_S: Final = (1e-6, 2e-6, 5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 1e-2)
 
-# Up to the longest that a decider lets a request wait.
+# Up to the scheduler's maximum queueing time.
 WAIT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
-_SERVE: Final = Action.SERVE  # an enum's members are looked up, and hashed, in Python: worth avoiding for each decision
+_SERVE: Final = Action.SERVE  # avoids a Python-level enum lookup and hash per decision
 
 
 class DecisionMetrics(Observer):
-    """State: the collectors, registered once. `policy` is the label of every decision."""
+    """An observer that records decisions as metrics. `policy` labels every decision."""
 
     def __init__(self, registry: CollectorRegistry, policy: str) -> None:
-        decisions = FastCounter("roost_decisions", "Requests given a worker, by what it will do.", ["policy", "action"], registry)
+        decisions = FastCounter("roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry)
         self._decisions = {action: decisions.series(policy, action.value) for action in Action}
         self._served = self._decisions[_SERVE]
-        self._refusals = Counter("roost_refusals", "Requests given no worker, by reason.", ["reason"], registry=registry)
+        self._refusals = Counter("roost_refusals", "Requests rejected by the scheduler, by reason.", ["reason"], registry=registry)
         self._decision_seconds = FastHistogram(
             "roost_decision_seconds",
-            "Time one decision took, without the call around it.",
+            "Time to make one scheduling decision, excluding RPC overhead.",
             registry,
             bounds=DECISION_BUCKETS_S,
         ).series()
 
         waits = Histogram(
             "roost_decider_wait_seconds",
-            "Time requests waited in the decider before they were bound to a worker; without those decided at once.",
+            "Time that requests spent in the scheduler's queue before assignment; excludes requests that never queued.",
             ["priority"],
             buckets=WAIT_BUCKETS_S,
             registry=registry,
@@ -55,18 +55,18 @@ class DecisionMetrics(Observer):
         self._tenants = BoundedLabels()
         self._of_tenants = Counter(
             "roost_tenant_requests",
-            "Requests of each tenant that got a worker (placed), or none, by reason; others: without a tenant.",
+            "Requests by tenant and result (placed, or the rejection reason). Requests without a tenant count as others.",
             ["tenant", "result"],
             registry=registry,
         )
         self._tenants_waited = Counter(
-            "roost_tenant_waited_seconds", "Time that requests of each tenant have waited in the decider.", ["tenant"], registry=registry
+            "roost_tenant_waited_seconds", "Total time that each tenant's requests spent queued.", ["tenant"], registry=registry
         )
-        self._recording = Gauge("roost_recording", "1 while decisions are written to the file of --record.", registry=registry)
-        self._recorded_bytes = Counter("roost_recorded_bytes", "Bytes written to the file of --record.", registry=registry)
+        self._recording = Gauge("roost_recording", "1 while decisions are being written to the --record file.", registry=registry)
+        self._recorded_bytes = Counter("roost_recorded_bytes", "Bytes written to the --record file.", registry=registry)
         prewarms = Counter(
             "roost_prewarm",
-            "Models loaded before anybody asked for them, by whether somebody did (used) before they left memory (wasted).",
+            "Models loaded ahead of demand, by whether a request arrived before eviction (used) or not (wasted).",
             ["result"],
             registry=registry,
         )
@@ -74,13 +74,13 @@ class DecisionMetrics(Observer):
         self._prewarmed: Mapping[str, int] = {}
 
     def foresaw(self, prewarmed: Mapping[str, int]) -> None:
-        """Shows how many there were of each, by a count that only grows."""
+        """Update the prewarm counters from cumulative counts by result."""
         for result, counter in self._prewarms.items():
             counter.inc(prewarmed.get(result, 0) - self._prewarmed.get(result, 0))
         self._prewarmed = dict(prewarmed)
 
-    def recorded(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # whoever writes tells both
-        """The recording goes on or has ended; may be called from any thread."""
+    def recorded(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # the recorder passes both positionally
+        """Update whether recording is active, and add the bytes written. Thread-safe."""
         self._recording.set(is_on)
         self._recorded_bytes.inc(more_bytes)
 
@@ -105,7 +105,7 @@ class DecisionMetrics(Observer):
                 self._answered(effect, now)
 
     def _answered(self, answered: AnswerEffect, now: float) -> None:
-        """A request that waited was bound, or refused."""
+        """Count a queued request that was assigned or rejected."""
         ticket, result = answered
         tenant = ticket.request.tenant
         if tenant is not None:

@@ -1,4 +1,4 @@
-"""Taps: who counts, logs, records or tells what a decider is told and asked, and what comes of it. They change none of it."""
+"""Observers of a scheduler's inputs and outputs, used for metrics, logging and recording. They never change its state."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from roost.placement.request import PlacementRequest
 
 
 class Observer(Protocol):
-    """Each method is called right after what it tells of, at the decider's time. One that is not overridden is never called."""
+    """Callbacks that run right after each scheduler step, with the scheduler's time. Only overridden methods are called."""
 
     def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
-        """A fact, and what is to be done because of it."""
+        """Observe a cluster event and the effects that it caused."""
         del fact, now, effects
 
     def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
-        """A question, its answer, and how long that took to find."""
+        """Observe a scheduling request, its outcome, and the time that the decision took."""
         del request, now, answer, elapsed_s
 
     def previewed(self, request: PlacementRequest, now: float, answer: Decision | RoostError) -> None:
-        """It was asked for where the request would go, and what the answer was; nothing else came of it."""
+        """Observe a dry run and its outcome."""
         del request, now, answer
 
     def gave_up(self, ticket: Ticket, now: float) -> None:
-        """Who held the ticket does not wait any more."""
+        """Observe that a queued request was cancelled."""
         del ticket, now
 
     def rang(self, now: float, effects: Sequence[Effect]) -> None:
-        """The decider's own time came, and what is to be done because of it."""
+        """Observe that the scheduler's timer fired, and the effects that it caused."""
         del now, effects
 
 
 def calls(taps: Sequence[object], name: str) -> list[object]:
-    """The methods of that name, of those that have one of their own."""
+    """Return the bound method `name` of each observer that overrides it."""
     found = [(tap, getattr(type(tap), name, None)) for tap in taps]
     return [getattr(tap, name) for tap, method in found if method is not None and method is not getattr(Observer, name)]

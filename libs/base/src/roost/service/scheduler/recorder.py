@@ -1,8 +1,8 @@
-"""Writes what happens to a decider into a file, in a thread of its own, so that no disk can hold up a decision.
+"""Record a scheduler's events to a file from a background thread, so that disk I/O never delays a decision.
 
-State: events not yet written, the file under way and its size. Invariants: events are written in their order, each once, until the first
-that cannot be: then nothing more is, and the log says so once; at most MAX_WAITING events wait; the file and its predecessor
-(FILE.1) are each as large as was allowed, or as the beginning of a file takes twice, and by what waited while the file was full.
+Events are written once each, in order. Recording stops, with one log line, on a write error or when MAX_WAITING events are queued. A full
+file is rotated to FILE.1. Each file is limited to `max_bytes` or twice its header, whichever is larger, plus the events that were queued
+when it filled up.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from roost.service.telemetry.logs import Logger
 
 DEFAULT_BYTES: Final = 100_000_000
 LEAST_BYTES: Final = 100_000
-MAX_WAITING: Final = 50_000  # events; seconds of a busy decider's, and some 50 MB where each report holds much
-EVERY_S: Final = 0.05  # what a killed process has not written yet
-# Events encoded in a row, and the rest after them: the event loop waits while Python code of this thread runs, and a thread that does not
-# rest takes the interpreter's lock again before another that waits for it has woken up. Far behind, nobody rests.
+MAX_WAITING: Final = 50_000  # events: a few seconds of a busy scheduler, about 50 MB with large reports
+EVERY_S: Final = 0.05  # write interval, and so the most that a killed process loses
+# The thread encodes BATCH events, then sleeps for PAUSE_S. Without the sleep it would retake the GIL before the event loop wakes up. It
+# does not sleep once NO_PAUSE_BACKLOG events are queued.
 BATCH: Final = 8
 REST_S: Final = 0.0005
 HURRIES_AT: Final = 5_000
@@ -49,7 +49,7 @@ _BEGINS: Final = f'{{"{MARK}"'.encode()
 
 
 class Recorder:
-    """`changed(is_on, bytes written)` is told, in the recorder's thread, of each change. Raises CannotStart if the file cannot be had."""
+    """Writes recordings. Calls `changed(is_on, bytes_written)` from its thread. Raises CannotStart if the file cannot be opened."""
 
     def __init__(
         self, path: Path, max_bytes: int, *, changed: Callable[[bool, int], None], log: Logger, max_waiting: int = MAX_WAITING
@@ -62,7 +62,7 @@ class Recorder:
         self._log = log
         self._writer = RecordingWriter()
         self._waiting: deque[RecordingHeader | Event] = deque()
-        self._why = ""  # it has stopped
+        self._why = ""  # non-empty once recording has stopped
         self._is_due = False  # the file is full
         self._bytes = self._limit = 0
         self._is_closing = threading.Event()
@@ -70,14 +70,14 @@ class Recorder:
         self._thread = threading.Thread(target=self._run, name="decision-recorder", daemon=True)
         self._thread.start()
 
-    # --- in the event loop's thread -----------------------------------------------------------------
+    # --- event loop thread --------------------------------------------------------------------------
 
     def take(self, event: RecordingHeader | Event) -> bool:
-        """True if it is to begin anew now, because the file is full."""
+        """Queue an event. Return True if the file is full, so the caller must send a new header to rotate it."""
         if self._why:
             return False
         if len(self._waiting) >= self._max_waiting:
-            self._why = f"{self._max_waiting} events waited to be written"
+            self._why = f"{self._max_waiting} events were waiting to be written"
             return False
         self._waiting.append(event)
         if self._is_due and not isinstance(event, RecordingHeader):
@@ -87,26 +87,26 @@ class Recorder:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether nothing is taken any more."""
+        """Whether recording has stopped."""
         return bool(self._why)
 
     def close(self) -> None:
-        """Writes what waits, if the disk takes it in time."""
+        """Write the queued events, waiting up to CLOSE_TIMEOUT_S."""
         self._is_closing.set()
         self._thread.join(CLOSE_TIMEOUT_S)
 
-    # --- in its own ---------------------------------------------------------------------------------
+    # --- writer thread ------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
             while not self._why and not self._is_closing.wait(EVERY_S):
                 self._write_waiting()
-            self._write_waiting()  # all that was taken before it ended
+            self._write_waiting()  # the events queued before the stop
             if not self._why:
                 self._write(_end(""))
         except OSError as error:
             self._why = f"{self._path}: {error.strerror or error}"
-        finally:  # whatever ended it, by a bug too: nothing is taken any more
+        finally:  # accept no more events, even after a bug
             is_stopped, self._why = bool(self._why) or not self._is_closing.is_set(), self._why or "it has ended"
             if is_stopped:
                 self._stop()
@@ -143,7 +143,7 @@ class Recorder:
         self._write(text)
 
     def _write(self, text: str) -> None:
-        """Raises OSError."""
+        """Append text to the file. Raises OSError."""
         data = memoryview(text.encode())
         self._changed(True, len(data))
         was_full = self._bytes >= self._limit
@@ -157,10 +157,12 @@ class Recorder:
         self._waiting.clear()
         with contextlib.suppress(OSError):
             os.write(self._fd, _end(f"recording stopped: {self._why}").encode())
-        self._log.error("recording_stopped", why=self._why, fix="make room, or record to another file, and start anew; serving goes on")
+        self._log.error(
+            "recording_stopped", why=self._why, fix="free disk space or record to another file, then restart; serving continues"
+        )
 
     def _open(self) -> int:
-        """An empty file. A recording that is there already becomes the one before; anything else is left alone."""
+        """Open an empty file. An existing recording is rotated to FILE.1; any other existing file raises CannotStart."""
         try:
             for path in (self._path, self._before):
                 _check_ours(path)
@@ -177,16 +179,16 @@ class Recorder:
 
 
 def _check_ours(path: Path) -> None:
-    """Raises CannotStart if something else is there, or another process writes to it; OSError."""
+    """Raise CannotStart if the file exists and is not a recording, or another process is writing it. Raises OSError."""
     if not path.exists():
         return
     with path.open("rb") as file:
         if file.read(len(_BEGINS)) not in (b"", _BEGINS):
-            raise CannotStart(f"record (--record): {path} is there already and is no recording; name another file")
+            raise CannotStart(f"record (--record): {path} already exists and is not a recording; choose another file")
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CannotStart(f"record (--record): another process records to {path}; each needs a file of its own") from None
+            raise CannotStart(f"record (--record): another process is recording to {path}; each process needs its own file") from None
 
 
 def _end(why: str) -> str:
@@ -195,21 +197,21 @@ def _end(why: str) -> str:
 
 def fresh_chance() -> tuple[int, random.Random]:
     seed = secrets.randbits(64)
-    return seed, random.Random(seed)  # noqa: S311  # spreads load; guards nothing
+    return seed, random.Random(seed)  # noqa: S311  # for load spreading, not security
 
 
 class RecordingObserver(Observer):
-    """Hands everything to a journal, once there is one."""
+    """An observer that forwards everything to a Journal, once `begin` has been called."""
 
     def __init__(self, recorder: Recorder, *, plane: str, wall_offset_s: float) -> None:
-        """`wall_offset_s`: wall clock minus the decider's clock."""
+        """`wall_offset_s` is Unix time minus the scheduler's clock."""
         self._recorder = recorder
         self._plane = plane
         self._wall_offset_s = wall_offset_s
         self._journal: Journal | None = None
 
     def begin(self, decider: Decider) -> None:
-        """From now on everything is written down."""
+        """Start recording this scheduler."""
         self._journal = Journal(decider, self._recorder.take, fresh_chance, plane=self._plane, wall_offset_s=self._wall_offset_s)
 
     def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
@@ -238,7 +240,7 @@ class RecordingObserver(Observer):
 def recording(
     path: Path | None, max_bytes: int, *, plane: str, wall_offset_s: float, changed: Callable[[bool, int], None], log: Logger
 ) -> Iterator[RecordingObserver | None]:
-    """What a decider is to be recorded with while the block runs; None without a path. Raises CannotStart."""
+    """Yield an observer that records to `path` for the duration of the block, or None without a path. Raises CannotStart."""
     if path is None:
         yield None
         return

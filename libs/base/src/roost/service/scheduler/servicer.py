@@ -1,4 +1,4 @@
-"""`roost.v1.Scheduler` on either plane: to the desk and back."""
+"""gRPC handlers of `roost.v1.Scheduler`, which translate between protobuf and `SchedulerApi`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WatchContext = aio.ServicerContext[scheduler_pb2.WatchClusterStateRequest, sched
 
 
 class SchedulerServicer(scheduler_pb2_grpc.SchedulerServicer):
-    """`kind` is what the answers say of who decided."""
+    """Serves `roost.v1.Scheduler`. `plane` is reported in each response."""
 
     def __init__(self, desk: SchedulerApi, *, kind: scheduler_pb2.Plane.ValueType, spans: Spans | None = None) -> None:
         self._desk = desk

@@ -1,7 +1,7 @@
-"""Drives a decider by the event loop's clock, in both planes: tells it, asks it, wakes it, and does what it wants done.
+"""The asyncio driver of the pure `Decider`: feeds it requests, events and timer ticks, and executes its effects.
 
-State: the future that each waiting caller waits for, one timer, and the watchers who wait for a change. Invariants: whatever goes in or
-comes out passes the taps, in its order; the timer is set whenever the decider has a time; a caller that goes away gives its ticket up.
+Observers see every input and output in order. The timer is armed whenever the scheduler has a deadline. A caller that disconnects cancels
+its ticket.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from roost.placement.request import PlacementRequest
 from roost.service.scheduler.observers import Observer, calls
 from roost.service.scheduler.watchers import ChangeNotifier
 
-FIRST_WORD_S: Final = 0.1  # whoever waits longer is told so; callers leave a decider that says nothing for 0.25 s
+FIRST_WORD_S: Final = 0.1  # delay before the first queue position update; clients abandon a scheduler that is silent for 0.25 s
 NEXT_WORD_S: Final = 1.0
 
 Clock = Callable[[], float]
@@ -32,7 +32,7 @@ Clock = Callable[[], float]
 
 
 class QueuePosition(NamedTuple):
-    """How a request waits: how many come before it, and the seconds until its model is loaded; 0.0 if it is, or that is not known."""
+    """A queued request's position: the requests ahead of it, and the seconds until its model is loaded (0.0 if loaded or unknown)."""
 
     ahead: int
     eta_s: float
@@ -42,10 +42,10 @@ Tell = Callable[[QueuePosition], Awaitable[None]]
 
 
 class DeciderShell:
-    """Must be used from one event loop. `load` tells a worker what it is to do; it may be None where the terms say that nobody can be
-    told.
+    """Drives a `Decider`. Use from one event loop only.
 
-    `refresh` is called with the time before each look at the view, where bringing it up to date was put off until somebody looks.
+    `load` sends commands to workers, and may be None if the config disables them. `refresh`, if set, is called with the time before each
+    read of the view, to apply deferred updates.
     """
 
     def __init__(
@@ -59,11 +59,15 @@ class DeciderShell:
         self._answers: dict[Ticket, asyncio.Future[Decision]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._rings_at = math.inf
-        self._heard = cast("list[Callable[[Fact, float, Sequence[Effect]], None]]", calls(taps, "heard"))
-        self._asked = cast("list[Callable[[PlacementRequest, float, Decision | Ticket | RoostError, float], None]]", calls(taps, "asked"))
-        self._previewed = cast("list[Callable[[PlacementRequest, float, Decision | RoostError], None]]", calls(taps, "previewed"))
-        self._gave_up = cast("list[Callable[[Ticket, float], None]]", calls(taps, "gave_up"))
-        self._rang = cast("list[Callable[[float, Sequence[Effect]], None]]", calls(taps, "rang"))
+        self._heard = cast("list[Callable[[Fact, float, Sequence[Effect]], None]]", calls(taps, Observer.heard.__name__))
+        self._asked = cast(
+            "list[Callable[[PlacementRequest, float, Decision | Ticket | RoostError, float], None]]", calls(taps, Observer.asked.__name__)
+        )
+        self._previewed = cast(
+            "list[Callable[[PlacementRequest, float, Decision | RoostError], None]]", calls(taps, Observer.previewed.__name__)
+        )
+        self._gave_up = cast("list[Callable[[Ticket, float], None]]", calls(taps, Observer.gave_up.__name__))
+        self._rang = cast("list[Callable[[float, Sequence[Effect]], None]]", calls(taps, Observer.rang.__name__))
 
     @property
     def now(self) -> float:
@@ -71,7 +75,7 @@ class DeciderShell:
 
     @property
     def view(self) -> ClusterView:
-        """As of now."""
+        """The cluster view, with deferred updates applied."""
         if self.refresh is not None:
             self.refresh(self._clock())
         return self.decider.view
@@ -82,18 +86,18 @@ class DeciderShell:
 
     @property
     def initiative(self) -> BackgroundPlanner:
-        """What plans would begin."""
+        """The background planner, which proposes loads and moves."""
         return self.decider.planning.initiative
 
     @property
     def awaits_news(self) -> bool:
-        """Whether news of workers matter to somebody at once: else they can wait until somebody asks."""
+        """Whether worker updates must be applied immediately. Otherwise they can be deferred until the next request."""
         return self.decider.awaits_news
 
-    # --- asking -----------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def ask(self, request: PlacementRequest) -> Decision | Ticket:
-        """The decision; or a ticket, whose caller must call `answer` or `give_up`. Raises what `Decider.ask` raises."""
+        """Schedule a request. Return the decision, or a ticket to pass to `wait_for_decision` or `release_ticket`. Raises RoostError."""
         clock = self._clock
         now = clock()
         if self.refresh is not None:
@@ -118,7 +122,7 @@ class DeciderShell:
         return answer
 
     def preview(self, request: PlacementRequest) -> Decision:
-        """Where it would go now; nothing else comes of it. Raises what `Decider.preview` raises."""
+        """Return where the request would run, without changing any state. Raises like `Decider.preview`."""
         now = self._clock()
         if self.refresh is not None:
             self.refresh(now)
@@ -135,9 +139,9 @@ class DeciderShell:
             tap(request, now, answer)
 
     async def answer(self, ticket: Ticket, tell: Tell | None = None) -> Decision:
-        """What becomes of who holds the ticket; `tell` hears meanwhile how it waits.
+        """Wait for a queued request's decision, calling `on_position` periodically with its queue position.
 
-        Raises NoWorkers (none took it in time), ServerStopping, and what a decision raises.
+        Raises NoWorkers on a queue timeout, ServerStopping, and any scheduling error.
         """
         answer = self._answers[ticket]
         try:
@@ -151,7 +155,7 @@ class DeciderShell:
             self.give_up(ticket)
 
     def give_up(self, ticket: Ticket) -> None:
-        """Its holder is done with it, answered or not. Idempotent."""
+        """Release a ticket, removing its request from the queue if it is still there. Idempotent."""
         if self._answers.pop(ticket, None) is None:
             return
         now = self._clock()
@@ -160,21 +164,21 @@ class DeciderShell:
                 tap(ticket, now)
 
     def withdraw(self, ticket: Ticket) -> None:
-        """Nobody waits for the answer any more: `answer` ends as cancelled."""
+        """Cancel the `wait_for_decision` call of a ticket."""
         answer = self._answers.get(ticket)
-        if answer is not None:  # else it is on its way
+        if answer is not None:  # otherwise the response is already being sent
             answer.cancel()
 
     def send_away(self, why: RoostError) -> None:
-        """Whoever waits hears that, and may ask somebody else."""
+        """Fail all queued requests with `why`, so that their clients can try another scheduler."""
         for answer in self._answers.values():
             if not answer.done():
                 answer.set_exception(why)
 
-    # --- hearing ----------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def hear(self, fact: Fact, now: float | None = None) -> bool:
-        """False if it changed nothing. Raises NoCapacity if a report is of one worker too many."""
+        """Apply a cluster event. Return False if it changed nothing. Raises NoCapacity if a report exceeds the worker limit."""
         at = self._clock() if now is None else now
         is_new = False
         try:
@@ -213,7 +217,7 @@ class DeciderShell:
         self._rings_at = at
         self._timer = asyncio.get_running_loop().call_later(max(0.0, at - now), self._ring)
 
-    # --- doing ------------------------------------------------------------------------------------
+    # --- effects ----------------------------------------------------------------------------------
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
@@ -232,7 +236,7 @@ class DeciderShell:
             answer.set_result(answered.result)
 
     def close(self) -> None:
-        """The timer rings no more."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
 

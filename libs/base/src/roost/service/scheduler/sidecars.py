@@ -1,8 +1,4 @@
-"""The sidecars that may be asked when this decider is gone: each worker tells of its own.
-
-State: worker name -> where clients reach its sidecar, and where this decider does, of the last MAX_SIDECARS that told; and how often this
-has changed.
-"""
+"""Track the sidecar address that each worker reports. Clients fail over to these sidecars if this scheduler is lost."""
 
 from __future__ import annotations
 
@@ -10,14 +6,14 @@ from roost.cluster.limits import MAX_SIDECARS
 
 
 class Sidecars:
-    """`version` is 0 while there is none."""
+    """The addresses of the MAX_SIDECARS most recently reported sidecars. `version` starts at 0 and increases with each change."""
 
     def __init__(self) -> None:
         self._addresses: dict[str, tuple[str, str]] = {}
         self.version = 0
 
     def tell(self, worker_id: str, address: str, peer_address: str = "") -> None:
-        """Clients reach the worker's sidecar at `address`, and so does this decider where `peer_address` is empty."""
+        """Record a worker's sidecar. Clients use `address`; this scheduler uses `peer_address`, or `address` if that is empty."""
         told = address, peer_address or address
         if self._addresses.pop(worker_id, None) != told:
             self.version += 1
@@ -26,11 +22,11 @@ class Sidecars:
             del self._addresses[next(iter(self._addresses))]
 
     def addresses(self) -> tuple[str, ...]:
-        """For clients, by worker's name."""
+        """Return the addresses for clients, ordered by worker id."""
         return tuple(self._addresses[name][0] for name in sorted(self._addresses))
 
     def peer_addresses(self) -> tuple[str, ...]:
-        """For this decider, in no order."""
+        """Return the addresses for this scheduler, in no particular order."""
         return tuple(for_peers for _, for_peers in self._addresses.values())
 
     def __repr__(self) -> str:

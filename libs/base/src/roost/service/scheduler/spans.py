@@ -1,4 +1,4 @@
-"""The spans of a decider: from a question to its answer, its wait included. Only what belongs to a sampled trace is looked at."""
+"""Trace sampled scheduling requests from arrival to response, including queueing time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ SCHEDULE: Final = "schedule"
 
 
 class ScheduleSpans:
-    """Those of one stream. State: the trace of each sampled question without an answer, and when it was asked."""
+    """Tracks the trace and start time of each sampled request on one stream until its response."""
 
     def __init__(self, spans: Spans) -> None:
         self._spans = spans
         self._open: dict[int | str, tuple[str, float]] = {}
 
     def asked(self, message: scheduler_pb2.ScheduleStreamRequest) -> None:
-        """Of a message that names a trace."""
+        """Note the start of a request, if its trace is sampled."""
         if self._spans.wants(message.request.traceparent):
             self._open[message.number or message.request.request_id] = (message.request.traceparent, time.time())
 
@@ -28,7 +28,7 @@ class ScheduleSpans:
         return bool(self._open)
 
     def answered(self, message: scheduler_pb2.ScheduleStreamResponse) -> None:
-        """Whoever waits has no answer yet."""
+        """End a request's span if `message` is its final response rather than a queue position update."""
         if message.HasField("response") or message.HasField("refusal"):
             found = self._open.pop(message.number or message.request_id, None)
             if found is not None:
@@ -36,7 +36,7 @@ class ScheduleSpans:
 
 
 def tell(spans: Spans, traceparent: str, began_s: float, response: scheduler_pb2.ScheduleResponse, refusal: str) -> None:
-    """A question asked at `began_s` (seconds since the Unix epoch) has its answer now."""
+    """Export the span of a request that started at `began_s` (Unix time) and ends now."""
     span = spans.begin(SCHEDULE, traceparent, at_s=began_s, is_served=True)
     if span is None:
         return

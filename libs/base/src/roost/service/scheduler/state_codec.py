@@ -1,4 +1,4 @@
-"""All that a decider knows, as `GetClusterState` and `WatchClusterState` tell it, and who is passed over."""
+"""Convert the scheduler's state to protobuf for `GetClusterState` and `WatchClusterState`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EVERYTHING: Final = Wanted()
 def cluster_state_to_wire(
     known: SchedulerState, plane: scheduler_pb2.Plane.ValueType, wanted: Wanted = EVERYTHING
 ) -> scheduler_pb2.GetClusterStateResponse:
-    """Workers ordered by node_id, models by name. Raises UnknownModel if that is wanted."""
+    """Encode the requested part of the state, with workers ordered by id and models by name. Raises UnknownModel."""
     view, placer, now, is_alone = known
     models = {} if wanted.worker else _models(view, view.meant(wanted.model))
     workers, has_more = _workers(view, wanted)
@@ -59,7 +59,7 @@ def _models(view: ClusterView, name: str) -> Mapping[str, CatalogueModel]:
 
 
 def _workers(view: ClusterView, wanted: Wanted) -> tuple[Sequence[str], bool]:
-    """The names of those to tell, and whether there are more."""
+    """Return the ids of the requested page of workers, and whether more follow."""
     if wanted.worker:
         return [wanted.worker] if wanted.worker in view.entries else [], False
     if wanted.models_only:
@@ -72,7 +72,7 @@ def _workers(view: ClusterView, wanted: Wanted) -> tuple[Sequence[str], bool]:
 
 
 def _counted_by_workers(view: ClusterView) -> PlacementStatistics:
-    """Of the whole cluster, whoever decided."""
+    """Return cluster-wide statistics from the workers' counters, which cover all schedulers."""
     statistics = PlacementStatistics()
     statistics.told(view.counters())
     return statistics

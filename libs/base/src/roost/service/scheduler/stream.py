@@ -1,7 +1,7 @@
-"""The questions of one stream and their answers. No wire types.
+"""Handle the requests of one scheduling stream, independent of protobuf.
 
-Most are decided as they are read and answered before the next one is read. Those that wait for a worker are in flight beside it; when
-MAX_IN_FLIGHT are, nothing more is read, which the caller feels as flow control.
+Most requests get their response before the next is read. Queued requests wait concurrently. Once MAX_IN_FLIGHT are queued, reading pauses,
+which applies backpressure to the client.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from roost.service.rpc.streams import Rest
 from roost.service.scheduler.shell import DeciderShell, QueuePosition
 from roost.service.scheduler.sidecars import Sidecars
 
-MAX_IN_FLIGHT: Final = 1_000  # requests of one stream that wait for a worker; the waiting room of the process is as large
+MAX_IN_FLIGHT: Final = 1_000  # queued requests per stream; equal to the process's queue capacity
 
 
 @value
 class StreamedRequest:
-    """One request of a stream, or why it is none: a bad one is answered like any other and the stream lives.
+    """One request on a stream, or its validation error. An invalid request gets an error response and does not end the stream.
 
-    `is_dry_run`: it is asked for where the request would go, and nothing else. With a `number`, which names it on its stream, its asker
-    also hears how it waits. `is_withdrawn`: nobody waits any more for the answer to the question of that number.
+    A non-zero `number` identifies the request on its stream, and enables queue position updates. `is_withdrawn` cancels the request with
+    that number. `is_dry_run` only previews the decision.
     """
 
     request_id: str
@@ -39,13 +39,13 @@ class StreamedRequest:
 
     @property
     def key(self) -> str | int:
-        """What names it among those in flight."""
+        """The key that identifies the request among those in flight."""
         return self.number or self.request_id
 
 
 @value
 class StreamedResponse:
-    """What is said to the question: its answer, or how it waits. Beside no question: the sidecars that may be asked instead of us."""
+    """A message to the client: a request's decision, error or queue position, or the addresses of the failover sidecars."""
 
     request_id: str
     result: Decision | RoostError | QueuePosition | tuple[str, ...]
@@ -53,7 +53,7 @@ class StreamedResponse:
 
 
 class ScheduleSession:
-    """State: the tickets of the questions in flight, each of which has a task in `waiting`, and which sidecars the asker was told of."""
+    """Serves one scheduling stream. Each queued request has a ticket, and a task in `waiting`."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class ScheduleSession:
         self._landed = asyncio.Event()
 
     def take(self, question: StreamedRequest) -> Rest | None:
-        """The next one; what is left to do before another may be taken. Raises PeerGone."""
+        """Handle one request. Return a continuation if one must be awaited before the next request. Raises PeerGone."""
         if question.is_withdrawn:
             if (ticket := self._tickets.get(question.key)) is not None:
                 self._shell.withdraw(ticket)
@@ -86,7 +86,7 @@ class ScheduleSession:
             return self._post(StreamedResponse(question.request_id, result, question.number))
         self._tickets[question.key] = result
         task = self._waiting.create_task(self._answer_later(question, result))
-        task.add_done_callback(lambda _: self._land(question.key, result))  # one that is cancelled before it began does nothing itself
+        task.add_done_callback(lambda _: self._land(question.key, result))  # a task cancelled before it starts runs no cleanup
         return self._until_one_lands if len(self._tickets) >= MAX_IN_FLIGHT else None
 
     def _answer_now(self, question: StreamedRequest) -> Decision | RoostError | Ticket:
@@ -94,10 +94,10 @@ class ScheduleSession:
         if not isinstance(request, PlacementRequest):
             return request
         if not question.request_id:
-            return InvalidField("request_id", "is empty; on a stream each request needs one, to match its answer")
+            return InvalidField("request_id", "is empty; on a stream each request needs one, to match its response")
         if self._tickets and question.key in self._tickets:
             field = "number" if question.number else "request_id"
-            return InvalidField(field, f"{question.key!r} is in flight on this stream; wait for its answer or use another")
+            return InvalidField(field, f"{question.key!r} is in flight on this stream; wait for its response or use another")
         try:
             return self._decide(question, request)
         except RoostError as refusal:

@@ -1,7 +1,6 @@
-"""Telling watchers that something changed.
+"""Notify watchers of state changes.
 
-State: who waits now, and how many watch. A watcher holds one answer at most: it is made when the last one was taken, so a slow reader
-costs nothing but its own delay.
+A watcher's next snapshot is built only after it has taken the previous one, so a slow watcher delays only itself.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from typing import Final
 
 from roost.cluster.errors import NoCapacity
 
-MAX_WATCHERS: Final = 1_000  # each is sent the whole state at every change; dashboards number in the tens
+MAX_WATCHERS: Final = 1_000  # each gets the full state on every change; real clusters have tens of dashboards
 
 
 class ChangeNotifier:
-    """Wakes whoever waits for the next change."""
+    """Wakes the tasks that are waiting for a state change."""
 
     def __init__(self, *, max_watchers: int = MAX_WATCHERS) -> None:
         self._max_watchers = max_watchers
@@ -26,13 +25,13 @@ class ChangeNotifier:
         self._next = asyncio.Event()
 
     def announce(self) -> None:
-        """Something changed. Costs nothing where nobody waits."""
+        """Signal a change. Costs nothing if no task is waiting."""
         if self._waiting:
             self._next.set()
             self._next = asyncio.Event()
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        """Returns when `holds` does; it is asked now and after each announcement."""
+        """Wait until `condition` is true. It is checked immediately and after each change."""
         while not holds():
             self._waiting += 1
             try:
@@ -42,9 +41,9 @@ class ChangeNotifier:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """A watcher's seat. Raises NoCapacity if all are taken."""
+        """Hold a watcher slot for the duration of the block. Raises NoCapacity if none is free."""
         if self._watchers >= self._max_watchers:
-            raise NoCapacity(f"{self._max_watchers} watchers are served already", 5.0)
+            raise NoCapacity(f"{self._max_watchers} watchers are already connected", 5.0)
         self._watchers += 1
         try:
             yield
@@ -52,4 +51,4 @@ class ChangeNotifier:
             self._watchers -= 1
 
     def __repr__(self) -> str:
-        return f"<Changes {self._watchers} watchers, {self._waiting} waiting>"
+        return f"<ChangeNotifier {self._watchers} watchers, {self._waiting} waiting>"

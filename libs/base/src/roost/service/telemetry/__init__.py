@@ -1,1 +1,1 @@
-"""TODO."""
+"""Logging, Prometheus metrics and tracing."""

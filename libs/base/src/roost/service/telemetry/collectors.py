@@ -1,7 +1,7 @@
-"""Metrics of the hottest paths: plain integers, made into Prometheus samples only when somebody scrapes.
+"""Lock-free metrics for hot paths: plain integers that become Prometheus samples at scrape time.
 
-prometheus_client takes a lock and some eight calls to count one event; here it is one call and no lock. That is sound because only the
-event loop writes, and a scrape reads whole lists and integers: at worst it sees an event counted in one series and not yet in the other.
+prometheus_client needs a lock and about 8 calls per event; these need 1 call. That is safe because only the event loop writes. At worst, a
+scrape sees an event in one series but not yet in another.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from roost.service.telemetry.series import CounterSeries, HistogramSeries
 
 
 class FastCounter(Collector):
-    """A counter. State: its series by label values."""
+    """A lock-free Prometheus counter."""
 
     def __init__(self, name: str, documentation: str, labels: Sequence[str], registry: CollectorRegistry) -> None:
         self._name = name
@@ -28,7 +28,7 @@ class FastCounter(Collector):
         registry.register(self)
 
     def series(self, *labels: str) -> CounterSeries:
-        """The series of these label values, shown from now on; the same object each time."""
+        """Return the series for these label values, creating it on first use."""
         return self._series.setdefault(labels, CounterSeries())
 
     def collect(self) -> Iterable[Metric]:
@@ -42,7 +42,7 @@ class FastCounter(Collector):
 
 
 class FastHistogram(Collector):
-    """A histogram. `bounds` are the buckets' upper bounds, ascending, without the infinite one."""
+    """A lock-free Prometheus histogram. `bounds` are the buckets' upper bounds, ascending, without +Inf."""
 
     def __init__(
         self, name: str, documentation: str, registry: CollectorRegistry, *, bounds: Sequence[float], labels: Sequence[str] = ()
@@ -55,7 +55,7 @@ class FastHistogram(Collector):
         registry.register(self)
 
     def series(self, *labels: str) -> HistogramSeries:
-        """The series of these label values; the same object each time."""
+        """Return the series for these label values, creating it on first use."""
         return self._series.setdefault(labels, HistogramSeries(self._bounds))
 
     def collect(self) -> Iterable[Metric]:

@@ -1,8 +1,7 @@
-"""The metrics port: /metrics, and the console beside it, answered by threads off the event loop; over TLS where that is asked for.
+"""Serve /metrics and the console from threads outside the event loop, optionally over TLS.
 
-Over TLS whoever reads has to say who they are, if the process asks its callers: by a token or a certificate. In plain text a token would
-travel for all to read, so /metrics is open there to whoever reaches the port. If the process authenticates its callers, only
-operators and monitors see the series of other tenants, with or without TLS.
+If the process authenticates its callers, readers over TLS need a token or certificate. In plaintext /metrics is open, because a token would
+be exposed. In both cases only operators and monitors see the series of other tenants.
 """
 
 from __future__ import annotations
@@ -33,13 +32,14 @@ from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
 SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
-READING: Final = "/roost.v1.Scheduler/GetClusterState"  # whoever may call it may read metrics
+READING: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
 
 
 class MetricsEndpoint(NamedTuple):
-    """Where it is, 0 for any free port; with `tls` it opens to those whom `access` lets look, and else to everybody.
+    """Where and how to serve metrics. With `tls`, `access` controls who may read; without it, the port is open.
 
-    The first free one of `ports` ports is taken, from `port` on: others like this process may run beside it.
+    The server binds the first free port of the `ports` ports starting at `port`, so that several processes can share a host. Port 0 means
+    any free port.
     """
 
     host: str
@@ -50,7 +50,7 @@ class MetricsEndpoint(NamedTuple):
 
 
 class MetricsServer:
-    """A thread that answers /metrics at `port`."""
+    """A thread that serves /metrics on `port`."""
 
     def __init__(self, server: WSGIServer) -> None:
         self._server = server
@@ -62,7 +62,7 @@ class MetricsServer:
         return self._server.server_port
 
     def close(self) -> None:
-        """Stops listening. Idempotent."""
+        """Stop listening. Idempotent."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
@@ -70,10 +70,7 @@ class MetricsServer:
 
 @contextmanager
 def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None) -> Iterator[MetricsServer]:
-    """Serves `registry`, and beside it `console`, for as long as the block lasts.
-
-    Raises PortTaken, and CannotStart for files that cannot be read.
-    """
+    """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files."""
     guard = BrowserGuard(at.access) if at.access.has_certificates or at.access.tokens is not None else None
     context = None if at.tls is None else server_context(at.tls, speaks="http/1.1", insists=False)
 
@@ -95,7 +92,7 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
         block_on_close = False
 
         def finish_request(self, request: object, client_address: object) -> None:
-            """In a thread of its own: whoever is slow to shake hands keeps nobody waiting."""
+            """Run the TLS handshake in the request's own thread, so that a slow client blocks no other."""
             finish = partial(super().finish_request, client_address=client_address)
             if context is None:
                 finish(cast("socket.socket", request))
@@ -104,7 +101,7 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
                 finish(secured)
 
         def handle_error(self, request: object, client_address: object) -> None:
-            """Who connects and says nothing, as some health checks do, or leaves before the answer is no error."""
+            """Ignore socket errors, such as those from TCP health checks and clients that disconnect early."""
             if not isinstance(sys.exc_info()[1], OSError):
                 super().handle_error(cast("socket.socket", request), client_address)
 
@@ -116,7 +113,7 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
 
 
 def _listening(at: MetricsEndpoint, answer: WSGIApplication, server: type[WSGIServer]) -> WSGIServer:
-    """Raises PortTaken, of the first port, if none of them is free."""
+    """Bind the first free port in the range. If none is free, raise the first port's PortTaken."""
     taken: PortTaken | None = None
     for port in range(at.port, min(at.port + at.ports, 1 << 16)):
         try:
@@ -125,13 +122,13 @@ def _listening(at: MetricsEndpoint, answer: WSGIApplication, server: type[WSGISe
             return make_server(address, port, answer, server, _QuietHandler)
         except PortTaken as error:
             taken = taken or error
-        except OSError as error:  # somebody took it in between
+        except OSError as error:  # the port was taken after the check
             taken = taken or PortTaken(join(at.host, port), f"{error.strerror}; choose another port with --metrics-port")
     raise taken or ValueError(f"ports must be 1 or more (got {at.ports})")
 
 
 def _secured(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSocket:
-    """Raises OSError if the other side does not speak TLS, or shows a certificate that is not trusted."""
+    """Run the TLS handshake. Raises OSError if the client does not use TLS or its certificate is untrusted."""
     connection.settimeout(SCRAPE_TIMEOUT_S)
     return context.wrap_socket(connection, server_side=True)
 
@@ -149,7 +146,7 @@ def _reader(guard: BrowserGuard, environ: WSGIEnvironment, *, is_required: bool)
 
 
 def _head(application: WSGIApplication, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-    """What GET answers, without its body: so it is asked whether something is there."""
+    """Respond to HEAD with the headers of GET and no body."""
     begun: list[tuple[str, list[tuple[str, str]]]] = []
 
     def begin(status: str, headers: list[tuple[str, str]], *_: object) -> Callable[[bytes], object]:
@@ -166,14 +163,14 @@ class _QuietHandler(WSGIRequestHandler):
     timeout = SCRAPE_TIMEOUT_S
 
     def get_environ(self) -> WSGIEnvironment:
-        """With the certificate that the other side showed, empty for none; without the key in plain text."""
+        """Over TLS, add the client's certificate to the WSGI environment (empty if it sent none)."""
         environ = super().get_environ()
         if isinstance(self.connection, ssl.SSLSocket):
             environ |= {"HTTPS": "on", CERTIFICATE: self.connection.getpeercert() or {}}
         return environ
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's name
-        """A scrape is no event."""
+        """Do not log scrapes."""
 
     def address_string(self) -> str:
-        return str(self.client_address[0])  # the base class may ask a name server
+        return str(self.client_address[0])  # the base class may do a DNS lookup

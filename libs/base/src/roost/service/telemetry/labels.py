@@ -1,4 +1,4 @@
-"""Labels of metrics that name what others name: as many as a monitoring system keeps without pain."""
+"""Bound the cardinality of metric labels whose values come from users."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ OTHER: Final = "other"
 
 
 class BoundedLabels:
-    """State: the names that have a label of their own, at most MOST_LABELS, never taken back. The rest are counted as `other`."""
+    """Gives the first MAX_LABELS names their own label value permanently, and maps all later names to `other`."""
 
     def __init__(self) -> None:
         self._own: set[str] = set()
 
     def of(self, name: str) -> str:
-        """The label under which it is counted."""
+        """Return the label value for `name`."""
         if name in self._own:
             return name
         if len(self._own) < MOST_LABELS:

@@ -1,7 +1,7 @@
-"""Where log lines go: a bounded queue and one thread that writes it, so that no disk and no pipe can stop the process.
+"""Write log lines through a bounded queue and a writer thread, so that a slow disk or pipe cannot block the process.
 
-State: the lines not yet written. Invariants: `write` never blocks and never raises; a line that the file does not take goes to stderr;
-a line that nothing takes, or that finds the queue full, is counted in `write_errors` and lost.
+`write` never blocks or raises. A line that cannot be written to the file goes to stderr. A line that finds the queue full is dropped. Both
+cases count in `write_errors`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Final
 
 from roost.service.files import PRIVATE, open_file
 
-MAX_WAITING_LINES: Final = 10_000  # some 2 MB; a disk or pipe that is this far behind is standing still
+MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
 APPENDED: Final = os.O_WRONLY | os.O_APPEND
-FLUSH_TIMEOUT_S: Final = 1.0  # what ending the process may wait for the last lines
+FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
 
 
 class LogSink:
-    """Appends to `path`, or writes to stderr where it is None. Raises OSError if the file cannot be opened."""
+    """Appends lines to `path`, or to stderr if it is None. Raises OSError if the file cannot be opened."""
 
     def __init__(self, path: Path | None = None, *, stderr_fd: int | None = None) -> None:
         self._stderr_fd = sys.__stderr__.fileno() if stderr_fd is None and sys.__stderr__ is not None else stderr_fd or 2
@@ -36,18 +36,18 @@ class LogSink:
 
     @property
     def write_errors(self) -> int:
-        """Lines that the place they were meant for did not take."""
+        """The number of lines that were dropped or could not be written to their destination."""
         return self._failed_writes + self._lost
 
     def write(self, line: str) -> None:
-        """Takes one line, without its line end."""
+        """Queue one line, given without its newline."""
         try:
             self._lines.put_nowait(line)
         except queue.Full:
             self._lost += 1
 
     def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
-        """True when everything written so far has left, false if that took too long."""
+        """Wait until all queued lines are written. Return False on timeout."""
         written = threading.Event()
         try:
             self._lines.put(written, timeout=timeout_s)
@@ -74,10 +74,10 @@ class LogSink:
         else:
             if self._is_failing:
                 self._is_failing = False
-                self._last_resort(f"log_file: {self._path} takes lines again\n".encode())
+                self._last_resort(f"log_file: {self._path} is writable again\n".encode())
 
     def _follow(self) -> None:
-        """Begins the file anew where it was moved away or deleted, as logrotate does. Raises OSError where none can be made."""
+        """Reopen the file if it was moved or deleted, e.g. by logrotate. Raises OSError if it cannot be created."""
         if self._path is None or _stands_at(self._path, self._fd):
             return
         fd = open_file(self._path, APPENDED, PRIVATE)
@@ -88,7 +88,7 @@ class LogSink:
         if not self._is_failing:
             self._is_failing = True
             self._last_resort(
-                f"log_file: {self._path or 'stderr'} takes no lines: {error.strerror}; they go to stderr until it does\n".encode()
+                f"log_file: {self._path or 'stderr'} cannot be written: {error.strerror}; logging to stderr until it recovers\n".encode()
             )
 
     def _last_resort(self, line: bytes) -> None:
@@ -97,10 +97,10 @@ class LogSink:
         try:
             _write_all(self._stderr_fd, line)
         except OSError:
-            return  # nothing is left to say it to; the line is counted
+            return  # no destination is left; the line is already counted
 
     def __repr__(self) -> str:
-        return f"<LogSink {self._path or 'stderr'}, {self._lines.qsize()} waiting, {self.write_errors} not taken>"
+        return f"<LogSink {self._path or 'stderr'}, {self._lines.qsize()} waiting, {self.write_errors} write errors>"
 
 
 def _write_all(fd: int, content: bytes) -> None:
@@ -109,7 +109,7 @@ def _write_all(fd: int, content: bytes) -> None:
 
 
 def _stands_at(path: Path, fd: int) -> bool:
-    """Whether that is the open file; taken to be so where nobody can look."""
+    """Return whether `path` still refers to the open file. Assume that it does if `stat` is not possible."""
     try:
         return os.path.samestat(path.stat(), os.fstat(fd))
     except FileNotFoundError:

@@ -1,7 +1,4 @@
-"""Logging of a whole process: structlog events and the standard library's records, in one form, through one `LogSink`.
-
-The process's logging is the standard library's root logger, global by its nature; nothing else here is kept.
-"""
+"""Configure process-wide logging: structlog events and standard library records share one format and one `LogSink`."""
 
 from __future__ import annotations
 
@@ -19,11 +16,11 @@ from roost.service.telemetry.log_sink import LogSink
 
 Logger = FilteringBoundLogger
 _AUDIT: Final = "roost.audit"
-_CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # their debug lines are about themselves
+_CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # libraries with noisy debug logs
 
 
 def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None) -> None:
-    """Sets up the process's logging; every line carries `service`. Exits 2, naming log_file, if the file cannot be opened."""
+    """Set up logging, adding `service` to every line. Exits 2 if `log_file` cannot be opened."""
     keep_standard_streams()
     try:
         sink = LogSink(log_file)
@@ -48,17 +45,17 @@ def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | 
         processors=[*shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         wrapper_class=structlog.make_filtering_bound_logger(root.level),
         logger_factory=structlog.stdlib.LoggerFactory(),
-        cache_logger_on_first_use=False,  # a logger made before this call must follow it
+        cache_logger_on_first_use=False,  # loggers created before this call must pick up the configuration
     )
 
 
 def get_logger() -> Logger:
-    """A logger of events with keys: `log.info("worker_suspected", worker_id=w, silent_s=3.2)`."""
+    """Return a structured logger: `log.info("worker_suspected", worker_id=w, silent_s=3.2)`."""
     return cast("Logger", structlog.get_logger("roost"))
 
 
 def audit_logger(path: Path) -> Logger:
-    """A logger with a file of its own, one JSON object a line. Raises CannotStart if it cannot be opened."""
+    """Return a logger that writes JSON lines to its own file. Raises CannotStart if the file cannot be opened."""
     try:
         handler = _SinkHandler(LogSink(path))
     except OSError as error:
@@ -73,12 +70,12 @@ def audit_logger(path: Path) -> Logger:
 
 
 def write_errors() -> int:
-    """Lines that the log's place has not taken since the process started; 0 where logging was never configured."""
+    """Return the number of log lines that could not be written since the process started."""
     return sum(sink.write_errors for sink in _sinks())
 
 
 def flush(timeout_s: float = 1.0) -> None:
-    """Waits until the lines so far have left the process, at most this long."""
+    """Wait up to `timeout_s` per sink for queued lines to be written."""
     for sink in _sinks():
         sink.flush(timeout_s)
 
@@ -96,7 +93,7 @@ class _SinkHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             line = self.format(record)
-        except Exception as error:  # noqa: BLE001 - a value whose repr fails must not stop what was being logged
+        except Exception as error:  # noqa: BLE001 - a value whose repr fails must not crash the caller
             line = f"{record.levelname} a log line could not be written: {type(error).__name__} in {record.pathname}:{record.lineno}"
         self.sink.write(line)
 

@@ -1,4 +1,4 @@
-"""What every service measures of itself."""
+"""Metrics common to all services."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ _RPC_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.2
 
 
 class GrpcMetrics:
-    """Calls handled by a gRPC server, by service, method and code. Methods are those registered, so the labels are bounded."""
+    """Counts a gRPC server's calls by service, method and code. Only registered methods count, so the labels are bounded."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._handled = FastCounter("roost_grpc_handled", "Calls that ended, by code.", ["service", "method", "code"], registry)
+        self._handled = FastCounter("roost_grpc_handled", "Completed gRPC calls, by status code.", ["service", "method", "code"], registry)
         self._handling = FastHistogram(
             "roost_grpc_handling_seconds",
-            "Time from the handler's start to its end; of a stream, its whole life.",
+            "Duration of the gRPC handler; for a stream, its whole lifetime.",
             registry,
             bounds=_RPC_BUCKETS,
             labels=["service", "method"],
         )
 
     def method(self, service: str, method: str) -> MethodMetrics:
-        """What counts one method's calls."""
+        """Return the metrics of one method."""
         return MethodMetrics(self._handled, self._handling.series(service, method), service, method)
 
 
 class MethodMetrics:
-    """One method's counts. State: its series by code."""
+    """The call count and latency series of one gRPC method."""
 
     __slots__ = ("_by_code", "_handled", "_handling", "_method", "_service")
 
@@ -58,7 +58,7 @@ class MethodMetrics:
         self._by_code: dict[str, CounterSeries] = {}
 
     def ended(self, code: str, seconds: float) -> None:
-        """One call ended with the status of that name."""
+        """Record a completed call with the status name `code`."""
         series = self._by_code.get(code)
         if series is None:
             series = self._by_code[code] = self._handled.series(self._service, self._method, code)
@@ -67,14 +67,14 @@ class MethodMetrics:
 
 
 class ServiceMetrics:
-    """The metrics that all services share; `service` is "coordinator" or "worker". One registry, made by the caller, for each process."""
+    """The metrics that all services share. `service` is e.g. "coordinator". The caller creates one registry per process."""
 
     def __init__(self, service: str, registry: CollectorRegistry) -> None:
-        # A `_created` series beside each counter doubles what is scraped and tells nobody anything. (Published without types.)
+        # `_created` series would double the size of a scrape and are not useful. (The function is untyped.)
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry
         self.grpc = GrpcMetrics(registry)
-        Gauge("roost_build_info", "Always 1; the labels say what runs.", ["service", "version"], registry=registry).labels(
+        Gauge("roost_build_info", "Always 1; the labels give the service and version.", ["service", "version"], registry=registry).labels(
             service, _version()
         ).set(1)
         self._lag = Histogram(
@@ -88,7 +88,7 @@ class ServiceMetrics:
         GCCollector(registry=registry)
 
     async def measure_event_loop_lag(self, interval_s: float = LAG_INTERVAL_S) -> NoReturn:
-        """Samples the lag, and times the garbage collector, until it is cancelled. Start it in the service's TaskGroup."""
+        """Measure event loop lag and GC pauses until cancelled. Run it in the service's TaskGroup."""
         loop = asyncio.get_running_loop()
         gc.callbacks.append(self._pauses)
         try:
@@ -101,7 +101,7 @@ class ServiceMetrics:
 
 
 class _CollectorPauses:
-    """Called before and after each collection. That may be while this very thread holds a metric's lock, so it counts without one."""
+    """A `gc` callback that times collections. It takes no lock, because the interrupted thread may hold a metric's lock."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         about = "How long the garbage collector stopped the process."
@@ -117,7 +117,9 @@ class _CollectorPauses:
 
 class _LogErrors(Collector):
     def collect(self) -> Iterable[Metric]:
-        yield CounterMetricFamily("roost_log_write_errors", "Log lines that their file or pipe did not take.", value=logs.write_errors())
+        yield CounterMetricFamily(
+            "roost_log_write_errors", "Log lines that could not be written to their file or pipe.", value=logs.write_errors()
+        )
 
 
 class _ConfigFiles(Collector):

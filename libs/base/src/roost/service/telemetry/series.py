@@ -1,4 +1,4 @@
-"""What the hottest paths count in: plain numbers, which `tallies` shows."""
+"""Plain counters for hot paths, exported by `collectors`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from bisect import bisect_left
 
 
 class CounterSeries:
-    """One labelled series of a counter. State: its count."""
+    """One labelled series of a counter."""
 
     __slots__ = ("value",)
 
@@ -18,7 +18,7 @@ class CounterSeries:
 
 
 class HistogramSeries:
-    """One labelled series of a histogram. State: how many values fell into each bucket, and their sum."""
+    """One labelled series of a histogram: the count per bucket, and the sum of all values."""
 
     __slots__ = ("bounds", "counts", "total")
 

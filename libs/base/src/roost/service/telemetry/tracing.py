@@ -1,7 +1,7 @@
-"""Traces: which one a request belongs to, as W3C Trace Context writes it, and its spans, where they are exported.
+"""Propagate W3C Trace Context, and export spans with OpenTelemetry.
 
-The trace is carried from door to door always; it is a text of 55 characters. Spans are made of what is sampled alone, by the SDK of
-OpenTelemetry, whose environment variables say where they go and which share of the requests begins a trace.
+The 55-character `traceparent` is always propagated. Spans are created only for sampled requests. OpenTelemetry's standard environment
+variables set the exporter endpoint and the sampling rate.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
 ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
-LAST_SPANS_S: Final = 2.0  # a process that stops waits no longer for whoever collects them
+LAST_SPANS_S: Final = 2.0  # how long shutdown waits for the last spans to be exported
 _TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 _NS: Final = 1_000_000_000
 log = get_logger()
 
-traceparent: ContextVar[str] = ContextVar("traceparent", default="")  # of the request that came by the door
+traceparent: ContextVar[str] = ContextVar("traceparent", default="")  # of the request being handled
 Facts = Mapping[str, str | int | float]
 
 
 def enter_trace(headers: Iterable[tuple[str | bytes, str | bytes]]) -> None:
-    """The request that is being answered belongs to the trace that its headers name, or to none. What makes no sense names none."""
+    """Set the current request's `traceparent` from its headers. A missing or invalid header means no trace."""
     found = next((value for name, value in headers if name in {"traceparent", b"traceparent"}), "")
     text = found.decode("latin-1") if isinstance(found, bytes) else found
     traceparent.set(text if _TRACEPARENT.fullmatch(text) else "")
 
 
 def trace_id(parent: str) -> str:
-    """By which a log line and a trace find each other; empty where there is none."""
+    """Return the trace id in a `traceparent`, for correlating logs with traces. Empty if there is no trace."""
     return parent[3:35]
 
 
 class OpenSpan:
-    """What is under way. `traceparent` is for whatever is done below it."""
+    """A span in progress. Its child spans use `traceparent` as their parent."""
 
     def __init__(self, span: Span) -> None:
         self._span = span
@@ -51,11 +51,11 @@ class OpenSpan:
         self.traceparent = f"00-{context.trace_id:032x}-{context.span_id:016x}-01"
 
     def note(self, event: str, facts: Facts) -> None:
-        """It happened now."""
+        """Add an event to the span at the current time."""
         self._span.add_event(event, facts)
 
     def end(self, problem: str = "", facts: Facts | None = None, *, at_s: float | None = None) -> None:
-        """`problem`: why it came to no good end. `at_s` is in seconds since the Unix epoch; None: now."""
+        """End the span. A non-empty `problem` marks it as failed. `at_s` is Unix time in seconds, and defaults to now."""
         from opentelemetry.trace import StatusCode  # noqa: PLC0415 - there is a span, so it is installed
 
         self._span.set_attributes(facts or {})
@@ -65,17 +65,17 @@ class OpenSpan:
 
 
 class Spans:
-    """Makes spans; none without a `tracer`."""
+    """Creates spans. Does nothing without a `tracer`."""
 
     def __init__(self, tracer: Tracer | None = None) -> None:
         self._tracer = tracer
 
     def wants(self, parent: str) -> bool:
-        """Whether what is done below `parent` is exported."""
+        """Return whether child spans of `parent` are exported."""
         return self._tracer is not None and _TRACEPARENT.fullmatch(parent) is not None and int(parent[-2:], 16) & 1 == 1
 
     def begin(self, name: str, parent: str, *, at_s: float | None = None, is_served: bool = False) -> OpenSpan | None:
-        """None where it is not exported. Without a `parent` a trace begins, if it is sampled. `is_served`: somebody else waits for it."""
+        """Start a span, or return None if it is not sampled. An empty `parent` starts a new trace. `is_server` sets SpanKind.SERVER."""
         if self._tracer is None or (parent and not self.wants(parent)):
             return None
         from opentelemetry.trace import SpanKind  # noqa: PLC0415 - there is a tracer, so it is installed
@@ -98,7 +98,7 @@ def _context(parent: str) -> OtelContext:
 
 @contextmanager
 def exporting(service: str) -> Iterator[Spans]:
-    """Spans of `service` for as long as the block lasts, where an environment variable says where they go; else none."""
+    """Export the spans of `service` for the duration of the block, if an OTLP endpoint is set in the environment."""
     if not any(os.environ.get(name) for name in ENDPOINTS):
         yield Spans()
         return
