@@ -1,4 +1,4 @@
-"""The client of a Roost cluster: `RoostClient`, what it returns and how it fails."""
+"""The Python client of a Roost cluster: `RoostClient`, its result types and its errors."""
 
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt

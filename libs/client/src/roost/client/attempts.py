@@ -1,4 +1,4 @@
-"""Deprecated: the retry bookkeeping of the first release, kept for programs that import it. `RoostClient` now retries by `roost.flow`."""
+"""Deprecated: retry bookkeeping, kept for programs that import it. `RoostClient` retries with `roost.flow`."""
 
 from __future__ import annotations
 

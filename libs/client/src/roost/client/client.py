@@ -1,4 +1,4 @@
-"""The client: one object that knows where a cluster is called and does what people ask of it."""
+"""`RoostClient`: schedule requests, stream generations, and operate a cluster."""
 
 from __future__ import annotations
 
@@ -60,18 +60,21 @@ from roost.v1.scheduler_pb2_grpc import SchedulerStub
 
 
 class RoostClient:
-    """Calls a Roost cluster. Use it as an async context manager; one client serves many calls at once.
+    """An async client for a Roost cluster. Use it as an async context manager. One client can serve many concurrent calls.
 
-    `targets`: HOST:PORT, one or several (a sequence, or a text with commas or spaces); they are tried in order, the last one that
-    answered first. `roost://COORDINATORS/SIDECARS`, each HOST:PORT with commas between: sidecars are asked while no coordinator answers;
-    those that coordinators tell of are, too. `timeout_s` bounds every call but a generation or a load, which have `long_timeout_s`.
-    Errors are `roost.cluster.errors` (what a server refused), those of `roost.client.errors`, and `RemoteError` for any other status; a
-    `tls` file that cannot be used is `CannotStart`. `tls` holds for the scheduler and the workers alike. `draw_id` gives 16 bytes that
-    nobody can guess: the name of a generation over all its attempts. `dial_worker` opens the channels to workers, by their
-    addresses, in place of gRPC's own; `dial_decider` those on which generations ask for a worker.
+    - `targets`: one or more HOST:PORT, as a sequence or separated by commas or spaces. They are tried in order, starting with the last that
+      responded. With `roost://COORDINATORS/SIDECARS` (two comma-separated lists), the client fails over to the sidecars while no
+      coordinator responds. It also learns sidecars from coordinators.
+    - `timeout_s`: the limit for ordinary calls. Generations and model loads use `long_timeout_s`.
+    - `tls`: used for both schedulers and workers. An unusable file raises `CannotStart`.
+    - `draw_id`: returns 16 unguessable bytes, which identify a generation across its attempts.
+    - `dial_worker`, `dial_decider`: replace grpcio for the channels to workers and for scheduling streams.
+
+    A server's rejection raises one of `roost.cluster.errors`, and any other gRPC status raises `RemoteError`. Client-side failures raise
+    one of `roost.client.errors`.
     """
 
-    def __init__(  # noqa: PLR0913 - each is a choice of its own, and has a default
+    def __init__(  # noqa: PLR0913 - independent options with defaults
         self,
         targets: Sequence[str] | str = LOCAL_CLUSTER,
         *,
@@ -86,10 +89,10 @@ class RoostClient:
         self._deciders = parse_deciders(targets)
         self._timeout_s = timeout_s
         self._long_timeout_s = long_timeout_s
-        self._rng: Rng = rng or random.Random()  # noqa: S311 - spreads retries, guards nothing
+        self._rng: Rng = rng or random.Random()  # noqa: S311 - only retry jitter
         self._draw_id = draw_id
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls))
-        # A worker that is unavailable is not asked again: the scheduler names another one sooner.
+        # No retries on an unavailable worker: getting another worker from the scheduler is faster.
         self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)))
         self._prober = SchedulerProber(self._deciders, self._channels)
         self._caller = ClusterCaller(self._deciders, self._channels, self._prober.look)
@@ -105,14 +108,14 @@ class RoostClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes every channel. Calls still running end."""
+        """Close all channels, which ends any running calls."""
         await self._prober.close()
         await self._questions.close()
         await self._question_channels.close()
         await self._worker_channels.close()
         await self._channels.close()
 
-    async def schedule(  # noqa: PLR0913 - each is a field of the contract
+    async def schedule(  # noqa: PLR0913 - each is a field of the RPC
         self,
         model: str,
         *,
@@ -125,10 +128,11 @@ class RoostClient:
         allow_queueing: bool = False,
         dry_run: bool = False,
     ) -> Decision:
-        """Where a request for `model` should run now. `deadline_s`: seconds the caller can wait for the first token, 0 for no bound.
+        """Choose a worker for a request to `model`. `deadline_s` is the longest acceptable time to first token; 0 means no limit.
 
-        With `dry_run`, where it would: nothing is reserved or counted, and the decision has no id. (A decider of an earlier version decides
-        nevertheless; `is_dry_run` of the answer tells.)
+        With `dry_run`, nothing is reserved or counted, and the decision has no id. An older scheduler ignores `dry_run`, so check
+        `is_dry_run` in the result.
+
         Raises InvalidField, UnknownModel, NoWorkers, NoCapacity, ModelTooLarge, DeadlineImpossible, ClusterUnreachable.
         """
         request = PlacementRequest(
@@ -152,16 +156,17 @@ class RoostClient:
         return decision_from_wire(wire)
 
     def generate(self, model: str, prompt: Input, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event, None]:
-        """Scheduled and Accepted (once an attempt), one Token each, Completed; Progress (once a second) while there is no token, or no
-        worker yet.
+        """Stream a generation's events: Scheduled and Accepted per attempt, a Token per token, and finally Completed.
 
-        `prompt` is a text to continue, a `Chat` whose next message is wanted, or an `Embedding`: one Token for each of its inputs.
+        Progress is emitted every second while the request waits for a worker or a token. `prompt` is text to complete, a `Chat`, or an
+        `Embedding`, which yields one Token per input.
 
-        A worker that refuses or is lost before the first token is left out and another one asked, up to `max_attempts` times. One that is
-        lost later, or says nothing for `silence_s`, is replaced by one that goes on from the last token, and Resumed says so. A scheduler
-        that is not reached, or has no worker or no room, is asked again until there is no time left. Ending the iteration ends the call.
-        Raises what `schedule` raises, NoWorkerTookIt, GenerationInterrupted (with the text so far), CallTimedOut, EngineFailed,
-        ModelLoadFailed. Close it (`contextlib.aclosing`) where a loop may be left early and something still holds the iterator.
+        If a worker rejects the request or fails before the first token, another is tried, up to `max_attempts`. If it fails later or is
+        silent for `silence_s`, another worker resumes from the last token and Resumed is emitted. If no scheduler is reachable or there is
+        no capacity, the client retries until the request's deadline.
+
+        Closing the iterator cancels the generation; use `contextlib.aclosing` if the loop may exit early. Raises the errors of `schedule`,
+        and NoWorkerTookIt, GenerationInterrupted (with the text so far), CallTimedOut, EngineFailed, ModelLoadFailed.
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
         timeout_s = options.get("timeout_s")
@@ -201,13 +206,13 @@ class RoostClient:
         def ended(completed: Completed) -> None:
             if run.decision is not None:
                 self._known_workers.served(model, run.decision, completed.cache)
-            if not completed.resumes:  # else its times are those of a part
+            if not completed.resumes:  # a resumed generation's timings cover only its last part
                 self._served_times.note(kind, completed.timings.served_s)
 
         return run.events(request, ended)
 
     async def generate_text(self, model: str, prompt: Prompt, **options: Unpack[GenerateOptions]) -> Generation:
-        """The whole text at once, and how it came about. Options and errors as for `generate`."""
+        """Run a generation to completion, and return its text and metadata. Takes the options and raises the errors of `generate`."""
         gathering = EventCollector()
         async with aclosing(self.generate(model, prompt, **options)) as events:
             async for event in events:
@@ -215,28 +220,28 @@ class RoostClient:
         return gathering.generation()
 
     async def state(self) -> ClusterState:
-        """The decider's view of the cluster, now. Raises ClusterUnreachable."""
+        """Return the scheduler's current view of the cluster. Raises ClusterUnreachable."""
         return (await self.unread_state())()
 
     async def unread_state(self) -> Callable[[], ClusterState]:
-        """As `state`, for large clusters: the answer is read by whoever calls what this returns, in any thread."""
+        """Fetch the cluster state, and return a function that decodes it. For large clusters, call that function in another thread."""
         wire = await self._caller.call(
             lambda channel: SchedulerStub(channel).GetClusterState, scheduler_pb2.GetClusterStateRequest(), timeout_s=self._timeout_s
         )
         return partial(state_of_cluster_from_wire, wire)
 
     async def watch(self, interval_s: float = 1.0) -> AsyncGenerator[ClusterState, None]:
-        """The view at once and whenever it has changed, at most once in `interval_s` (0.05-60). Raises ClusterUnreachable."""
+        """Yield the cluster state now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = scheduler_pb2.WatchClusterStateRequest(interval_s=interval_s)
         while True:
             answers = self._caller.stream(lambda channel: SchedulerStub(channel).WatchClusterState, request, timeout_s=WATCH_CALL_S)
             async with aclosing(answers):
                 async for answer in answers:
                     yield state_of_cluster_from_wire(answer.state)
-            await asyncio.sleep(interval_s)  # a server that ends the stream at once is not asked in a tight loop
+            await asyncio.sleep(interval_s)  # avoids a tight loop if the server ends the stream immediately
 
     async def models(self) -> tuple[ModelSnapshot, ...]:
-        """Every model the cluster knows, ordered by name. Raises ClusterUnreachable."""
+        """Return all models in the cluster's catalogue, ordered by name. Raises ClusterUnreachable."""
         wire = await self._caller.call(
             lambda channel: SchedulerStub(channel).GetClusterState,
             scheduler_pb2.GetClusterStateRequest(models_only=True),
@@ -245,16 +250,15 @@ class RoostClient:
         return state_of_cluster_from_wire(wire).models
 
     async def explain(self, request_id: str = "") -> tuple[ExplainedDecision, ...]:
-        """Every decision on that request which a target remembers, in order of time; the targets are asked one after the other.
+        """Return the recorded decisions for a request from all targets, oldest first.
 
-        Without a name the last 20 decisions of each.
-
-        Raises UnknownRequest if none remembers it, ClusterUnreachable if none answers.
+        An empty `request_id` returns each target's last 20 decisions. Raises UnknownRequest if no target has a record, and
+        ClusterUnreachable if none responds.
         """
         return tuple(map(explained_from_wire, await self.decision_records(request_id)))
 
     async def decision_records(self, request_id: str, *, on_behalf_of: str = "") -> Sequence[scheduler_pb2.DecisionRecord]:
-        """As `explain`, as it stands on the wire. `on_behalf_of` is as in `load_model`."""
+        """Like `explain`, but return the protobuf records. See `load_model` for `on_behalf_of`."""
         found: list[scheduler_pb2.DecisionRecord] = []
         unknown: UnknownRequest | None = None
         failures: list[Failure] = []
@@ -282,10 +286,10 @@ class RoostClient:
     async def load_model(
         self, model: str, *, replicas: int = 0, worker_id: str = "", pin: bool = False, on_behalf_of: str = ""
     ) -> tuple[WorkerOutcome, ...]:
-        """Makes `model` ready on `worker_id`, or on `replicas` workers (0: 1), and returns when it is: every worker that has it.
+        """Load `model` on `worker_id`, or on `replicas` workers (0 means 1). Wait until it is ready, and return each replica's outcome.
 
-        A load that is cancelled, or not ready in time, is called off, unless somebody else waits for the model.
-        `on_behalf_of` is for callers with the role `gateway`: the name of the operator that the gateway has authenticated.
+        If this call is cancelled or times out, the load is cancelled too, unless other requests are waiting for the model. A caller with
+        the role `gateway` passes the name of the operator that it has authenticated as `on_behalf_of`.
 
         Raises InvalidField, UnknownModel, UnknownWorker, NoWorkers, ModelTooLarge, CommandFailed, WorkerUnreachable, CallTimedOut.
         """
@@ -304,10 +308,10 @@ class RoostClient:
     async def unload_model(
         self, model: str, *, worker_id: str = "", when_free: bool = False, on_behalf_of: str = ""
     ) -> tuple[WorkerOutcome, ...]:
-        """Puts `model` out on `worker_id`, or everywhere. Raises as `load_model`, and ModelInUse.
+        """Unload `model` from `worker_id`, or from all workers. Raises ModelInUse and the errors of `load_model`.
 
-        With `when_free` it is waited until no request uses the model; if that is not in time, CallTimedOut, and nothing is put out later.
-        `on_behalf_of` is as in `load_model`.
+        With `when_free`, wait until no request uses the model. If that times out, CallTimedOut is raised and the model stays loaded. See
+        `load_model` for `on_behalf_of`.
         """
         request = coordinator_pb2.UnloadModelRequest(model=model, worker_id=worker_id, when_free=when_free)
         wire = await self._caller.call(
@@ -320,7 +324,7 @@ class RoostClient:
         return tuple(outcome_from_wire(outcome) for outcome in wire.outcomes)
 
     async def unpin_model(self, model: str, *, worker_id: str = "") -> tuple[WorkerOutcome, ...]:
-        """Lets `model` be evicted again on `worker_id`, or everywhere; it stays until room is needed. Raises as `load_model`."""
+        """Make `model` evictable again on `worker_id`, or on all workers, without unloading it. Raises like `load_model`."""
         request = coordinator_pb2.UnpinModelRequest(model=model, worker_id=worker_id)
         wire = await self._caller.call(
             lambda channel: CoordinatorStub(channel).UnpinModel, request, timeout_s=self._timeout_s, is_repeatable=False
@@ -328,10 +332,10 @@ class RoostClient:
         return tuple(outcome_from_wire(outcome) for outcome in wire.outcomes)
 
     async def drain_worker(self, worker_id: str, *, resume: bool = False, grace_s: float | None = None, restart: bool = False) -> int:
-        """Lets a worker take nothing new (`resume`: take requests again); returns how many requests it still has to finish.
+        """Stop a worker from accepting requests, or undo that with `resume`. Return the number of requests that it still has to finish.
 
-        What has not ended after `grace_s` seconds goes on on other workers, from its last token; None: it may run to its end. With
-        `restart` the worker's process then starts anew, and takes requests again.
+        Requests still running after `grace_s` seconds resume on other workers from their last token; None lets them all finish. With
+        `restart`, the worker process then restarts and accepts requests again.
 
         Raises InvalidField, UnknownWorker, WorkerUnreachable.
         """
@@ -342,7 +346,7 @@ class RoostClient:
         return wire.unfinished
 
     async def plan(self, *names: str, carry_out: bool = False) -> tuple[PlannedStep, ...]:
-        """What these plans, or all, would begin now without a request that causes it; with `carry_out` it is done first.
+        """Return the loads and moves that the named background plans (default: all) propose. With `carry_out`, also execute them.
 
         Raises InvalidField.
         """
@@ -354,7 +358,7 @@ class RoostClient:
         return tuple(planned_from_wire(step) for step in wire.steps)
 
     async def forecast(self) -> tuple[ModelForecast, ...]:
-        """What the decider expects of each model that was in use, by how it was asked for; most asked for first."""
+        """Return the scheduler's demand forecast for each model that has had requests, busiest first."""
         request = coordinator_pb2.ForecastRequest()
         wire = await self._caller.call(
             lambda channel: CoordinatorStub(channel).Forecast, request, timeout_s=self._timeout_s, is_repeatable=True
@@ -362,7 +366,7 @@ class RoostClient:
         return tuple(map(forecast_from_wire, wire.models))
 
     def _learn(self, sidecars: Sequence[str]) -> None:
-        """A coordinator tells where one may ask when it is gone. What cannot be dialled is left out."""
+        """Add the sidecars that a coordinator advertises for failover, ignoring invalid addresses."""
         for sidecar in sidecars:
             with suppress(InvalidField):
                 self._deciders.learn([parse_target(sidecar, "sidecar")])
@@ -372,7 +376,7 @@ class RoostClient:
 
 
 def _schedule_request(request: worker_pb2.GenerateRequest, asked: CallScheduler[Target]) -> scheduler_pb2.ScheduleRequest:
-    """The question that goes before the request. Raises InvalidField."""
+    """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
     question = PlacementRequest(
         request_id=request.request_id,
         model=request.model,
@@ -389,11 +393,11 @@ def _schedule_request(request: worker_pb2.GenerateRequest, asked: CallScheduler[
 
 
 def _read_first(request: worker_pb2.GenerateRequest) -> Iterator[str]:
-    """The text in the order in which an engine reads it, as far as that can be told here."""
+    """Yield the prompt's text in approximately the order of prefill, for prefix hashing."""
     yield request.prompt
     for message in request.messages:
         yield f"\0{message.role}\0{message.content}{message.more_json}"
 
 
 def _keep_quiet(_: Pause) -> None:
-    """Nobody wants to know of pauses."""
+    """Do nothing: the default `on_pause` callback."""

@@ -1,4 +1,4 @@
-"""The client's side of the wire: answers into results. Numbers of enums that a newer server may add become "unknown"."""
+"""Convert protobuf responses to the client's result types. Enum values from a newer server become "unknown"."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ _FINISH_REASONS = {
 
 
 def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
-    """An action that this client does not know is taken as COLD_START: the model may have to be made ready."""
+    """Decode a decision. An unknown action is treated as COLD_START, since the model may need loading."""
     return Decision(
         worker_id=wire.worker_id,
         action=_ACTIONS.get(wire.action, Action.COLD_START),
@@ -110,7 +110,7 @@ def progress_from_wire(wire: worker_pb2.Progress) -> Progress:
 
 
 def told_to_wire(told: ResumeState) -> worker_pb2.Generated:
-    """Raises nothing: what does not fit, the worker refuses."""
+    """Encode the output generated so far, for resuming on another worker. The worker validates it."""
     return worker_pb2.Generated(
         ids=told.ids,
         text=told.text,
@@ -141,7 +141,7 @@ def completed_from_wire(wire: worker_pb2.Completion) -> Completed:
 
 
 def _worker_from_wire(wire: scheduler_pb2.WorkerView) -> WorkerSnapshot:
-    # A life this client has no word for is not one that gets work.
+    # Treat an unknown liveness as not schedulable.
     liveness = _LIVENESS.get(wire.liveness, Liveness.SUSPECT)
     return WorkerSnapshot(state_from_wire(wire.report), liveness, wire.age_s, wire.reservations, wire.namesake_address)
 
@@ -157,7 +157,7 @@ def passed_over_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWor
 
 
 def state_of_cluster_from_wire(wire: scheduler_pb2.GetClusterStateResponse) -> ClusterState:
-    """Raises InvalidField if a worker's report in it is out of range."""
+    """Decode the cluster state. Raises InvalidField if a worker's report is invalid."""
     return ClusterState(
         cache_hit_rate=wire.cache_hit_rate,
         total_requests=wire.total_requests,

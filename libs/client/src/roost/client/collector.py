@@ -1,4 +1,4 @@
-"""The events of one generation, put together."""
+"""Collect the events of one generation into a `Generation`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from roost.client.results import Accepted, Completed, Decision, Event, Generatio
 
 
 class EventCollector:
-    """State: the events so far. `generation` is whole once Completed was added."""
+    """Accumulates a generation's events. Call `generation` after Completed has been added."""
 
     def __init__(self) -> None:
         self._decisions: list[Decision] = []
@@ -31,11 +31,11 @@ class EventCollector:
 
     @property
     def attempts(self) -> int:
-        """Workers asked so far."""
+        """The number of workers tried so far."""
         return len(self._decisions)
 
     def generation(self) -> Generation:
-        """The whole. Only after an iteration that ended well, whose last event is Completed."""
+        """Return the finished generation. Requires that Completed has been added."""
         if self._completed is None:
             raise AssertionError("an iteration that ends without an error ends with Completed")
         return Generation(

@@ -1,4 +1,4 @@
-"""How a call can fail on the client's side of the wire. What servers refuse comes back as `roost.cluster.errors`."""
+"""Errors that arise in the client. A server's rejections are raised as `roost.cluster.errors`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ __all__ = ["CallTimedOut", "ClusterUnreachable", "Failure", "GenerationInterrupt
 
 
 class NotRecorded(RoostError):
-    """No decision on a request of that name is in the recording; its files hold `decisions`."""
+    """The recording has no decision for this request id. `decisions` is the number of decisions that it does contain."""
 
     reason = "UNKNOWN_REQUEST"
 
     def __init__(self, request_id: str, files: Sequence[str], decisions: int) -> None:
-        super().__init__(f"no decision on request {request_id!r} is among the {decisions} in {' and '.join(files)}; older ones are gone")
+        super().__init__(
+            f"no decision on request {request_id!r} among the {decisions} recorded in {' and '.join(files)}; older ones have expired"
+        )
         self.request_id = request_id
         self.decisions = decisions

@@ -1,4 +1,4 @@
-"""What a decider remembers of its decisions, as a client reads it."""
+"""The scheduler's decision records, as returned by `RoostClient.explain`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _OUTCOMES = {
 
 @dataclass(frozen=True, slots=True)
 class ConsideredWorker:
-    """A worker as the decider saw it. `phase` of the model there, None: absent; `cost` is None where the policy weighs none."""
+    """A candidate worker at the time of a decision. `phase` is None if the model was absent; `cost` is None if the policy has none."""
 
     worker_id: str
     phase: ModelPhase | None
@@ -39,11 +39,14 @@ class ConsideredWorker:
 
 @dataclass(frozen=True, slots=True)
 class ExplainedDecision:
-    """One decision, or one refusal (`decision` None, `refusal` its sentence). `considered` has the chosen worker first.
+    """One scheduling decision, or a rejection (`decision` is None and `refusal` holds the message).
 
-    `decided_at` is in seconds since the Unix epoch; `outcome` is None until the worker told, `settled_after_s` when that was.
-    `passed_over` could have been chosen but for what had failed there; `waited_s`: how long the request had waited in the decider by then.
-    `tenant`: whose request it was; `asked_priority`: what was wanted, where the tenant may only have `priority`.
+    - `decided_at`: Unix time in seconds.
+    - `considered`: the candidate workers, the chosen one first.
+    - `outcome`: the cache result, or None until the worker reports it, `settled_after_s` after the decision.
+    - `passed_over`: workers that were skipped because the model had failed there.
+    - `waited_s`: the time that the request had spent in the scheduler's queue.
+    - `asked_priority`: the requested priority, if the limit of `tenant` lowered it to `priority`.
     """
 
     decided_at: float

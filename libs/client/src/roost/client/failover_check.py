@@ -1,8 +1,8 @@
-"""Decide whether to leave a silent worker, while the call to it stays open.
+"""Decide whether to fail over from a silent worker, while the call to it stays open.
 
 1. The worker's silence limit expires. If this process was itself delayed, first give unread messages time to arrive.
-2. Ask the scheduler, in a dry run, whether another worker could take the request. Repeat until one can.
-3. Interrupt the call when one can, or at `Flow.give_up_at`. Any message from the worker ends the check instead.
+2. Query the scheduler, in a dry run, for another worker that could take the request. Repeat until there is one.
+3. Interrupt the call when there is one, or at the flow's give-up time. Any message from the worker ends the check instead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ RECHECK_S: Final = 1.0
 
 
 class FailoverCheck:
-    """The check for one generation. `question` is its latest scheduling request, which the dry runs copy."""
+    """The check for one generation. `pending` is its latest scheduling request, which the dry runs copy."""
 
     __slots__ = ("_channels", "_flow", "question", "task")
 
@@ -51,7 +51,7 @@ class FailoverCheck:
     async def _run(self, interrupt: Callable[[], None]) -> None:
         flow, clock = self._flow, asyncio.get_running_loop().time
         await asyncio.sleep(min(clock() - flow.next_timer(), SILENCE_S, flow.deadline - clock()))
-        if flow.decision is not None:  # the connection may be what is dead: later calls open a new one
+        if flow.decision is not None:  # the connection may be dead, so later calls open a new one
             self._channels.forget(flow.decision.worker_address)
         asking = flow.scheduler_round()
         with suppress(TimeoutError):
@@ -61,7 +61,7 @@ class FailoverCheck:
         interrupt()
 
     async def _has_other_worker(self, asking: SchedulerRound[Target]) -> bool:
-        """Ask the first scheduler that responds. If none does, use the workers that have served this client."""
+        """Return whether the first responding scheduler finds another worker. If none responds, check the workers used before."""
         assert self.question is not None  # noqa: S101 - a worker is called only after a scheduling request
         clock = asyncio.get_running_loop().time
         excluded = self._flow.unfit_for_failover(clock())

@@ -1,4 +1,4 @@
-"""Drives `roost.flow`: asks the deciders it names, calls the workers they choose, and tells it what comes of it."""
+"""The asyncio driver of `roost.flow`: makes the scheduler and worker calls that a flow requests, and feeds back the results."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 
-GRACE_S = 0.5  # beyond what a flow grants: its own timer strikes first, and it alone says what that means
-LAG_S: Final = 0.1  # a timer that rings so late says that this process stood still, not that the other one was silent
+GRACE_S = 0.5  # added to the gRPC deadline, so that the flow's own timer fires first
+LAG_S: Final = 0.1  # a timer this late means that this process was paused, not that the peer was silent
 SLOW_HANDSHAKE_S: Final = 1.0  # a connection that fails sooner was refused, not slow
 CONNECT_POLL_S: Final = 0.05
-END_TIMEOUT_S = 1.0  # after its completion a worker has this long to end the call; nothing more is expected of it
+END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completion message
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
 AskTarget = Callable[[CallScheduler[Target]], PendingSchedule]
@@ -40,7 +40,7 @@ _ClientEffect = Effect[Target, Decision]
 
 
 class _Doing(Protocol):
-    """What is under way for a flow."""
+    """A scheduler or worker call in progress, which yields events for a flow."""
 
     def __anext__(self) -> Awaitable[_ClientHeard]: ...
 
@@ -51,19 +51,19 @@ _SETBACKS = {grpc.StatusCode.RESOURCE_EXHAUSTED: FailureKind.BUSY, grpc.StatusCo
 
 
 def heard_of(error: grpc.aio.AioRpcError) -> WorkerLost | WorkerRejected:
-    """What a worker's status means for the request."""
+    """Convert a worker's gRPC error into a flow event."""
     if is_transport_failure(error):
         return WorkerLost(why(error))
     typed = from_rpc_error(error)
     setback = failure_kind_of(typed)
-    if setback is None and isinstance(typed, RemoteError):  # words that we do not know, or none
+    if setback is None and isinstance(typed, RemoteError):  # an unknown reason, or none
         is_too_large = not has_details(error) and "larger than max" in (error.details() or "")
         setback = None if is_too_large else _SETBACKS.get(error.code())
     return WorkerRejected(typed, setback, retry_after_s(typed))
 
 
 class WorkerCall:
-    """Generate on one worker, as a flow hears of it: steps, or why there are none."""
+    """One Generate call to a worker, exposed as a stream of flow events."""
 
     def __init__(self, channels: ChannelCache, call: CallWorker[Decision], request: worker_pb2.GenerateRequest) -> None:
         self._channels = channels
@@ -72,9 +72,9 @@ class WorkerCall:
         self._request = request
 
     async def heard(self) -> AsyncGenerator[_ClientHeard, None]:
-        """Ends after Completed, Declined or Lost."""
+        """Yield the call's events. The last is Completed, WorkerRejected or WorkerLost."""
         if not self._address:
-            yield WorkerLost("it gave no address to call")
+            yield WorkerLost("it has no advertised address")
             return
         async with self._channels.lease(self._address) as channel:
             call: GenerateCall | None = None
@@ -138,18 +138,18 @@ def _step_of(response: worker_pb2.GenerateResponse) -> Accepted | Started | Prog
             return progress_from_wire(response.progress)
         case "completion":
             return completed_from_wire(response.completion)
-    return None  # a step that a newer worker may have
+    return None  # an event type from a newer worker
 
 
 async def _end(call: GenerateCall) -> None:
-    """Lets the worker end the call itself, so that it does not take a finished one for a cancelled one."""
+    """Wait for the worker to end the call, so that it does not count a finished request as cancelled."""
     with suppress(TimeoutError, grpc.aio.AioRpcError):
         async with asyncio.timeout(END_TIMEOUT_S):
             await call.code()
 
 
 class GenerationRun:
-    """One flow on its way. State: what is being done for it, whose events it hears; ended before anything else is begun."""
+    """Runs one flow. At most one scheduler or worker call is active, and it is closed before the next starts."""
 
     def __init__(self, flow: Flow[Target, Decision], ask: AskTarget, channels: ChannelCache, on_pause: Callable[[Pause], None]) -> None:
         self._flow = flow
@@ -157,12 +157,12 @@ class GenerationRun:
         self._channels = channels
         self._on_pause = on_pause
         self._doing: _Doing | None = None
-        self.decision: Decision | None = None  # the last
+        self.decision: Decision | None = None  # the latest
         self._failover = FailoverCheck(flow, channels)
         self._alarm = DeadlineTimer(self._failover.start)
 
     async def events(self, request: worker_pb2.GenerateRequest, ended: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
-        """Scheduled (once an attempt) and what the flow hands on; `ended` hears of the last. Raises as `RoostClient.generate` says."""
+        """Yield Scheduled per attempt, and the flow's events. Call `on_completed` with the last. Raises like `RoostClient.generate`."""
         flow, failover, clock = self._flow, self._failover, asyncio.get_running_loop().time
         effect = flow.begin()
         try:
@@ -186,7 +186,7 @@ class GenerationRun:
                     await asyncio.sleep(max(0.0, at - clock()))
                     effect = flow.handle_timer(clock())
                     continue
-                try:  # not in a coroutine of its own: each token would pass through one more
+                try:  # inlined, to save a coroutine call per token
                     with self._alarm.until(at):
                         heard = await self._doing.__anext__()
                 except TimeoutError:
@@ -206,7 +206,7 @@ class GenerationRun:
             self._doing = None
 
     def _begun(self, effect: _ClientEffect, request: worker_pb2.GenerateRequest) -> _Doing | None:
-        """Raises what the flow fails with."""
+        """Start the call that `effect` requests, if any. Raises the flow's error for Fail."""
         match effect:
             case CallScheduler():
                 question = self._failover.question = self._ask(effect)
@@ -222,7 +222,7 @@ class GenerationRun:
         return None
 
     def _silent(self, until: float, now: float) -> _ClientEffect:
-        """What the flow wants when nothing has come until its time."""
+        """Handle the expiry of the flow's timer, and return the next effect."""
         if isinstance(self._doing, PendingSchedule):
             if now - until > LAG_S and now < self._flow.deadline and self._doing.forgive():
                 self._flow.listens(now)
@@ -233,7 +233,7 @@ class GenerationRun:
 
 
 def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decision]) -> None:
-    """Makes it the request of this call: by whom it was sent, and what it goes on from."""
+    """Update `request` for this attempt, with the decision and the output to resume from."""
     decision = call.decision
     request.request_id, request.decision_id = decision.request_id, decision.decision_id
     request.waited_s, request.waited_for_load = call.waited_s, decision.waited_for_load

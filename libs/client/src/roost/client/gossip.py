@@ -1,4 +1,4 @@
-"""What a client may ask of sidecars besides scheduling: who is in the cluster, and the keys of each."""
+"""A client for the gossip sidecars' membership and key management RPCs."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from roost.v1.gossip_pb2_grpc import GossipStub
 _OTHERS = (
     (
         "roost.v1.Coordinator",
-        "this is a coordinator: it has workers, which `roost state` shows, and no members",
-        "ask a sidecar, with --coordinator HOST:PORT",
+        "this is a coordinator: it has no gossip members (use `roost state` to list its workers)",
+        "connect to a sidecar with --coordinator HOST:PORT",
     ),
-    ("roost.v1.Worker", "this is a worker", "ask its sidecar, with --coordinator HOST:PORT"),
+    ("roost.v1.Worker", "this is a worker", "connect to its sidecar with --coordinator HOST:PORT"),
 )
 
 
 class MemberStatus(enum.Enum):
-    """What a sidecar believes of a member's life."""
+    """A member's liveness, according to one sidecar."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -43,7 +43,7 @@ class MemberStatus(enum.Enum):
 
 
 class WorkerPresence(enum.Enum):
-    """What a sidecar says of its own worker."""
+    """The status that a sidecar reports for its local worker."""
 
     NONE = "none"
     HERE = "here"
@@ -53,7 +53,7 @@ class WorkerPresence(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberSnapshot:
-    """One member. `age_s`: seconds since its worker's load was written down; `grpc_address` is empty where it was not heard of yet."""
+    """One gossip member. `age_s` is the age of its worker's load report. `grpc_address` is empty until it is known."""
 
     node_id: str
     address: str
@@ -68,7 +68,7 @@ class MemberSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members as one sidecar knows them, ordered by name."""
+    """The members known to one sidecar, ordered by name."""
 
     cluster: str
     members: tuple[MemberSnapshot, ...]
@@ -76,7 +76,7 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class KeySnapshot:
-    """One key of a sidecar, by its name."""
+    """One of a sidecar's encryption keys, identified by its id."""
 
     key_id: str
     is_in_use: bool
@@ -106,7 +106,7 @@ def _health_check(
 
 
 class GossipClient:
-    """Calls sidecars. Use it as an async context manager. `targets` as for `RoostClient`; errors too."""
+    """An async client for sidecars. Use it as an async context manager. `targets` and errors are as for `RoostClient`."""
 
     def __init__(self, targets: Sequence[str] | str = DEFAULT_SIDECAR, *, timeout_s: float = 10.0, tls: TlsFiles | None = None) -> None:
         self._timeout_s = timeout_s
@@ -120,11 +120,11 @@ class GossipClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes every channel."""
+        """Close all channels."""
         await self._channels.close()
 
     async def members(self) -> Membership:
-        """The members as the first target that answers knows them. Raises ClusterUnreachable, NotServedHere for another process."""
+        """Return the members known to the first responding target. Raises ClusterUnreachable, or NotServedHere if it is no sidecar."""
         request = gossip_pb2.GetMembersRequest()
         try:
             found = await self._caller.call(lambda channel: GossipStub(channel).GetMembers, request, timeout_s=self._timeout_s)
@@ -135,7 +135,7 @@ class GossipClient:
         return membership_from_wire(found)
 
     async def _what_answers(self, error: RemoteError) -> RoostError:
-        """Which other process of ours is there instead of a sidecar; `error` itself where it is none."""
+        """Return an error that names the kind of Roost process at the target, or `error` if it is not recognized."""
         for service, what, fix in _OTHERS:
             with suppress(RoostError):
                 request = health_pb2.HealthCheckRequest(service=service)
@@ -144,7 +144,7 @@ class GossipClient:
         return error
 
     async def watch_members(self, interval_s: float = 1.0) -> AsyncGenerator[Membership, None]:
-        """The members at once and whenever they have changed, at most once in `interval_s` (0.05-60). Raises ClusterUnreachable."""
+        """Yield the members now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = gossip_pb2.WatchMembersRequest(interval_s=interval_s)
         while True:
             answers = self._caller.stream(lambda channel: GossipStub(channel).WatchMembers, request, timeout_s=WATCH_CALL_S)
@@ -153,24 +153,24 @@ class GossipClient:
                     yield membership_from_wire(answer.state)
 
     async def keys(self) -> tuple[KeySnapshot, ...]:
-        """The names of the keys, the one in use first; empty if the cluster is not encrypted."""
+        """Return the sidecar's key ids, the active key first. Empty if gossip is not encrypted."""
         wire = await self._caller.call(
             lambda channel: GossipStub(channel).ListKeys, gossip_pb2.ListKeysRequest(), timeout_s=self._timeout_s
         )
         return tuple(KeySnapshot(key.key_id, key.in_use) for key in wire.keys)
 
     async def install_key(self, key: bytes) -> bool:
-        """Whether the key was also saved in the sidecar's file. Raises InvalidField."""
+        """Add a key to the sidecar's keyring. Return whether the key file was updated too. Raises InvalidField."""
         request = gossip_pb2.InstallKeyRequest(key=key)
         return (await self._caller.call(lambda channel: GossipStub(channel).InstallKey, request, timeout_s=self._timeout_s)).saved
 
     async def use_key(self, key_id: str) -> bool:
-        """Whether it was also saved. Raises InvalidField."""
+        """Make a key the active one for sending. Return whether the key file was updated too. Raises InvalidField."""
         request = gossip_pb2.UseKeyRequest(key_id=key_id)
         return (await self._caller.call(lambda channel: GossipStub(channel).UseKey, request, timeout_s=self._timeout_s)).saved
 
     async def remove_key(self, key_id: str) -> bool:
-        """Whether it was also saved. Raises InvalidField."""
+        """Remove a key from the sidecar's keyring. Return whether the key file was updated too. Raises InvalidField."""
         request = gossip_pb2.RemoveKeyRequest(key_id=key_id)
         return (await self._caller.call(lambda channel: GossipStub(channel).RemoveKey, request, timeout_s=self._timeout_s)).saved
 

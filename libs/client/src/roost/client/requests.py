@@ -1,4 +1,4 @@
-"""What a caller asks of a generation, checked before anything is sent: the wire would refuse it with fewer words."""
+"""Generation options, validated before sending because protobuf's own errors are less helpful."""
 
 from __future__ import annotations
 
@@ -20,20 +20,18 @@ MAX_UINT32 = 2**32 - 1
 
 
 class GenerateOptions(TypedDict, total=False):
-    """Everything optional about a generation. 0 (for `seed`: None) leaves the choice to the worker.
+    """Optional parameters of a generation. A sampling parameter of 0 (None for `seed`) uses the worker's default.
 
-    `logprobs` (0-20): each token's `delta` has its "logprobs", and those of so many of the most likely ones; None: neither.
-
-    `max_attempts` bounds the workers asked (4 by default); `timeout_s` bounds the whole, waits and attempts included: schedulers are told
-    of it, and refuse what cannot begin in time. `allow_queueing` (True by default): the request may wait in the scheduler where that is
-    better than any worker now. `on_pause` is called with each pause that is made before a scheduler is asked again.
-
-    `resume` (FAST by default): what becomes of it when its worker is lost after the first token. `silence_s` (3 by default, 1.5 or more): a
-    worker that says nothing for so long is lost.
-
-    `tenant`: whom it is for, which only gateways and operators may say; `asked_priority`: what was wanted, where the tenant may only have
-    `priority`.
-    `traceparent`: the trace it belongs to, as W3C Trace Context writes it; deciders and workers that export spans have them there.
+    - `logprobs` (0-20): add each token's log probability, and this many top alternatives, to its `delta`. None disables both.
+    - `max_attempts`: the most workers to try; default 4.
+    - `timeout_s`: the total time, including queueing and retries. Schedulers reject a request that cannot start in time.
+    - `allow_queueing`: let the request wait in the scheduler if that beats every worker available now; default True.
+    - `on_pause`: called before each backoff between scheduling attempts.
+    - `resume`: what to do if the worker is lost after the first token; default FAST.
+    - `silence_s`: how long a worker may be silent before it counts as lost; default 3, minimum 1.5.
+    - `tenant`: the tenant to act for; only gateways and operators may set it.
+    - `asked_priority`: the requested priority, if the tenant's limit lowered it to `priority`.
+    - `traceparent`: the W3C trace context under which schedulers and workers export their spans.
     """
 
     max_tokens: int
@@ -62,7 +60,7 @@ class GenerateOptions(TypedDict, total=False):
 def generate_request(
     model: str, prompt: Input, request_id: str, options: GenerateOptions, generation_id: bytes = b""
 ) -> worker_pb2.GenerateRequest:
-    """The wire's request, without a decision and what an attempt adds. Raises InvalidField for what cannot be written at all."""
+    """Build the Generate request, without the per-attempt fields. Raises InvalidField for values that cannot be encoded."""
     chat = prompt if isinstance(prompt, Chat) else None
     text = prompt if isinstance(prompt, str) else ""
     embedding = prompt if isinstance(prompt, Embedding) else None
@@ -110,7 +108,7 @@ def _message_to_wire(message: ChatMessage) -> worker_pb2.ChatMessage:
 
 
 def check_prompt(prompt: str) -> None:
-    """Raises InvalidField if the prompt is empty, too long or no text."""
+    """Raise InvalidField if the prompt is empty, too long or not valid Unicode."""
     if not prompt:
         raise InvalidField("prompt", "is empty; give the text to continue")
     try:

@@ -1,4 +1,4 @@
-"""What a client gets back: immutable values in the cluster's own words. Times are in seconds, sizes in bytes."""
+"""The immutable result types of `RoostClient`. Times are in seconds, sizes in bytes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ __all__ = [
 
 
 class Plane(enum.Enum):
-    """Who decided: the coordinator or a gossip sidecar."""
+    """The control plane that made a decision: the coordinator or a gossip sidecar."""
 
     UNKNOWN = "unknown"
     CENTRAL = "central"
@@ -59,10 +59,12 @@ class Plane(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Where a request should run. Fields are named as on the wire; `estimated_wait_time` and `view_age_s` are seconds.
+    """The scheduler's choice of worker for a request. `estimated_wait_time` and `view_age_s` are in seconds.
 
-    An empty `worker_address` is a worker that cannot be called. `is_dry_run`: this is where it would run; nothing was reserved or counted.
-    `moves`: with MIGRATE, what goes on elsewhere first. `spare_copies`: what had best leave the worker for a load.
+    - `worker_address`: empty if the worker cannot be called.
+    - `is_dry_run`: nothing was reserved or counted.
+    - `moves`: for MIGRATE, the requests that move to other workers first.
+    - `spare_copies`: the replicas that the worker should evict first if it has to load the model.
     """
 
     worker_id: str
@@ -81,12 +83,12 @@ class Decision:
     spare_copies: tuple[str, ...] = ()
 
     def again(self, request_id: str) -> Self:
-        """For another request that no decider answers for: nobody has reserved or expects anything there."""
+        """Reuse this decision's worker for another request while no scheduler responds. The copy has no reservation."""
         return replace(
             self,
             action=Action.SERVE,
             estimated_wait_time=0.0,
-            reason="no decider answers, and it has served the model before",
+            reason="no scheduler is responding, and this worker has served the model before",
             decision_id="",
             plane=Plane.UNKNOWN,
             request_id=request_id,
@@ -99,7 +101,7 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class Scheduled:
-    """A worker was chosen. `attempt` counts from 1; `previous` says what went wrong before, empty on the first."""
+    """Event: a worker was chosen. `attempt` starts at 1. `previous` describes why the previous attempt failed, if any."""
 
     decision: Decision
     attempt: int
@@ -111,9 +113,9 @@ Event = Scheduled | Accepted | Progress | Resumed | Token | Completed
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """A whole generation. `decisions` has one entry an attempt; the last one's worker made the text, or, where it was resumed, its end.
+    """A finished generation. `decisions` has one entry per attempt; the last entry's worker completed the text.
 
-    `exactness`: whether the text reads as it would have without its `resumes`, and if not, why.
+    `exactness` states whether resuming left the output unchanged. If not, `approximate_because` gives the reason.
     """
 
     request_id: str
@@ -140,9 +142,9 @@ class Generation:
 
 @dataclass(frozen=True, slots=True)
 class WorkerSnapshot:
-    """One worker as the decider sees it; `age_s` is the age of that knowledge.
+    """The scheduler's view of one worker, `age_s` seconds old.
 
-    `namesake_address`: where another living worker goes by its name, and is refused; empty where none does.
+    `namesake_address` is the address of another live worker that was rejected for using the same name, or empty.
     """
 
     state: WorkerState
@@ -154,7 +156,7 @@ class WorkerSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class PassedOverWorker:
-    """A worker that gets no request for a model for now, because of what has failed there. `retry_in_s` is 0.0 where one tries it now."""
+    """A worker that is in backoff for a model after failures. `retry_in_s` is 0.0 while a trial request is running there."""
 
     worker_id: str
     why: str
@@ -163,7 +165,7 @@ class PassedOverWorker:
 
 @dataclass(frozen=True, slots=True)
 class ModelSnapshot:
-    """One model, and the live workers where it is ready or loading, and those that are passed over because it failed there."""
+    """One model, the live workers on which it is ready or loading, and the workers that are in backoff for it."""
 
     model: CatalogueModel
     ready_on: tuple[str, ...]
@@ -172,13 +174,13 @@ class ModelSnapshot:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Every name by which requests may ask for it, its own first."""
+        """The model's name, followed by its aliases."""
         return (self.model.name, *self.model.aliases)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """The decider's view and its totals. Counts are since it started; `cache_hit_rate` is 0.0-1.0."""
+    """The scheduler's view of the cluster. Counts are totals since the scheduler started. `cache_hit_rate` is 0.0-1.0."""
 
     cache_hit_rate: float
     total_requests: int
@@ -196,18 +198,18 @@ class ClusterState:
 
 
 class PlannedAction(enum.Enum):
-    """What a plan would have a worker do with a model."""
+    """The action that a background plan proposes for a model on a worker."""
 
     UNKNOWN = "unknown"
     LOAD = "load"
-    MOVE = "move"  # its requests go on on other workers, and it leaves
+    MOVE = "move"  # migrate the model's requests to other workers, then unload it
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedStep:
-    """What a plan would begin, and why. `is_automatic`: the decider does it by itself.
+    """A step proposed by a background plan. `is_automatic` means that the scheduler executes such steps by itself.
 
-    `elapsed_s` of what was done, None where it was not; `failure` says why not, "" where it was not to be.
+    `elapsed_s` is None unless the step was executed successfully. `failure` holds the error of a failed step.
     """
 
     plan: str
@@ -222,11 +224,12 @@ class PlannedStep:
 
 @dataclass(frozen=True, slots=True)
 class ModelForecast:
-    """What a decider expects of a model. `rate` in requests a second; `idle_s`: nobody has used it for so long.
+    """The scheduler's demand forecast for one model. `rate` is in requests per second; `idle_s` is the time since the last use.
 
-    `held_for_s`: its last copy is worth holding for so long from now on, None while it is in use. `loads_in_s`: a load ahead of the next
-    request pays then, None where none does. Loads ahead were asked for before the copy went (`prewarmed_used`), or not. The catalogue says
-    that there should be `min_copies` at least now, and `max_copies` at most (0: no bound).
+    - `held_for_s`: how much longer the last replica is worth keeping; None while it is in use.
+    - `loads_in_s`: the time until a prewarm is worthwhile; None if it is not.
+    - `prewarmed_used`, `prewarmed_wasted`: prewarms that did, and did not, get a request before eviction.
+    - `min_copies`, `max_copies`: the catalogue's current replica limits; a maximum of 0 means unlimited.
     """
 
     model: str
@@ -244,7 +247,7 @@ class ModelForecast:
 
 @dataclass(frozen=True, slots=True)
 class WorkerOutcome:
-    """What one worker did for a load or unload. `is_unchanged`: there was nothing to do."""
+    """One worker's result of a load or unload. `is_unchanged` means that there was nothing to do."""
 
     worker_id: str
     elapsed_s: float

@@ -1,1 +1,1 @@
-"""The door for every client: text for whoever asks, over OpenAI's HTTP API and gRPC. Stateless; places nothing itself."""
+"""The stateless gateway: serves the OpenAI HTTP API and gRPC inference APIs, and leaves placement to the scheduler."""

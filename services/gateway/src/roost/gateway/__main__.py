@@ -1,4 +1,4 @@
-"""`python -m roost.gateway`: one gateway, until SIGINT or SIGTERM."""
+"""`python -m roost.gateway`: run a gateway until SIGINT or SIGTERM."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from roost.service.process.lifecycle import Signals, freeze_after_start, run
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 
-DESCRIPTION = """One address for every client: OpenAI's HTTP API and gRPC, in front of a Roost cluster. Stateless: run as many as you
-like behind one name. Every flag can also be set in the environment; flags win."""
+DESCRIPTION = """Serve the OpenAI HTTP API and gRPC in front of a Roost cluster. Gateways are stateless, so any number can run behind a
+load balancer. Every flag can also be set in the environment; flags take precedence."""
 
 
 def main() -> int:

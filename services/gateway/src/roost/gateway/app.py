@@ -1,4 +1,4 @@
-"""Builds the gateway: every object once, handed to those that need it. Reading `gateway` is reading the service."""
+"""Construct the gateway's components and run them."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import exporting
 from roost.v1 import endpoint_picking_pb2_grpc, inference_pb2_grpc, open_inference_pb2_grpc
 
-STOP_GRACE_S: Final = 30.0  # as a worker that drains: what runs may end
+STOP_GRACE_S: Final = 30.0  # same as a worker's drain period
 
 
 @dataclass(frozen=True, slots=True)
 class RunningGateway:
-    """The ports it was given."""
+    """The ports that a running gateway listens on."""
 
     http_port: int
     port: int
@@ -51,11 +51,11 @@ class RunningGateway:
 
 @contextlib.asynccontextmanager
 async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE_S) -> AsyncIterator[RunningGateway]:
-    """A gateway that serves while the block runs, and then stops: takes nothing new, lets what runs end, closes its ports.
+    """Run a gateway for the duration of the block, then reject new requests, drain the running ones, and close the ports.
 
     HTTP and gRPC requests share one grace period of `stop_grace_s`. Those still open after it end with ServerStopping.
 
-    Raises CannotStart: a port is taken, or a TLS file cannot be read. A cluster that is not there is no reason not to start.
+    Raises CannotStart if a port is taken or a TLS file cannot be read. The cluster need not be reachable at startup.
     """
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gateway", registry)

@@ -1,4 +1,4 @@
-"""Between inference.proto and the client's own values."""
+"""Convert between the messages of inference.proto and the client library's types."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ Asking = inference_pb2.InferenceGenerateRequest | inference_pb2.ChatRequest | in
 
 
 def asked_from_wire(wire: Asking) -> GatewayRequest:
-    """Raises InvalidField, named as on the wire."""
+    """Decode an inference request. Raises InvalidField with the proto field name."""
     options = wire.options
     check_request_id(options.request_id)
     asked = GenerateOptions(
@@ -73,7 +73,7 @@ def _prompt(wire: Asking) -> Input:
 
 
 def event_to_wire(event: Event) -> inference_pb2.TextEvent | None:
-    """None for what says nothing to a client that placed nothing."""
+    """Encode a generation event, or return None for events that gateway clients do not need."""
     match event:
         case Token(index, token_id, text, delta):
             return inference_pb2.TextEvent(token=worker_pb2.Token(index=index, id=token_id, text=text, delta_json=delta))

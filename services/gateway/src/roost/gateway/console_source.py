@@ -1,4 +1,4 @@
-"""What a gateway knows, for the console: the cluster as its decider tells it, and the gateway's own last requests."""
+"""Provide the gateway's console with the scheduler's view of the cluster, and the gateway's own recent requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from roost.v1 import scheduler_pb2
 
 
 class GatewayConsoleSource:
-    """`clock` is that of `generations`."""
+    """A `ConsoleSource` for a gateway. `clock` must be the clock that `generations` uses."""
 
     def __init__(self, client: RoostClient, generations: Generations, *, clock: Callable[[], float]) -> None:
         self._client = client
@@ -23,7 +23,7 @@ class GatewayConsoleSource:
         self._clock = clock
 
     async def look(self) -> Callable[[], ConsoleSnapshot]:
-        """All that is known now. Raises ClusterUnreachable."""
+        """Fetch the cluster state, and return a function that builds the snapshot. Raises ClusterUnreachable."""
         read = await self._client.unread_state()
         wall_offset_s = time.time() - self._clock()
         told = [_told(account, wall_offset_s) for account in reversed(self._generations.latest)]
@@ -31,7 +31,7 @@ class GatewayConsoleSource:
         return lambda: _look(read(), told, waiting)
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
-        """Every decision on that request that deciders remember. Raises UnknownRequest, NotAllowed, ClusterUnreachable."""
+        """Fetch a request's recorded decisions from the schedulers. Raises UnknownRequest, NotAllowed, ClusterUnreachable."""
         records = await self._client.decision_records(request_id, on_behalf_of=authenticated_operator())
         return lambda: records
 
@@ -50,7 +50,7 @@ def _look(state: ClusterState, told: Sequence[LatestRequest], waiting: int) -> C
 
 
 def _told(account: ServedRequest, wall_offset_s: float) -> LatestRequest:
-    """Its wait is the one until its first token."""
+    """Convert a request for the console, with its TTFT as the wait."""
     asked = account.asked
     return LatestRequest(
         at=account.began_at + wall_offset_s,

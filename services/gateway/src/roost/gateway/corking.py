@@ -1,7 +1,7 @@
-"""What is written to a connection in one turn of the event loop leaves together, as with TCP_CORK.
+"""Coalesce a connection's writes within one event loop iteration, like TCP_CORK.
 
-A write to a socket takes as long as everything else that a token costs. A gateway that falls behind has several tokens of a stream at hand,
-and so catches up the faster the further behind it is. One that keeps up writes each token in the turn after it came.
+A socket write costs as much as all other work per token. A gateway that falls behind has several tokens per stream ready, so batching helps
+it catch up. Otherwise each token is delayed by 1 iteration.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-HELD_BYTES: Final = 16 * 1024  # beyond it the socket hears of them at once, and can tell their writer to pause
+HELD_BYTES: Final = 16 * 1024  # larger writes go straight to the transport, so that it can apply backpressure
 
 
 class CorkedTransport:
-    """In a transport's place. State: the bytes that it has not been given yet. Invariant: they go before it is closed."""
+    """Wraps a transport and buffers small writes. The buffer is flushed before the transport closes."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -22,7 +22,7 @@ class CorkedTransport:
         self._held_bytes = 0
 
     def write(self, data: bytes) -> None:
-        """They leave after those before them, in the next turn at the latest."""
+        """Buffer data, and send it in order no later than the next loop iteration."""
         if self._held_bytes + len(data) >= HELD_BYTES:
             self._flush()
             self._transport.write(data)
@@ -33,7 +33,7 @@ class CorkedTransport:
         self._held_bytes += len(data)
 
     def close(self) -> None:
-        """When all that was written has left."""
+        """Flush the buffer and close the transport."""
         self._flush()
         self._transport.close()
 

@@ -1,4 +1,4 @@
-"""Which servers a proxy may send a request to, by the scheduler's decision: those that workers name as their `http_address`."""
+"""Pick the upstream servers for an external proxy: the `http_address` of the workers that the scheduler chooses."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from roost.client import ClusterUnreachable, RoostClient
 from roost.cluster.errors import NoWorkers, RoostError
 from roost.placement.request import MAX_EXCLUDED
 
-FRESH_S: Final = 1.0  # a worker that starts is sent requests that much later at most
+FRESH_S: Final = 1.0  # address cache lifetime, and so the longest delay before a new worker gets requests
 
 
 class Endpoints:
-    """State: the HTTP address of each worker that has told one, as of `_read_at`."""
+    """Maps scheduling decisions to workers' HTTP addresses, which it caches for ADDRESS_TTL_S."""
 
     def __init__(self, client: RoostClient, *, clock: Callable[[], float]) -> None:
         self._client = client
@@ -24,22 +24,22 @@ class Endpoints:
         self._by_worker: Mapping[str, str] = {}
 
     async def pick(self, model: str, *, request_id: str, priority: int = 0, allowed: Collection[str] | None = None) -> tuple[str, ...]:
-        """Addresses: the scheduler's choice, and the next one for where that does not answer. None where no scheduler does, for then
-        any server is better than none.
+        """Return the address of the chosen worker, followed by a fallback if there is one.
 
-        `allowed`: the only addresses that may be picked. Raises what `RoostClient.schedule` raises.
+        The result is empty if no scheduler is reachable, which lets the proxy pick any server. `allowed` restricts the addresses. Raises
+        the errors of `RoostClient.schedule`.
         """
         try:
             known = await self._known()
             left_out = [name for name, address in known.items() if not address or (allowed is not None and address not in allowed)]
             if len(left_out) == len(known):
-                raise NoWorkers("no worker that may be picked has told the address of an HTTP server: start workers with --http-address")
+                raise NoWorkers("no eligible worker advertises an HTTP address: start workers with --http-address")
             left_out = left_out[: MAX_EXCLUDED - 1]
             first = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=left_out)
             try:
                 others = [first.worker_id, *left_out]
                 second = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=others, dry_run=True)
-            except RoostError:  # there is no other: the first has to do
+            except RoostError:  # no fallback is available
                 second = first
         except ClusterUnreachable:
             return ()

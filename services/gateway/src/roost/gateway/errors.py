@@ -1,4 +1,4 @@
-"""What the gateway's own calls fail with, as the refusals that its gRPC callers know."""
+"""Translate the client library's errors into gRPC statuses for the gateway's callers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from roost.client import CallTimedOut, ClusterUnreachable, Event, GenerationInte
 from roost.cluster.errors import RoostError
 from roost.service.errors import RemoteError
 
-COPIES: Final = 5  # of a request while its call is served: two of gRPC's, its text, and the two that a worker is sent
+COPIES: Final = 5  # copies of a request held during its call: 2 in gRPC, its text, and 2 sent to the worker
 _STATUS: Final[Mapping[type[RoostError], grpc.StatusCode]] = {
     CallTimedOut: grpc.StatusCode.DEADLINE_EXCEEDED,
     ClusterUnreachable: grpc.StatusCode.UNAVAILABLE,
@@ -23,7 +23,7 @@ _STATUS: Final[Mapping[type[RoostError], grpc.StatusCode]] = {
 
 @contextmanager
 def passing_on() -> Iterator[None]:
-    """What a server refused passes as it is; what the client found out gets the status that says what helps."""
+    """Give client-side errors (timeout, unreachable cluster) a matching gRPC status. Server rejections pass through unchanged."""
     try:
         yield
     except tuple(_STATUS) as error:
@@ -31,7 +31,7 @@ def passing_on() -> Iterator[None]:
 
 
 async def passed_on(events: AsyncGenerator[Event, None]) -> AsyncGenerator[Event, None]:
-    """The events, whose errors are passed on."""
+    """Yield `events`, translating their errors with `translate_errors`."""
     with passing_on():
         async with aclosing(events):
             async for event in events:

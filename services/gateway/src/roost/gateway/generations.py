@@ -1,4 +1,4 @@
-"""Every generation that the gateway serves, whatever door it came by: bounded, counted, and told in one line of the log."""
+"""Run the gateway's generations for all protocols, with admission limits, metrics, tracing and a request log."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, traceparent
 
-RETRY_S: Final = 1.0  # a full gateway has room again when any of its requests ends
+RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
 NAME: Final = "the gateway"
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayRequest:
-    """One request for text. `protocol` is the door it came by; `user` is who it is for, as its caller says, or empty."""
+    """A generation request, independent of its API. `protocol` names that API. `user` is the client-supplied end user, or empty."""
 
     protocol: str
     model: str
@@ -39,9 +39,13 @@ class GatewayRequest:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """`most` requests at once; one waits `patience_s` for a worker with room, and takes `timeout_s` at most.
+    """The gateway's request limits.
 
-    `log_share` of them get a line in the log. `request_bytes`: what all of them may take of the memory.
+    - `max_requests`: concurrent requests.
+    - `patience_s`: how long a request waits for a worker with capacity.
+    - `timeout_s`: a request's total time.
+    - `log_share`: the fraction of requests that are logged.
+    - `request_bytes`: the memory that all requests may use together.
     """
 
     most: int
@@ -52,7 +56,7 @@ class Limits:
 
 
 class ServedRequest:
-    """What is known of one request. State: counted from its events."""
+    """Tracks one request's progress for metrics, logs and the console."""
 
     def __init__(self, asked: GatewayRequest, tenant: str, now: float) -> None:
         self.asked = asked
@@ -65,23 +69,23 @@ class ServedRequest:
         self.worker_id = ""
         self.action = ""
         self.reason = ""
-        self.result = ""  # while it runs
-        self.traceparent = traceparent.get()  # under which deciders and workers have their spans
+        self.result = ""  # empty while the request runs
+        self.traceparent = traceparent.get()  # parent of the scheduler's and worker's spans
         self._span: OpenSpan | None = None
 
     def begin_span(self, spans: Spans) -> None:
-        """Whoever asked has it below its own."""
+        """Start the request's span, as a child of the client's span."""
         self._span = spans.begin("request", self.traceparent, is_served=True)
         if self._span is not None:
             self.traceparent = self._span.traceparent
 
     @property
     def exemplar(self) -> Exemplar:
-        """What beside a measured value leads to this request."""
+        """The Prometheus exemplar that links a measurement to this request's trace, if it is sampled."""
         return None if self._span is None else {"trace_id": trace_id(self.traceparent)}
 
     def end(self, result: str) -> None:
-        """Its text is not kept: the latest requests are."""
+        """Record the result and end the span. Drop the prompt, because the console keeps recent requests."""
         self.result = result
         self.asked = replace(self.asked, prompt="")
         if self._span is not None:
@@ -93,7 +97,7 @@ class ServedRequest:
             self._span.end("" if result == "ok" else result, facts)
 
     def add(self, event: Event) -> None:
-        """All but the tokens."""
+        """Record an event other than a token."""
         if isinstance(event, Scheduled):
             self.attempts = event.attempt
             self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
@@ -104,7 +108,7 @@ class ServedRequest:
 
 
 class Generations:
-    """State: how many run, the latest, and whether the gateway still takes new ones."""
+    """Admits and runs generations, and keeps the most recent ones for the console."""
 
     def __init__(
         self,
@@ -124,18 +128,18 @@ class Generations:
         self._clock = clock
         self._spans = Spans() if spans is None else spans
         self._running = 0
-        self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # that began; the latest last
+        self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.is_stopping = False
 
     async def run(self, asked: GatewayRequest) -> AsyncGenerator[Event, None]:
-        """What `RoostClient.generate` yields, and raises; NoCapacity, TenantLimit and ServerStopping of the gateway itself.
+        """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
-        Close it to leave early.
+        Raises that method's errors, and the gateway's own NoCapacity, TenantLimit and ServerStopping.
         """
         if self.is_stopping:
             raise ServerStopping(NAME)
         if self._running >= self._limits.most:
-            raise NoCapacity(f"{NAME} serves {self._running} requests and takes no more at once", RETRY_S)
+            raise NoCapacity(f"{NAME} is at its limit of {self._running} concurrent requests", RETRY_S)
         account = ServedRequest(asked, tenant_of_caller(), self._clock())
         account.begin_span(self._spans)
         self.latest.append(account)
@@ -164,16 +168,16 @@ class Generations:
             self._told(account, result)
 
     def turn_away(self, protocol: str, request_id: str, error: RoostError) -> None:
-        """A request that makes no sense has a line in the log, too."""
+        """Log a request that was rejected before it could run."""
         if self._is_told():
             get_logger().info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
     def _is_told(self) -> bool:
-        return random.random() < self._limits.log_share  # noqa: S311 - draws a sample
+        return random.random() < self._limits.log_share  # noqa: S311 - log sampling
 
     def _events(self, account: ServedRequest) -> AsyncGenerator[Event, None]:
         def paused(pause: Pause) -> None:
-            """A request that no worker has room for is not kept for ever; one that was begun is."""
+            """Fail a request that has waited `patience_s` for capacity, unless it has already produced tokens."""
             waited_s = self._clock() - account.began_at
             if pause.cause is not None and not account.tokens and waited_s + pause.wait_s > self._limits.patience_s:
                 raise pause.cause
@@ -186,7 +190,7 @@ class Generations:
         options["tenant"] = account.tenant
         if self._tenants is not None:
             priority, most = options.get("priority", 0), self._tenants.terms(account.tenant).priority
-            if most < priority < PRIORITIES:  # what is no priority is refused by its name
+            if most < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
                 options["priority"], options["asked_priority"] = most, priority
         return self._client.generate(asked.model, asked.prompt, **options)
 

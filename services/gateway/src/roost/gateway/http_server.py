@@ -1,4 +1,4 @@
-"""An HTTP server as the gateway has it: on one address, without signals or logs of its own, and with a bound on its end."""
+"""The gateway's uvicorn server: one address, no signal handlers or logging of its own, and a bounded shutdown."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from roost.service.process.startup import PortTaken
 from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
-BACKLOG: Final = 4096  # a thousand clients may come at once
-NO_HTTP: Final = "This is no HTTP/1.1. Is TLS spoken to a port without it (https for http), or HTTP/2?"
-MAX_HEAD_BYTES: Final = 64 * 1024  # and what is read at once; cookies and tokens of proxies take some thousand
-LONG_HEAD: Final = f"Address and headers have more than {MAX_HEAD_BYTES} bytes."
-STILL_THERE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # every client passes over it, and one that has gone makes the next one fail
-FIRST_LOOK_S: Final = 0.1  # between the first two; each further pause is twice as long
-IDLE_S: Final = 620  # longer than proxies keep an unused connection, Google's 600 s: who ends it must be who sends
+BACKLOG: Final = 4096  # 1,000 clients may connect at once
+NO_HTTP: Final = "Not a valid HTTP/1.1 request. Is the client using TLS (https instead of http) or HTTP/2?"
+MAX_HEAD_BYTES: Final = 64 * 1024  # may be exceeded by one read; proxies' cookies and tokens take a few KB
+LONG_HEAD: Final = f"The URL and headers exceed {MAX_HEAD_BYTES} bytes."
+STILL_THERE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # a probe: live clients ignore it, and after a disconnect the next write fails
+FIRST_LOOK_S: Final = 0.1  # between the first 2 probes; doubles each time
+IDLE_S: Final = 620  # longer than proxies' idle timeouts (Google's is 600 s), so that the sender closes first
 CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the verified client certificate's names, None without one
 FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
 
 
 class _Unchunked(RequestResponseCycle):
-    """An answer to a client that speaks HTTP/1.0 and knows no chunks: where no length is told, it ends with its connection."""
+    """A response to an HTTP/1.0 client, which cannot read chunks. Without a Content-Length, closing the connection ends the body."""
 
     _has_length = True
 
@@ -49,17 +49,17 @@ class _Unchunked(RequestResponseCycle):
 
 
 class _Http11(HttpToolsProtocol):
-    """HTTP/1.1, also for clients that say with a request that they would rather speak another protocol, as Java's do unless told otherwise.
+    """An HTTP/1.1 protocol that ignores Upgrade requests, such as those that Java's client sends by default.
 
-    A server may pass over that. The parser takes it for the end of HTTP and the body for something else, so what it has read of such a
-    request is given to a new one, without the wish.
+    httptools stops parsing at an upgrade and would lose the body. The request is therefore replayed to a new parser without its Upgrade and
+    Connection headers.
     """
 
-    _head_bytes = 0  # that have come of a head that is not whole
+    _head_bytes = 0  # received so far of an incomplete request head
     _is_in_head = False
     _certificate_names: tuple[bytes, ...] | None = None
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn's
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", CorkedTransport(transport))
         if certificate := transport.get_extra_info("peercert"):
@@ -75,7 +75,7 @@ class _Http11(HttpToolsProtocol):
         if not self.parser.should_upgrade():
             super().on_headers_complete()
             if self.scope["http_version"] == "1.0":
-                self.cycle.__class__ = _Unchunked  # it has said nothing yet
+                self.cycle.__class__ = _Unchunked  # safe: the response has not started
 
     def on_message_complete(self) -> None:
         if not self.parser.should_upgrade():
@@ -97,15 +97,17 @@ class _Http11(HttpToolsProtocol):
             if self._head_bytes > MAX_HEAD_BYTES:
                 self.send_400_response(LONG_HEAD)
 
-    def eof_received(self) -> bool:  # type: ignore[override]  # asyncio asks for an answer, uvicorn gives none
-        """The client will send no more. Many old ones say so behind their request, and wait for the answer; one that has left looks the
-        same, until it is written to. Over TLS, and once an answer has begun, it has left. True keeps the connection open.
+    def eof_received(self) -> bool:  # type: ignore[override]  # asyncio uses the result; uvicorn returns None
+        """Handle a half-close, and return True to keep the connection open.
+
+        Many old clients half-close after the request and wait for the response. Only a write can distinguish them from a client that has
+        disconnected. Over TLS, or once the response has started, EOF counts as a disconnect.
         """
         cycle = self.cycle
         may_listen = self.scheme == "http" and cycle is not None and not (cycle.more_body or cycle.response_started)
         if may_listen:
             cycle.keep_alive = False
-            if cycle.scope["http_version"] != "1.0":  # to which it would be an answer
+            if cycle.scope["http_version"] != "1.0":  # HTTP/1.0 would take the probe for the response
                 self._look(cycle, FIRST_LOOK_S)
         return may_listen
 
@@ -120,7 +122,7 @@ class _Server(uvicorn.Server):
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """They are the process's."""
+        """Leave signal handling to the process."""
         yield
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -133,12 +135,12 @@ class _Server(uvicorn.Server):
         self._abort_connections()
 
     def _abort_connections(self) -> None:
-        for connection in list(self.server_state.connections):  # whose requests did not end in time, or whose clients never say goodbye
+        for connection in list(self.server_state.connections):  # requests that overran, and clients that never close
             connection.transport.abort()
 
 
 class HttpServer:
-    """A server that listens. Made by `http_server`."""
+    """A running HTTP server, created by `http_server`."""
 
     def __init__(self, server: _Server, port: int) -> None:
         self._server = server
@@ -155,9 +157,9 @@ class HttpServer:
 async def http_server(
     application: ASGIApp, *, host: str, port: int, tls: TlsFiles | None, shares_port: bool = False
 ) -> AsyncIterator[HttpServer]:
-    """A server for as long as the block lasts. Port 0 takes a free one; `shares_port` as for `rpc_server`.
+    """Run an HTTP server for the duration of the block. Port 0 picks a free port. `shares_port` enables SO_REUSEPORT.
 
-    Raises PortTaken, CannotStart for a bad TLS file.
+    Raises PortTaken, or CannotStart for an invalid TLS file.
     """
     address = host if shares_port else check_free(host, port, flag="--http-port")
     with socket.socket(family_of(address), socket.SOCK_STREAM) as listening:

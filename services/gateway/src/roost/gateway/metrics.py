@@ -1,4 +1,4 @@
-"""The gateway's metrics, all of them. Labels are bounded: protocols and results, never names that callers choose."""
+"""The gateway's Prometheus metrics. All labels have bounded cardinality."""
 
 from __future__ import annotations
 
@@ -13,40 +13,40 @@ _FIRST_TOKEN: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 
 _WHOLE: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 
 Exemplar: TypeAlias = dict[str, str] | None
-"""`trace_id` of a request whose spans are exported, by which its time leads there."""
+"""The `trace_id` of a sampled request, which links a latency sample to its trace."""
 
 
 class GatewayMetrics:
-    """State: the collectors, registered once."""
+    """Request counts, token counts, latency and TTFT of the gateway."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._running = Gauge("roost_gateway_running", "Requests for text that are being served.", registry=registry)
+        self._running = Gauge("roost_gateway_running", "Generation requests in progress.", registry=registry)
         self._requests = Counter(
             "roost_gateway_requests",
-            "Requests for text that ended, by how: ok, cancelled (the client left), or the reason of the refusal.",
+            "Finished generation requests, by result: ok, cancelled (the client disconnected), or the error reason.",
             ["protocol", "result"],
             registry=registry,
         )
         self._tenants = BoundedLabels()
         self._of_tenants = Counter(
             "roost_gateway_tenant_requests",
-            "Requests for text that ended, by whose token asked for them, and how; others has those without a tenant.",
+            "Finished generation requests, by tenant and result. Requests without a tenant count as others.",
             ["tenant", "result"],
             registry=registry,
         )
         self._seconds = Histogram(
-            "roost_gateway_request_seconds", "From a request's arrival to its last token.", ["protocol"], registry=registry, buckets=_WHOLE
+            "roost_gateway_request_seconds", "Latency from arrival to the last token.", ["protocol"], registry=registry, buckets=_WHOLE
         )
         self._first_token = Histogram(
             "roost_gateway_first_token_seconds",
-            "From a request's arrival to its first token, cold starts included.",
+            "Time to first token (TTFT), including cold starts.",
             ["protocol"],
             registry=registry,
             buckets=_FIRST_TOKEN,
         )
-        self._tokens = Counter("roost_gateway_tokens", "Tokens handed on to clients.", ["protocol"], registry=registry)
+        self._tokens = Counter("roost_gateway_tokens", "Tokens sent to clients.", ["protocol"], registry=registry)
         self._resumes = Counter(
-            "roost_gateway_resumes", "Generations that another worker went on with, unseen by their client.", registry=registry
+            "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
         )
 
     def began(self) -> None:

@@ -1,4 +1,4 @@
-"""The channels a client has open: one an address, shared by its calls, bounded, and closed when nobody needs them."""
+"""Cache a client's gRPC channels: one per address, shared by all calls, with LRU eviction."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 import grpc
 
-CAPACITY = 64  # addresses kept connected; a larger cluster reconnects to those it called longest ago
+CAPACITY = 64  # channels to keep open; the least recently used are closed first
 _SETTLED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 
 
 class CannotConnect(Exception):
-    """The first attempt to connect failed, or took too long: then `is_timeout`."""
+    """The first connection attempt failed. `is_timeout` is set if it timed out."""
 
     def __init__(self, why: str, *, is_timeout: bool = False) -> None:
         super().__init__(why)
@@ -23,17 +23,17 @@ class CannotConnect(Exception):
 
 
 async def connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
-    """Returns when the channel is connected. Raises CannotConnect, sooner than a call would fail: gRPC tries calls several times."""
+    """Wait until the channel is connected. Raises CannotConnect after 1 failed attempt, whereas a gRPC call would retry."""
     try:
         if await _settled(channel, timeout_s) is not grpc.ChannelConnectivity.READY:
-            raise CannotConnect("cannot be connected")
+            raise CannotConnect("is unreachable")
     except TimeoutError as error:
-        raise CannotConnect("could not be connected in time", is_timeout=True) from error
+        raise CannotConnect("did not accept a connection in time", is_timeout=True) from error
 
 
 async def _settled(channel: grpc.aio.Channel, timeout_s: float) -> grpc.ChannelConnectivity:
     state = channel.get_state(try_to_connect=True)
-    if state in _SETTLED:  # nearly always, and a timer costs more than all the rest
+    if state in _SETTLED:  # fast path: setting a timer would dominate the cost
         return state
     async with asyncio.timeout(timeout_s):
         while state not in _SETTLED:
@@ -49,9 +49,7 @@ class _Kept:
 
 
 class ChannelCache:
-    """State: address -> channel, the longest unused first. A channel in use is never closed by another call; at most `capacity`
-    are kept (more only while more are in use at once); a forgotten one is closed when its last user leaves; `close` closes all.
-    """
+    """An LRU cache of channels by address. It never evicts a leased channel, so it can exceed `capacity` while more are in use."""
 
     def __init__(self, open_channel: Callable[[str], grpc.aio.Channel], *, capacity: int = CAPACITY) -> None:
         self._open_channel = open_channel
@@ -60,7 +58,7 @@ class ChannelCache:
 
     @asynccontextmanager
     async def lease(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
-        """The channel to `address`, not closed by this cache before the block ends."""
+        """Lease the channel to `address`. The cache does not evict it before the block ends."""
         kept = self._kept.get(address)
         if kept is None:
             kept = self._kept[address] = _Kept(self._open_channel(address))
@@ -76,11 +74,11 @@ class ChannelCache:
             await self._close_surplus()
 
     def forget(self, address: str) -> None:
-        """The address failed: the next lease dials it anew instead of waiting out the old channel's backoff. Call it inside the lease."""
+        """Drop a failed channel, so that the next lease reconnects without backoff. Call it inside a lease, which then closes it."""
         self._kept.pop(address, None)
 
     async def close(self) -> None:
-        """Closes every channel; calls still running on them end."""
+        """Close all channels, which ends any running calls."""
         kept, self._kept = self._kept, OrderedDict()
         for one in kept.values():
             await one.channel.close()

@@ -1,4 +1,4 @@
-"""One call to the cluster: the deciders in order, the last good one first, each with its share of the time."""
+"""Call the cluster with failover: try each scheduler in turn, starting with the last that responded."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from roost.flow.schedulers import SchedulerPool
 from roost.service.auth.delegation import delegation_metadata
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 
-ANOTHER_ANSWERS = (ServerStopping, NotLeading)  # a refusal of the one that was asked, not of the question
-LOOK_PATIENCE_S = 1.0  # a decider answers what is asked of its view in milliseconds, with thousands of workers in tens of them
-DIAGNOSIS_S = 1.0  # a failure is not to be explained for longer than that
-WATCH_CALL_S = 300.0  # one watching call lives this long and is followed by the next
+ANOTHER_ANSWERS = (ServerStopping, NotLeading)  # errors specific to one scheduler; another may accept the request
+LOOK_PATIENCE_S = 1.0  # a scheduler serves a read in milliseconds, or tens of ms with thousands of workers
+DIAGNOSIS_S = 1.0  # time limit for diagnosing a failed connection
+WATCH_CALL_S = 300.0  # a watch call is renewed after this long
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -38,12 +38,12 @@ _TRANSPORT_CODES = frozenset({
 
 
 def has_details(error: grpc.aio.AioRpcError) -> bool:
-    """Whether the status carries `google.rpc` details: then a Roost server said no, and not the way to it."""
+    """Return whether the status has `google.rpc` details, which means that it came from a Roost server and not the transport."""
     return any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ())
 
 
 def is_transport_failure(error: grpc.aio.AioRpcError) -> bool:
-    """Whether nobody answered: not reached, or the connection broke, or the time ran out."""
+    """Return whether the call got no response: the server was unreachable, the connection broke, or the deadline passed."""
     return error.code() in _TRANSPORT_CODES and not has_details(error)
 
 
@@ -57,30 +57,27 @@ def is_token_rejected(error: grpc.aio.AioRpcError) -> bool:
 
 
 def why(error: grpc.aio.AioRpcError) -> str:
-    """The transport's own words, short: the last of several chained causes."""
+    """Return a short description of a transport error: the last of its chained causes."""
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return "did not answer in time"
+        return "did not respond in time"
     return (error.details() or error.code().name).rpartition("last error: ")[2][:MAX_WHY]
 
 
 async def why_not_connected(target: Target, failed: CannotConnect) -> str:
-    """The system's own words for why nothing can be connected there: gRPC's are long and come late."""
+    """Diagnose a failed connection with a plain TCP connect, since gRPC's own errors are verbose and slow to arrive."""
     try:
         async with asyncio.timeout(DIAGNOSIS_S):
             _, writer = await asyncio.open_connection(target.host, target.port)
     except TimeoutError:
-        return "no answer to a connection attempt"
+        return "the connection attempt timed out"
     except socket.gaierror:
         return "the host name is not known"
     except OSError as error:
         return os.strerror(error.errno) if error.errno else str(error)
     writer.close()
-    if failed.is_timeout:  # such as a stopped process: the system takes connections for it
-        return "it accepts connections but does not answer"
-    return (
-        "something listens there that does not speak gRPC as we do "
-        "(another service, TLS on one side only, or a certificate that is not trusted)"
-    )
+    if failed.is_timeout:  # e.g. a stopped process, whose connections the kernel still accepts
+        return "it accepts connections but does not respond"
+    return "the port is open but the gRPC handshake failed (another service, TLS on one side only, or a certificate that is not trusted)"
 
 
 async def accepts_connections(address: str) -> bool:
@@ -96,7 +93,7 @@ async def accepts_connections(address: str) -> bool:
 
 
 def failure_of(target: Target, error: grpc.aio.AioRpcError) -> Failure:
-    """What is noted before the next target is tried. Raises the refusal where another one would refuse, too."""
+    """Return the failure to record before trying the next target. Raises the error if other targets would reject the call too."""
     if is_transport_failure(error):
         return Failure(str(target), why(error))
     refusal = from_rpc_error(error)
@@ -106,7 +103,7 @@ def failure_of(target: Target, error: grpc.aio.AioRpcError) -> Failure:
 
 
 class NotAnswered(Exception):
-    """One target was not reached, did not answer in time, or is stopping; another one may answer."""
+    """One target was unreachable, timed out or is stopping. Another target may still respond."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(str(failure))
@@ -114,10 +111,7 @@ class NotAnswered(Exception):
 
 
 class ClusterCaller:
-    """Calls whichever decider answers. Owns no state of its own: `deciders` remembers who does, `channels` the connections.
-
-    `fallen` is called when one did not.
-    """
+    """Sends each call to the first scheduler that responds. Calls `on_failure` whenever one does not."""
 
     def __init__(self, deciders: SchedulerPool[Target], channels: ChannelCache, fallen: Callable[[], None] = lambda: None) -> None:
         self._fallen = fallen
@@ -134,13 +128,11 @@ class ClusterCaller:
         patience_s: float = LOOK_PATIENCE_S,
         on_behalf_of: str = "",
     ) -> Response:
-        """The first answer. Raises what the server refused with, ClusterUnreachable, or CallTimedOut.
+        """Make a unary call and return the first response. Raises the server's error, ClusterUnreachable or CallTimedOut.
 
-        Each but the last is left after `patience_s` without an answer, if the call is repeatable.
-
-        `is_repeatable` is False for what takes long and should not be started again elsewhere: such a call is not repeated when
-        its time is up, and the whole time belongs to the first target that can be reached.
-        `on_behalf_of` names the operator that a gateway makes the call for.
+        A repeatable call gives each target except the last at most `attempt_timeout_s`. Pass `is_repeatable=False` for long operations that
+        must not start twice: the first reachable target gets all of `timeout_s`, and a timeout is not retried. `on_behalf_of` names the
+        operator for which a gateway makes the call.
         """
         failures: list[Failure] = []
         metadata = delegation_metadata(on_behalf_of)
@@ -172,7 +164,7 @@ class ClusterCaller:
         is_repeatable: bool,
         metadata: tuple[tuple[str, str], ...],
     ) -> Response:
-        """The answer of that target. Raises what it refused with, NotAnswered, CallTimedOut."""
+        """Call one target. Raises the server's error, TargetUnavailable or CallTimedOut."""
         try:
             async with self._connected(target, timeout_s) as channel:
                 answer = await rpc(channel)(request, timeout=timeout_s, metadata=metadata or None)
@@ -184,7 +176,7 @@ class ClusterCaller:
         return answer
 
     async def stream(self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float) -> AsyncGenerator[Response, None]:
-        """Answers of the first target that gives one, for at most `timeout_s`; ends then. Raises as `call` does."""
+        """Stream responses from the first target that responds, for at most `timeout_s`. Raises like `call`."""
         failures: list[Failure] = []
         for target in self._deciders.order():
             is_answering = False
@@ -231,11 +223,11 @@ class ClusterCaller:
                 if is_transport_failure(error):
                     self._channels.forget(address)
                 else:
-                    self._deciders.answered(target, self._now())  # a refusal is an answer
+                    self._deciders.answered(target, self._now())  # a rejection proves that the scheduler is alive
                 raise
 
     def _failure(self, target: Target, error: grpc.aio.AioRpcError, *, timeout_s: float, is_repeatable: bool) -> Failure:
-        """What is noted before the next target is tried. Raises where no other target should be."""
+        """Return the failure to record before trying the next target. Raises if no other target should be tried."""
         is_time = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and is_transport_failure(error)
         if is_time and not is_repeatable:
             raise CallTimedOut(f"the call to {target}", timeout_s) from error

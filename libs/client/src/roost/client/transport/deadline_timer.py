@@ -1,4 +1,4 @@
-"""Waiting until a time that moves with everything that is heard: one timer of the loop, whatever the number of waits."""
+"""A timeout for a sequence of waits whose deadline keeps moving, using a single event loop timer."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from types import TracebackType
 
 
 class DeadlineTimer:
-    """As `asyncio.timeout_at` around each wait, without setting and taking back a timer each time.
+    """Like `asyncio.timeout_at` around each wait, but without scheduling and cancelling a timer every time.
 
-    State: the timer that is set, which may ring too early and is then set anew; the task that waits now, and until when. One waits at a
-    time. Close it in the end.
-
-    When the time is up, `on_expiry` gets the function that interrupts the wait. It may call that at once, later, or never.
+    A timer that fires before the current deadline is rescheduled. Only one task may wait at a time. Call `close` when done. On expiry,
+    `on_expiry` receives a function that interrupts the wait, and may call it immediately, later or never.
     """
 
     def __init__(self, on_expiry: Callable[[Callable[[], None]], None] = lambda interrupt: interrupt()) -> None:
@@ -26,7 +24,7 @@ class DeadlineTimer:
         self._is_over = False
 
     def until(self, when: float) -> DeadlineTimer:
-        """For a `with` around a wait, which raises TimeoutError then, by the loop's clock."""
+        """Set the deadline, on the loop's clock. A wait inside the returned context manager raises TimeoutError at that time."""
         self._until = when
         if self._timer is None or self._rings_at > when:
             self._set(when)
@@ -41,8 +39,8 @@ class DeadlineTimer:
         if task is None or not self._is_over:
             return
         self._is_over = False
-        is_ours = task.uncancel() <= self._cancelled_before  # else somebody else wants it to end, too
-        task = None  # it keeps the error that ends it, whose frames would keep it: a circle for the garbage collector
+        is_ours = task.uncancel() <= self._cancelled_before  # otherwise the task was also cancelled from outside
+        task = None  # break the cycle task -> exception -> frame -> task
         if is_ours and isinstance(error, asyncio.CancelledError):
             raise TimeoutError from None
 
@@ -66,7 +64,7 @@ class DeadlineTimer:
             self._waiting.cancel()
 
     def close(self) -> None:
-        """The timer is taken back. Idempotent."""
+        """Cancel the timer. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,4 +1,4 @@
-"""Asks deciders that have fallen whether they live, for as long as any has: who answers steadily is used again."""
+"""Probe failed schedulers with health checks, so that they are used again once they respond consistently."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from roost.flow.schedulers import SchedulerPool
 
 CHECK: Final = "/grpc.health.v1.Health/Check"
 _SERVICE: Final = b"roost.v1.Scheduler"
-SCHEDULER: Final = bytes((0x0A, len(_SERVICE))) + _SERVICE  # HealthCheckRequest: its package is no part of a bare client
+# a HealthCheckRequest, pre-encoded because the client does not depend on its package
+SCHEDULER: Final = bytes((0x0A, len(_SERVICE))) + _SERVICE
 SERVING: Final = b"\x08\x01"  # HealthCheckResponse
 
 
 class SchedulerProber:
-    """State: the task that probes, while there is somebody to be probed."""
+    """Runs a background probing task while any scheduler is marked as failed."""
 
     def __init__(self, deciders: SchedulerPool[Target], channels: ChannelCache) -> None:
         self._deciders = deciders
@@ -27,9 +28,9 @@ class SchedulerProber:
         self._probing: asyncio.Task[None] | None = None
 
     def look(self) -> None:
-        """Somebody may have fallen."""
+        """Start probing if a scheduler has failed and no probing task is running."""
         if self._deciders.next_probe() is not None and (self._probing is None or self._probing.done()):
-            self._probing = asyncio.create_task(self._probe(), name="probes of fallen deciders")
+            self._probing = asyncio.create_task(self._probe(), name="scheduler probes")
 
     async def close(self) -> None:
         if self._probing is not None:
@@ -50,7 +51,7 @@ class SchedulerProber:
             self._deciders.failed(target, clock())
 
     async def _is_serving(self, target: Target) -> bool:
-        """False also while it warms up or stops."""
+        """Return whether the scheduler reports SERVING. It does not while warming up or stopping."""
         address = str(target)
         async with self._channels.lease(address) as channel:
             check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(CHECK)
@@ -58,7 +59,7 @@ class SchedulerProber:
                 await connect(channel, PATIENCE_S)
                 return await check(SCHEDULER, timeout=PATIENCE_S) == SERVING
             except CannotConnect:
-                self._channels.forget(address)  # the next probe dials anew
+                self._channels.forget(address)  # the next probe reconnects
                 return False
             except grpc.aio.AioRpcError:
                 return False

@@ -1,6 +1,6 @@
-"""Asks deciders for workers on one stream each, shared by all generations of a client: half the cost of a call for each question.
+"""Multiplex a client's scheduling requests over one stream per scheduler, at half the cost of unary calls.
 
-The streams carry what a call cannot: that a request waits, every second, and where else one may ask.
+The streams also carry a queue position update every second, and the addresses of the sidecars to fail over to.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from roost.service.errors import from_refusal
 from roost.v1 import scheduler_pb2
 from roost.v1.scheduler_pb2_grpc import SchedulerStub
 
-MAX_IN_FLIGHT: Final = 900  # of one stream: a decider reads no more than 1,000 questions that wait
+MAX_IN_FLIGHT: Final = 900  # per stream; a scheduler stops reading at 1,000 queued requests
 
 Word = Decided[Decision] | SchedulerRejected | Unreachable | Progress
 StreamCall = grpc.aio.StreamStreamCall[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
 
 
 class PendingSchedule:
-    """One question under way. State: what was said to it and not heard yet. Close it when nothing more is wanted.
+    """One scheduling request in flight, as an async iterator of its updates. Close it when done.
 
-    A pause of this process may look like silence of the other; `forgive` is true once, for a question that such a pause fell upon.
+    A pause of this process can look like a silent scheduler. `grant_extension` returns True once, to allow for such a pause.
     """
 
     def __init__(self, stream: _Stream, number: int, request: scheduler_pb2.ScheduleRequest) -> None:
@@ -51,7 +51,7 @@ class PendingSchedule:
         self._heard_before = stream.heard
 
     def dry_run(self, target: Target, excluded: frozenset[str]) -> PendingSchedule:
-        """Ask `target` where the same request would go without the `excluded` workers. Nothing is reserved or queued."""
+        """Query `target` for where the same request would go without the `excluded` workers. Nothing is reserved or queued."""
         request = scheduler_pb2.ScheduleRequest()
         request.CopyFrom(self._request)
         request.dry_run, request.allow_queueing = True, False
@@ -63,9 +63,7 @@ class PendingSchedule:
         return not was_forgiven
 
     def was_silent(self) -> None:
-        """Nothing was said in time. If nothing was to anybody, the connection may be what is dead, as after hours without a call behind
-        firewalls that forget: whoever asks next has a new one.
-        """
+        """Handle a timeout. If the whole stream was silent, retire its connection, which a firewall may have dropped while idle."""
         if self._stream.heard == self._heard_before:
             self._stream.doubt()
 
@@ -75,7 +73,7 @@ class PendingSchedule:
             self._news.set_result(None)
 
     async def __anext__(self) -> Word:
-        """The next word; whoever stops waiting for it loses nothing."""
+        """Wait for the next update. Cancelling the wait loses no update."""
         while not self._words:
             self._news = asyncio.get_running_loop().create_future()
             await self._news
@@ -86,7 +84,7 @@ class PendingSchedule:
 
 
 class _Stream:
-    """One stream to a decider, from the first question on. State: the questions under way by number, and what is to be sent."""
+    """One stream to a scheduler, with its in-flight requests by number and its unsent messages."""
 
     def __init__(self, pool: ScheduleStreams, target: Target, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
         self.pool = pool
@@ -98,8 +96,8 @@ class _Stream:
         self._unsent: deque[scheduler_pb2.ScheduleStreamRequest] = deque()
         self._has_unsent = asyncio.Event()
         self._is_doubted = False
-        self.heard = 0  # answers so far
-        self.life = asyncio.create_task(self._live(), name=f"questions to {target}")
+        self.heard = 0  # responses received so far
+        self.life = asyncio.create_task(self._live(), name=f"schedule stream to {target}")
 
     @property
     def has_room(self) -> bool:
@@ -112,14 +110,14 @@ class _Stream:
         return question
 
     def leave(self, number: int) -> None:
-        """Nobody waits for the answer, if it has not come yet."""
+        """Withdraw a request, unless its final response has already arrived."""
         if self._questions.pop(number, None) is not None and not self.life.done():
             self._send(scheduler_pb2.ScheduleStreamRequest(number=number, withdrawn=True))
         if self._is_doubted and not self._questions:
             self.life.cancel()
 
     def doubt(self) -> None:
-        """It takes no further question, and ends with those that it has."""
+        """Accept no more requests, and end the stream once the current ones are done."""
         if not self._is_doubted:
             self._is_doubted = True
             self._channels.forget(str(self._target))
@@ -129,7 +127,7 @@ class _Stream:
         self._has_unsent.set()
 
     async def _live(self) -> None:
-        """Until the stream breaks: who still waits is then told why."""
+        """Run the stream until it fails, then pass the cause to all waiting requests."""
         last: Word = Unreachable(Failure(str(self._target), "it ended the stream"))
         try:
             async with self._channels.lease(str(self._target)) as channel:
@@ -153,7 +151,7 @@ class _Stream:
                 question.tell(last)
 
     async def _converse(self, call: StreamCall) -> None:
-        writing = asyncio.create_task(self._keep_writing(call), name=f"questions written to {self._target}")
+        writing = asyncio.create_task(self._keep_writing(call), name=f"schedule stream writer to {self._target}")
         try:
             while isinstance(answer := await call.read(), scheduler_pb2.ScheduleStreamResponse):
                 self._hear(answer)
@@ -162,7 +160,7 @@ class _Stream:
             call.cancel()
 
     async def _keep_writing(self, call: StreamCall) -> None:
-        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # whoever reads hears why
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader reports the cause
             while True:
                 while self._unsent:
                     await call.write(self._unsent.popleft())
@@ -186,17 +184,17 @@ class _Stream:
             question.tell(word)
 
     def _refused(self, wire: scheduler_pb2.Refusal) -> SchedulerRejected | Unreachable:
-        """One that stops, or does not lead, refuses whoever waits there, and another one may not."""
+        """Decode a rejection. A scheduler that is stopping or not the leader counts as unreachable, so that another is tried."""
         refusal = from_refusal(wire)
         return Unreachable(Failure(str(self._target), str(refusal))) if isinstance(refusal, ANOTHER_ANSWERS) else SchedulerRejected(refusal)
 
     def _number_of(self, request_id: str) -> int:
-        """Deciders of earlier versions repeat only the request's name."""
+        """Find a request's number by its id, because older schedulers do not echo the number."""
         return next((number for number, question in self._questions.items() if question.request_id == request_id), 0)
 
 
 class ScheduleStreams:
-    """State: the streams that are open, by decider. `learn` is told the addresses of sidecars as deciders tell them."""
+    """The open scheduling streams, by scheduler. `on_sidecars` receives the sidecar addresses that schedulers advertise."""
 
     def __init__(self, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
         self._channels = channels
@@ -204,7 +202,7 @@ class ScheduleStreams:
         self._streams: dict[Target, list[_Stream]] = {}
 
     def ask(self, target: Target, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
-        """Under way at once; close it when nothing more is wanted."""
+        """Send a scheduling request immediately. The caller must close the result."""
         streams = self._streams.setdefault(target, [])
         stream = next((stream for stream in streams if stream.has_room), None)
         if stream is None:
@@ -214,7 +212,7 @@ class ScheduleStreams:
         return stream.ask(request)
 
     async def close(self) -> None:
-        """Ends every stream; who still waits is told so."""
+        """End all streams, and notify the requests that are still waiting."""
         lives = [stream.life for streams in self._streams.values() for stream in streams]
         for life in lives:
             life.cancel()
@@ -222,4 +220,4 @@ class ScheduleStreams:
             await asyncio.wait(lives)
 
     def __repr__(self) -> str:
-        return f"<Questions to {len(self._streams)} deciders>"
+        return f"<ScheduleStreams to {len(self._streams)} schedulers>"

@@ -1,4 +1,4 @@
-"""Where a cluster is called: host:port texts, checked once; coordinators, and the sidecars that are asked when none of them answers."""
+"""Parse the addresses of a cluster's coordinators, and of the sidecars to fail over to."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from roost.flow.schedulers import SchedulerPool
 DEFAULT_TARGET = "127.0.0.1:9000"
 DEFAULT_SIDECAR = "127.0.0.1:7846"
 SCHEME: Final = "roost://"
-LOCAL_CLUSTER = f"{SCHEME}{DEFAULT_TARGET}/{DEFAULT_SIDECAR}"  # this machine's coordinator and, while it does not answer, the first sidecar
+LOCAL_CLUSTER = f"{SCHEME}{DEFAULT_TARGET}/{DEFAULT_SIDECAR}"  # the local coordinator, with failover to the first local sidecar
 MAX_TARGETS = 64  # each may cost one connection attempt before a call fails
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One address. `host` has no brackets; `str()` is what gRPC dials."""
+    """A server address. `host` has no brackets; `str()` gives the address to dial."""
 
     host: str
     port: int
@@ -28,12 +28,12 @@ class Target:
 
 
 def parse_target(text: str, field: str = "coordinator") -> Target:
-    """HOST:PORT or [IPv6]:PORT as a Target. Raises InvalidField that shows what was given."""
+    """Parse HOST:PORT or [IPv6]:PORT. Raises InvalidField."""
     host, colon, port = text.strip().rpartition(":")
     if not colon or not host or not port:
         raise InvalidField(field, f"must be HOST:PORT, such as {DEFAULT_TARGET} (got {text!r})")
     if not (port.isascii() and port.isdecimal()) or len(port) > 5 or not 1 <= int(port) <= 65535:
-        raise InvalidField(field, f"has no port 1-65535 after its last colon (got {text!r})")
+        raise InvalidField(field, f"must end with a port from 1 to 65535 (got {text!r})")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
@@ -44,7 +44,7 @@ def parse_target(text: str, field: str = "coordinator") -> Target:
 
 
 def parse_targets(texts: Sequence[str] | str) -> tuple[Target, ...]:
-    """Every target of `texts`, each of which may hold several with commas or spaces between; doubles are dropped. Raises InvalidField."""
+    """Parse addresses separated by commas or spaces, dropping duplicates. Raises InvalidField."""
     joined = texts if isinstance(texts, str) else " ".join(texts)
     targets = tuple(dict.fromkeys(parse_target(text) for text in joined.replace(",", " ").split()))
     if not targets:
@@ -55,7 +55,7 @@ def parse_targets(texts: Sequence[str] | str) -> tuple[Target, ...]:
 
 
 def parse_deciders(texts: Sequence[str] | str) -> SchedulerPool[Target]:
-    """Targets, or `roost://COORDINATORS/SIDECARS` with commas between those of a kind, or several of either. Raises InvalidField."""
+    """Parse plain addresses and `roost://COORDINATORS/SIDECARS` URLs (two comma-separated lists). Raises InvalidField."""
     coordinators: list[str] = []
     sidecars: list[str] = []
     for text in (texts if isinstance(texts, str) else " ".join(texts)).split():

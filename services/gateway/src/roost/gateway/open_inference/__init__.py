@@ -1,1 +1,1 @@
-"""The Open Inference Protocol (KServe v2): tensors in, tensors out, as Triton's clients speak it for text."""
+"""The Open Inference Protocol (KServe v2), as Triton clients use it for text generation."""

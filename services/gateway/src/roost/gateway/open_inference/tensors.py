@@ -1,6 +1,6 @@
-"""Texts as tensors, by the convention of vLLM's back end for Triton: `text_input`, `stream`, `sampling_parameters`; `text_output`.
+"""Encode text as tensors, following Triton's vLLM backend: `text_input`, `stream` and `sampling_parameters` in, `text_output` out.
 
-But for one thing: a text is told with its prompt only if `exclude_input_in_output` says so, and not wherever it says nothing.
+One default differs: the output includes the prompt only if `exclude_input_in_output` is explicitly false.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LENGTH: Final = struct.Struct("<I")
 
 @dataclass(frozen=True, slots=True)
 class TextRequest:
-    """What the tensors say. `is_raw`: they came as bytes, and so goes the answer. `before`: what is told before the text."""
+    """A decoded inference request. `is_raw`: the request and its response use raw tensor contents. `output_prefix`: the echoed prompt."""
 
     prompt: str
     options: GenerateOptions
@@ -48,7 +48,7 @@ class TextRequest:
 
 
 def read_request(request: wire.ModelInferRequest) -> TextRequest:
-    """Raises InvalidField, which names the tensor."""
+    """Decode a request's tensors. Raises InvalidField with the tensor's name."""
     is_raw = bool(request.raw_input_contents)
     if is_raw and len(request.raw_input_contents) != len(request.inputs):
         raise InvalidField("raw_input_contents", f"has {len(request.raw_input_contents)} entries for {len(request.inputs)} inputs")
@@ -70,10 +70,10 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
 
 
 def _value(request: wire.ModelInferRequest, at: int, tensor: wire.ModelInferRequest.InferInputTensor) -> bytes:
-    """The one element that a tensor has."""
+    """Return a tensor's single element."""
     expected = _INPUTS.get(tensor.name)
     if expected is None:
-        raise InvalidField(tensor.name or f"inputs[{at}]", f"is no input of a text model; those are {', '.join(_INPUTS)}")
+        raise InvalidField(tensor.name or f"inputs[{at}]", f"is not an input of a text model; the inputs are {', '.join(_INPUTS)}")
     if tensor.datatype != expected:
         raise InvalidField(tensor.name, f"must be {expected} (got {tensor.datatype})")
     if request.raw_input_contents:
@@ -86,9 +86,9 @@ def _value(request: wire.ModelInferRequest, at: int, tensor: wire.ModelInferRequ
 
 
 def _unpacked(name: str, raw: bytes) -> bytes:
-    """Four bytes of length (little-endian), then the text."""
+    """Decode a raw BYTES element: a 4-byte little-endian length, then the data."""
     if len(raw) < _LENGTH.size or len(raw) != _LENGTH.size + _LENGTH.unpack_from(raw)[0]:
-        raise InvalidField(name, "must have one element: four bytes of length, little-endian, and its bytes")
+        raise InvalidField(name, "must have one element: a 4-byte little-endian length followed by the data")
     return raw[_LENGTH.size :]
 
 
@@ -100,23 +100,23 @@ def _text(values: Mapping[str, bytes], name: str) -> str:
 
 
 def _parameters(request: wire.ModelInferRequest) -> Mapping[str, object]:
-    """Those of the request that are of sampling: where no tensor has them, clients send them there. Others are Triton's."""
+    """Return the sampling options among the request's parameters, which clients use instead of a `sampling_parameters` tensor."""
     told = {name: request.parameters[name] for name in request.parameters.keys() & _NAMES}
     return {name: getattr(one, one.WhichOneof("parameter_choice") or "", None) for name, one in told.items()}
 
 
 def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
-    """By the names that vLLM has for them; numbers may be written as texts. Raises InvalidField."""
+    """Parse sampling options with vLLM's names. Numbers may be strings. Raises InvalidField."""
     given = {name: value for name, value in values.items() if value is not None}
     for name in given.keys() - _NAMES:
         hint = ", ".join(nearest_names(name, _NAMES)) or ", ".join(sorted(_NAMES))
-        raise InvalidField(f"{SAMPLING}.{name}", f"is not known here; there are {hint}")
+        raise InvalidField(f"{SAMPLING}.{name}", f"is not supported; try {hint}")
     stop = given.get("stop", [])
     options = GenerateOptions(
         max_tokens=int(_number(given, "max_tokens")),
         temperature=_number(given, "temperature"),
         top_p=_number(given, "top_p"),
-        top_k=max(0, int(_number(given, "top_k"))),  # -1 is vLLM's word for no cut
+        top_k=max(0, int(_number(given, "top_k"))),  # vLLM uses -1 for no limit
         stop=tuple(map(str, stop)) if isinstance(stop, list) else (str(stop),),
         presence_penalty=_number(given, "presence_penalty"),
         frequency_penalty=_number(given, "frequency_penalty"),
@@ -128,7 +128,7 @@ def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
 
 
 def _number(given: Mapping[str, object], name: str) -> float:
-    """0 where it is not given, which stands for the default everywhere."""
+    """Parse a numeric option. A missing option gives 0, which selects the default."""
     value = given.get(name, 0)
     try:
         number = float(value) if isinstance(value, str | int | float) else math.nan
@@ -140,7 +140,7 @@ def _number(given: Mapping[str, object], name: str) -> float:
 
 
 def answer(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.ModelInferResponse:
-    """One text as `text_output`, in the form in which the request came."""
+    """Encode `text` as `text_output`, in the same form as the request."""
     written = text.encode("utf-8", "replace")
     response = wire.ModelInferResponse(model_name=request.model_name, model_version="1", id=request.id)
     output = response.outputs.add(name=TEXT_OUTPUT, datatype="BYTES", shape=[1])
@@ -152,14 +152,14 @@ def answer(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.
 
 
 def final(request: wire.ModelInferRequest) -> wire.ModelInferResponse:
-    """The empty answer that says that no other follows."""
+    """Build the empty response that marks the end of a request."""
     response = wire.ModelInferResponse(model_name=request.model_name, model_version="1", id=request.id)
     response.parameters[FINAL].bool_param = True
     return response
 
 
 def metadata(name: str) -> wire.ModelMetadataResponse:
-    """What every text model takes and gives."""
+    """Describe the inputs and outputs, which are the same for all text models."""
     tensor = wire.ModelMetadataResponse.TensorMetadata
     return wire.ModelMetadataResponse(
         name=name,

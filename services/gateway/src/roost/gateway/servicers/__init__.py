@@ -1,1 +1,1 @@
-"""The gateway's gRPC doors: wire types in, wire types out, and nothing decided here."""
+"""The gateway's gRPC handlers, which only translate between protobuf and the gateway's own types."""

@@ -1,4 +1,4 @@
-"""`envoy.service.ext_proc.v3.ExternalProcessor`: Envoy asks where a request goes, as the Gateway API Inference Extension has it."""
+"""An endpoint picker for the Gateway API Inference Extension, served as `envoy.service.ext_proc.v3.ExternalProcessor`."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from roost.v1.endpoint_picking_pb2_grpc import ExternalProcessorServicer
 
 CHOSEN: Final = "x-gateway-destination-endpoint"
 SUBSET: Final = ("envoy.lb.subset_hint", f"{CHOSEN}-subset")
-MOST_IN_A_PART: Final = 62_000  # Envoy takes no more of a body in one message
-_OVERWRITE: Final = 2  # HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD: a client does not choose by sending the header itself
+MOST_IN_A_PART: Final = 62_000  # Envoy's limit on body bytes per message
+_OVERWRITE: Final = 2  # HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD, so that a client cannot set the header itself
 _AS_THEY_CAME: Final = {
     "response_headers": wire.ProcessingResponse(response_headers=wire.HeadersResponse()),
     "response_trailers": wire.ProcessingResponse(response_trailers=wire.TrailersResponse()),
@@ -32,14 +32,14 @@ Context = aio.ServicerContext[object, object]
 
 @dataclass(slots=True)
 class _Held:
-    """What has come of a request that was not sent on yet; `head` is None before it begins and once it was sent on."""
+    """A request that is buffered until its body is complete. `head` is None before its headers arrive and after it is forwarded."""
 
     head: wire.ProcessingRequest | None = None
     body: bytearray = field(default_factory=bytearray)
 
 
 class EndpointPicker(ExternalProcessorServicer):
-    """Holds no state of its own. A request without a body, such as a listing of models, goes where the proxy likes."""
+    """Picks an upstream for each request. Requests without a body, such as model listings, are left to the proxy."""
 
     def __init__(self, endpoints: Endpoints, *, max_body_bytes: int) -> None:
         self._endpoints = endpoints
@@ -53,11 +53,11 @@ class EndpointPicker(ExternalProcessorServicer):
             async for part in request_iterator:
                 for answer in await self._answers(part, held):
                     yield answer
-        except RoostError as error:  # told to the proxy's client: a status would only say that there is no picker
+        except RoostError as error:  # respond to the proxy's client; a gRPC error would look like a picker outage
             yield _refused(refusal_of(error))
 
     async def _answers(self, part: wire.ProcessingRequest, held: _Held) -> Sequence[wire.ProcessingResponse]:
-        """A request is answered when its body has told the model; all else at once, as it came."""
+        """Process one ext_proc message. Requests are buffered until the body names the model; responses pass through unchanged."""
         match part.WhichOneof("request"):
             case "request_headers":
                 if part.request_headers.end_of_stream:
@@ -66,7 +66,7 @@ class EndpointPicker(ExternalProcessorServicer):
             case "request_body":
                 held.body += part.request_body.body
                 if len(held.body) > self._max_body_bytes:
-                    raise InvalidField("body", f"has more than {self._max_body_bytes} bytes, the most that is read")
+                    raise InvalidField("body", f"exceeds the limit of {self._max_body_bytes} bytes")
                 if part.request_body.end_of_stream:
                     return await self._sent_on(held, is_last=True)
             case "request_trailers":
@@ -79,7 +79,7 @@ class EndpointPicker(ExternalProcessorServicer):
         return []
 
     async def _sent_on(self, held: _Held, *, is_last: bool) -> Sequence[wire.ProcessingResponse]:
-        """The request as it came, and where it goes: in metadata and in a header, of which proxies read one or the other."""
+        """Forward the buffered request, with its destination in both a header and dynamic metadata, since proxies read either."""
         if held.head is None:
             return []
         headers = {header.key: header.raw_value.decode("latin-1") or header.value for header in held.head.request_headers.headers.headers}
@@ -106,7 +106,7 @@ class EndpointPicker(ExternalProcessorServicer):
 
 
 def _subset(metadata: wire.Metadata) -> Collection[str] | None:
-    """The only endpoints that the proxy allows; None where it allows all."""
+    """Return the endpoints that the proxy's subset hint allows, or None if it allows all."""
     namespace, key = SUBSET
     if namespace not in metadata.filter_metadata or key not in metadata.filter_metadata[namespace].fields:
         return None

@@ -1,4 +1,4 @@
-"""`roost.v1.Inference`: text for clients in any language, by one call."""
+"""gRPC handlers of `roost.v1.Inference`, which schedule and run a generation in a single call."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Context = aio.ServicerContext[object, object]
 
 
 class InferenceServicer(inference_pb2_grpc.InferenceServicer):
-    """Holds no state of its own."""
+    """Serves Generate, Chat, Embed and ListModels."""
 
     def __init__(self, client: RoostClient, generations: Generations) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""`inference.GRPCInferenceService`: what Triton's and KServe's clients call."""
+"""gRPC handlers of `inference.GRPCInferenceService`, for Triton and KServe clients."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
 
 PROTOCOL: Final = "open-inference"
-MAX_AT_ONCE: Final = 256  # requests of one stream that are served at once; its others wait in the connection
-MAX_UNREAD: Final = 64  # answers of one stream that its client has not taken
+MAX_AT_ONCE: Final = 256  # per stream; further requests wait in the connection
+MAX_UNREAD: Final = 64  # responses buffered per stream
 
 Context = aio.ServicerContext[object, object]
 
 
 class OpenInferenceServicer(GRPCInferenceServiceServicer):
-    """Holds no state of its own."""
+    """Serves the Open Inference Protocol for text models."""
 
     def __init__(self, client: RoostClient, generations: Generations) -> None:
         self._client = client
         self._generations = generations
 
-    # --- what there is ----------------------------------------------------------------------------
+    # --- health, metadata and model repository ----------------------------------------------------
 
     async def ServerLive(self, request: wire.ServerLiveRequest, context: Context) -> wire.ServerLiveResponse:
         return wire.ServerLiveResponse(live=True)
@@ -87,7 +87,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
             raise UnknownModel(name, nearest_names(name, models))
         return name
 
-    # --- text -------------------------------------------------------------------------------------
+    # --- inference --------------------------------------------------------------------------------
 
     async def ModelInfer(self, request: wire.ModelInferRequest, context: Context) -> wire.ModelInferResponse:
         enter_trace(context.invocation_metadata() or ())
@@ -98,7 +98,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
     async def ModelStreamInfer(
         self, request_iterator: AsyncIterable[wire.ModelInferRequest], context: Context
     ) -> AsyncIterator[wire.ModelStreamInferResponse]:
-        """Requests are served side by side and answered by id; one that fails says so and leaves the stream to the others."""
+        """Serve a stream's requests concurrently, tagging responses by id. A failed request gets an error and does not end the stream."""
         enter_trace(context.invocation_metadata() or ())
         answers: asyncio.Queue[wire.ModelStreamInferResponse | None] = asyncio.Queue(MAX_UNREAD)
         places = asyncio.Semaphore(MAX_AT_ONCE)
