@@ -1,1 +1,1 @@
-"""The gossip plane's sidecar: `protocol` is pure; `codec` and `keyring` are layers beside it."""
+"""The gossip sidecar. `protocol` (SWIM, state replication) and `core` (the cluster view) are pure; `wire` encodes and encrypts."""

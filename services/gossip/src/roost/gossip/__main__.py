@@ -1,4 +1,4 @@
-"""`python -m roost.gossip`: one sidecar, until SIGINT, SIGTERM or `Gossip.Leave`. SIGHUP has it read its catalogue again."""
+"""Run one sidecar until SIGINT, SIGTERM or `Gossip.Leave`. SIGHUP reloads the model catalogue."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from roost.service.process.lifecycle import Signals, freeze_after_start, reloadi
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 
-DESCRIPTION = """Spreads what its worker holds to the other sidecars, learns of theirs, and answers where a request should run from what it
-knows: a cluster without a coordinator. Clients and operators call it as they call a coordinator. Every flag can also be set in the
-environment; flags win."""
+DESCRIPTION = """Run a gossip sidecar, which schedules requests without a coordinator. It publishes its worker's state to the other
+sidecars and routes requests from its own view of the cluster. Clients and operators use the same API as with a coordinator. Every flag can
+also be set by an environment variable; flags take precedence."""
 
 
 def main() -> int:

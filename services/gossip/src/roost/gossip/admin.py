@@ -1,4 +1,4 @@
-"""What an operator may ask of a sidecar besides decisions: who is there, join, leave, and the keys."""
+"""Operator actions on a sidecar: list members, join, leave and manage keys."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from roost.v1 import gossip_pb2
 
 @dataclass(frozen=True, slots=True)
 class SidecarAdmin:
-    """`left` is set when the sidecar is asked to end."""
+    """Handles operator calls. Sets the `left` event to make the sidecar exit."""
 
     driver: NodeDriver
     roster: Roster
@@ -26,23 +26,23 @@ class SidecarAdmin:
 
     @property
     def epoch(self) -> int:
-        """Which life of the sidecar this is."""
+        """The epoch of this sidecar, which increases with each restart."""
         return self.driver.node.identity.epoch
 
     def members(self, now: float) -> gossip_pb2.GetMembersResponse:
         return self.roster.to_wire(now)
 
     def join(self, seeds: Sequence[str]) -> None:
-        """Raises InvalidField."""
+        """Join the cluster through the given HOST:PORT seeds. Raises InvalidField."""
         if not 1 <= len(seeds) <= MAX_SEEDS:
-            raise InvalidField("seeds", f"names {len(seeds)} sidecars; it must name 1-{MAX_SEEDS}")
+            raise InvalidField("seeds", f"must list 1-{MAX_SEEDS} sidecars (got {len(seeds)})")
         if max(map(len, seeds)) > MAX_ADDRESS:
-            raise InvalidField("seeds", f"has an address of more than {MAX_ADDRESS} characters")
+            raise InvalidField("seeds", f"each address must have at most {MAX_ADDRESS} characters")
         try:
             self.driver.join(parse_seeds(",".join(seeds)))
         except ValueError as error:
             raise InvalidField("seeds", str(error)) from error
 
     def leave(self) -> None:
-        """The process says goodbye and ends."""
+        """Make the sidecar leave the cluster and exit."""
         self.left.set()

@@ -1,4 +1,4 @@
-"""Builds the sidecar: every object once, handed to those that need it. Reading `sidecar` is reading the service."""
+"""Wire up the sidecar. `sidecar` builds every component and runs the service."""
 
 from __future__ import annotations
 
@@ -63,14 +63,12 @@ from roost.v1 import coordinator_pb2_grpc, gossip_pb2_grpc, scheduler_pb2, sched
 TICK_S: Final = 0.25
 GOSSIP: Final = "roost.v1.Gossip"
 SCHEDULER: Final = "roost.v1.Scheduler"
-COORDINATOR: Final = "roost.v1.Coordinator"  # what operators call of it
+COORDINATOR: Final = "roost.v1.Coordinator"  # a sidecar serves only the operator RPCs of this service
 
 
 @dataclass(frozen=True, slots=True)
 class RunningSidecar:
-    """The ports it was given, and what tests and tools look at. `left` is set when an operator wants it to end; `reload` reads its
-    catalogue again.
-    """
+    """A started sidecar's ports and components. `left` is set when an operator requests shutdown; `reload` reloads the model catalogue."""
 
     node_id: str
     port: int
@@ -86,9 +84,9 @@ class RunningSidecar:
 
 @contextlib.asynccontextmanager
 async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
-    """A sidecar that serves while the block runs, and then stops: not serving, streams told, goodbye said, ports closed.
+    """Run a sidecar for the duration of the block, then shut it down gracefully.
 
-    Raises CannotStart: a file cannot be read, or a port is taken.
+    Raises CannotStart if a file is unreadable or a port is in use.
     """
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gossip", registry)
@@ -125,7 +123,7 @@ async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
 
 @dataclass(frozen=True, slots=True)
 class _Core:
-    """What exists before anything listens."""
+    """The components that are built before any server starts."""
 
     node: Node[bytes]
     ring: Keyring | None
@@ -144,12 +142,12 @@ def _recording(settings: GossipSettings, metrics: GossipMetrics) -> contextlib.A
 
 
 def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: RecordingObserver | None) -> _Core:
-    """Raises CannotStart."""
+    """Build the gossip node, the scheduler and the cluster view. Raises CannotStart."""
     catalogue = SchedulerCatalogue(settings.models, "ROOST_GOSSIP_MODELS", log=get_logger())
     ring = None if settings.key_file is None else _ring(read_key_file(settings.key_file), settings.cluster, settings.name)
     address = advertised(settings.advertise, settings.host, sockets, settings.seed_addresses)
     config = Config(name=settings.name, address=address, epoch=time.time_ns() // 1_000_000, swim=settings.swim)
-    rng = random.Random()  # noqa: S311  # spreads load and gossip; guards nothing
+    rng = random.Random()  # noqa: S311  # used only for load spreading and peer selection
     node = Node(config, rng, codec=BytesCodec(settings.cluster, keyring=ring), now=time.monotonic())
     terms = sidecar_terms(
         f"g{config.epoch:x}", settings.policy, beside=config.name, aging_s=settings.aging_s, plans=plans_named(settings.plans)
@@ -180,7 +178,7 @@ def _ring(keys: tuple[bytes, ...], cluster: str, name: str) -> Keyring:
 
 
 class _Life:
-    """The parts that need the driver, and the steps of beginning, keeping and ending."""
+    """Owns the components that need the node driver, and runs startup, periodic tasks and shutdown."""
 
     def __init__(self, core: _Core, driver: NodeDriver, settings: GossipSettings, spans: Spans) -> None:
         log = get_logger()
@@ -217,7 +215,7 @@ class _Life:
         )
 
     def begin(self, grpc_port: int) -> None:
-        """Join, and tell the others where this sidecar serves."""
+        """Publish this sidecar's gRPC addresses and join the cluster."""
         host = self._core.node.config.address[0]
         wanted = self._settings.grpc_advertise
         for_clients = join(*(split(wanted, grpc_port) if wanted else (host, grpc_port)))
@@ -265,7 +263,7 @@ class _Life:
         )
 
     async def wind_down(self, server: RpcServer) -> None:
-        """Not serving, streams told, goodbye said: in this order."""
+        """Shut down in order: fail health checks, end open streams, stop the server, leave the cluster."""
         await server.set_serving(False)
         self._core.plane.stop()
         self._stop.set()

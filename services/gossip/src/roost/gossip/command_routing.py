@@ -1,7 +1,6 @@
-"""How a sidecar reaches workers: its own by the stream that it holds, every other one by that worker's sidecar.
+"""Route worker commands: to the local worker over its stream, and to any other worker through that worker's sidecar.
 
-A command goes from one sidecar to another at most: `Gossip.CommandWorker` is answered by the sidecar's own worker or refused. State: how
-many commands are with other sidecars now.
+A command takes at most one hop, because `Gossip.CommandWorker` only accepts commands for the receiving sidecar's own worker.
 """
 
 from __future__ import annotations
@@ -28,21 +27,21 @@ from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles, channel_credentials
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
-MAX_ABROAD: Final = 256  # commands with other sidecars at once, a connection each: a quarter of the file descriptors that systems allow
-SHOWN_S: Final = 2.0  # for what a command did to come round to this sidecar's view: gossip takes under a second in most clusters
+MAX_ABROAD: Final = 256  # concurrent commands to other sidecars, one connection each: a quarter of the usual file descriptor limit
+SHOWN_S: Final = 2.0  # wait for a command's result to reach the local view; gossip takes under 1 s in most clusters
 
 
 class SidecarDirectory(Protocol):
-    """What the gossip node knows of others."""
+    """Looks up the keys that another member has published."""
 
     def keys_of(self, name: str) -> Mapping[str, bytes]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class OtherSidecars:
-    """Where the other sidecars serve gRPC, by what they tell of themselves, and how they are spoken to.
+    """The gRPC addresses that other sidecars have published, and the TLS files for calling them.
 
-    Raises CannotStart if a TLS file cannot be used.
+    Raises CannotStart if a TLS file is unusable.
     """
 
     spread: SidecarDirectory
@@ -53,12 +52,12 @@ class OtherSidecars:
             channel_credentials(self.tls)
 
     def address(self, worker_id: str) -> str:
-        """HOST:PORT of the sidecar of that worker; empty if it has not told."""
+        """Return the HOST:PORT of the worker's sidecar, or "" if it has not published one."""
         return sidecar_of(self.spread.keys_of(worker_id)).for_peers
 
 
 class SidecarCommandRouter:
-    """Must be used from one event loop."""
+    """Sends a command to any worker in the cluster. Must be used from one event loop."""
 
     def __init__(self, own: LocalWorker, others: OtherSidecars, plane: GossipPlane, *, ids: CommandIds) -> None:
         self._own = own
@@ -73,9 +72,9 @@ class SidecarCommandRouter:
         return isinstance(worker_id, str) and bool(self._others.address(worker_id))
 
     async def command(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
-        """What the worker answers; what it did is in this sidecar's view then, or soon.
+        """Send a command and return the worker's result. On success, wait up to VISIBILITY_TIMEOUT_S for the local view to reflect it.
 
-        Raises NoCapacity (too many under way), WorkerUnreachable (which names the sidecar that could not be reached).
+        Raises NoCapacity if too many commands are in flight, or WorkerUnreachable.
         """
         if worker_id == self._own.node_id:
             result = await self._own.command(action, timeout_s)
@@ -88,34 +87,34 @@ class SidecarCommandRouter:
     async def _abroad(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
         address = self._others.address(worker_id)
         if not address:
-            raise WorkerUnreachable(worker_id, "its sidecar has not told where it serves gRPC, so commands cannot be sent to it")
+            raise WorkerUnreachable(worker_id, "its sidecar has not published a gRPC address, so it cannot receive commands")
         command = Command(self._ids.next_id(), action)
         try:
             async with asyncio.timeout(timeout_s), self._turns:
                 return await self._ask(address, worker_id, command, timeout_s)
         except grpc.aio.AioRpcError as error:
             raise _refusal(worker_id, address, action, error) from error
-        except CannotStart as error:  # a TLS file that could be used at the start
+        except CannotStart as error:  # a TLS file became unusable after startup
             raise WorkerUnreachable(worker_id, f"its sidecar at {address} cannot be called: {error}") from error
         except TimeoutError:
-            raise WorkerUnreachable(worker_id, f"it did not answer {action.kind} within {timeout_s:.3g} s") from None
+            raise WorkerUnreachable(worker_id, f"it did not respond to {action.kind} within {timeout_s:.3g} s") from None
 
     async def _ask(self, address: str, worker_id: str, command: Command, timeout_s: float) -> CommandResult:
-        """On a channel of its own: operators ask seldom, and no call waits for the pauses of an earlier one to the same address."""
+        """Call the other sidecar on a new channel. Commands are rare, and a new channel has no reconnect backoff from earlier calls."""
         request = gossip_pb2.CommandWorkerRequest(worker_id=worker_id, command=command_to_wire(command))
         async with open_channel(address, tls=self._others.tls, has_retries=False) as channel:
             answer = await gossip_pb2_grpc.GossipStub(channel).CommandWorker(request, timeout=timeout_s)
         return result_from_wire(answer.result)
 
     async def _until_shown(self, worker_id: str, action: Action) -> None:
-        """So that whoever asks this sidecar next is answered by what the command did."""
+        """Wait until the local view reflects the command, so that later reads from this sidecar see its result."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHOWN_S):
                 await self._plane.shell.changes.until(lambda: _shows(self._plane.shell.view, worker_id, action))
 
 
 def _shows(view: ClusterView, worker_id: str, action: Action) -> bool:
-    """Whether the view has what the action did; also true of a worker that is not known (any more)."""
+    """Return whether the view reflects the action. Also true if the worker is unknown."""
     entry = view.entries.get(worker_id)
     if entry is None:
         return True
@@ -131,13 +130,13 @@ def _shows(view: ClusterView, worker_id: str, action: Action) -> bool:
 
 
 def _refusal(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:
-    """What the other sidecar said, or that it could not be reached."""
+    """Convert a failed call to another sidecar into a RoostError."""
     refusal = from_rpc_error(error)
     if isinstance(refusal, WorkerUnreachable | NoCapacity):
         return refusal
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return WorkerUnreachable(worker_id, f"its sidecar at {address} is of a version that carries out no commands; update it")
+        return WorkerUnreachable(worker_id, f"its sidecar at {address} is too old to accept commands; upgrade it")
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return WorkerUnreachable(worker_id, f"it did not answer {action.kind} in time, nor did its sidecar at {address}")
+        return WorkerUnreachable(worker_id, f"{action.kind} timed out at its sidecar at {address}")
     why = (error.details() or error.code().name).rpartition("last error: ")[2] if isinstance(refusal, RemoteError) else str(refusal)
-    return WorkerUnreachable(worker_id, f"its sidecar at {address} did not carry it out: {why}")
+    return WorkerUnreachable(worker_id, f"its sidecar at {address} failed to run the command: {why}")

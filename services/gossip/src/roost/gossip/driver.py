@@ -1,8 +1,7 @@
-"""Drives a node with real sockets and a real clock: reads everything that waits, then lets timers run, then sends.
+"""Run a gossip `Node` on real sockets and a real clock. Each step reads pending datagrams, runs due timers, then sends.
 
-State: the node, the one timer handle of the loop, and the exchanges under way. Invariants: a timer of the node never runs before the
-datagrams that were waiting when it became due have been read (a process that stood still must not accuse those who answered it); after
-each step everything the node wants to send, ask and tell has been taken from it, and the loop's timer stands at its next deadline.
+Pending datagrams are always read before timers run, so that a stalled process does not suspect members whose acks are still in the socket
+buffer. After each step the node has no pending output, and the event loop timer is set to the node's next deadline.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ from roost.gossip.protocol.state.hot_state import Load
 from roost.gossip.sockets import Sockets
 from roost.service.process.listening import stop_listening
 
-MAX_DRAINED: Final = 1_024  # datagrams read before timers run: a second of what a node may be sent; the loop calls again for the rest
-READ_BYTES: Final = 2_048  # longer than any datagram allowed, so that an oversized one is seen to be
-LEAVE_S: Final = 3.0  # a goodbye takes 1 s
+MAX_DRAINED: Final = 1_024  # datagrams read per step, about 1 s of peak traffic; the event loop calls again for the rest
+READ_BYTES: Final = 2_048  # larger than the datagram limit, so that oversized datagrams are detected
+LEAVE_S: Final = 3.0  # timeout for leaving the cluster, which normally takes 1 s
 
 Heard = Callable[[Event, float], None]
 
 
 class NodeDriver:
-    """Made by `driving`. Must be used from the loop that it runs on."""
+    """Connects a node to its sockets and the event loop. Created by `run_node`; must be used from that loop."""
 
     def __init__(self, node: Node[bytes], sockets: Sockets, tasks: asyncio.TaskGroup, *, clock: Callable[[], float], heard: Heard) -> None:
         self.node = node
@@ -53,28 +52,28 @@ class NodeDriver:
         return self._clock()
 
     def join(self, seeds: Sequence[Address]) -> None:
-        """Asks `seeds` until one of them answers."""
+        """Contact `seeds`, retrying until one responds."""
         self.node.join(seeds, self._clock())
         self._run_timers_and_flush()
 
     def publish_load(self, load: Load) -> None:
-        """Our worker's load, and with it whatever keys were published before."""
+        """Publish the local worker's load, and send any key changes that are still pending."""
         self.node.publish_load(load, self._clock())
         self._run_timers_and_flush()
 
     def publish_keys(self, changes: Mapping[str, bytes | None]) -> None:
-        """Sets and deletes our cold keys; they leave with the next thing that is said. Raises ColdLimit."""
+        """Set or delete (None) this node's cold keys. The changes are sent with the next flush. Raises ColdLimit."""
         self.node.publish_keys(changes, self._clock())
 
     async def leave(self) -> None:
-        """Says goodbye, and returns when it has been said."""
+        """Broadcast a leave message and wait up to LEAVE_S for it to be sent."""
         self.node.leave(self._clock())
         self._run_timers_and_flush()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S):
                 await self._left.wait()
 
-    # --- in -----------------------------------------------------------------------------------------
+    # --- input ---
 
     def start(self) -> None:
         self._loop.add_reader(self._sockets.udp, self._wake)
@@ -93,17 +92,17 @@ class NodeDriver:
             self._timer.cancel()
 
     def _wake(self) -> None:
-        """The socket is readable, or a deadline of the node has come: in both cases the socket goes first."""
+        """Run one step when the socket is readable or a timer is due. The socket is always read first."""
         try:
             self._drain()
             self._run_timers_and_flush()
-        except Exception as bug:  # noqa: BLE001 - a callback of the loop has nobody to raise to; the task that waits for this has
+        except Exception as bug:  # noqa: BLE001 - an event loop callback cannot raise, so a task re-raises it
             self._stop_listening()
             if not self._failure.done():
                 self._failure.set_exception(bug)
 
     async def _fail(self) -> None:
-        """Ends the process by its TaskGroup if a callback met a bug."""
+        """Re-raise a callback's unexpected exception inside the TaskGroup, which ends the process."""
         await self._failure
 
     def _spawn(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
@@ -125,7 +124,7 @@ class NodeDriver:
             self.counters.count("bytes_in", len(data))
             node.receive_datagram(data, (address[0], address[1]), now)
 
-    # --- out ----------------------------------------------------------------------------------------
+    # --- output ---
 
     def _run_timers_and_flush(self) -> None:
         node, now = self.node, self._clock()
@@ -151,7 +150,7 @@ class NodeDriver:
             self.counters.count("send_failed")
 
     def _set_timer(self, due: float | None, now: float) -> None:
-        if due == self._rings_at:  # few datagrams change it
+        if due == self._rings_at:  # most datagrams do not change the deadline
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -173,12 +172,12 @@ class NodeDriver:
         self._run_timers_and_flush()
 
     def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Another member has connected."""
+        """Handle an incoming TCP connection from another member."""
         if self._is_stopped:
             writer.close()
             return
         served = self._spawn(self._exchanges.serve(reader, writer, self._answer), "served exchange")
-        served.add_done_callback(lambda _: writer.close())  # not the task's own: one that is cancelled before it began does nothing
+        served.add_done_callback(lambda _: writer.close())  # in a callback, because a task cancelled before it starts runs no cleanup
 
     def _answer(self, data: bytes) -> bytes | None:
         reply = self.node.receive_stream(data, self._clock())
@@ -186,12 +185,12 @@ class NodeDriver:
         return reply
 
     def __repr__(self) -> str:
-        return f"<Driver of {self.node!r}>"
+        return f"<NodeDriver of {self.node!r}>"
 
 
 @contextlib.asynccontextmanager
 async def driving(node: Node[bytes], sockets: Sockets, *, clock: Callable[[], float], heard: Heard) -> AsyncIterator[NodeDriver]:
-    """The node lives on these sockets for as long as the block lasts. `heard` is called with each event, after the node took it in."""
+    """Run the node on these sockets for the duration of the block. `on_event` is called with each event that the node emits."""
     async with asyncio.TaskGroup() as tasks:
         driver = NodeDriver(node, sockets, tasks, clock=clock, heard=heard)
         server = await asyncio.start_server(driver.serve, sock=sockets.tcp)

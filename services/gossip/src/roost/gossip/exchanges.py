@@ -1,6 +1,6 @@
-"""Streams between members: one request and one answer on a TCP connection of its own, each a length (4 bytes) and so many bytes.
+"""TCP exchanges between members: one request and one response per connection, each prefixed with a 4-byte length.
 
-Bounded in bytes, in number and in time, on both sides; what cannot be read is dropped and counted.
+Size, concurrency and duration are limited on both sides. Unreadable messages are dropped and counted.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import StreamRequest
 
-SERVE_S: Final = 5.0  # for a whole exchange that somebody else began: a member on a slow link sends 4 MiB in it
-MAX_SERVED: Final = 32  # exchanges at once: a member begins one every 30 s
-MAX_SERVED_BYTES: Final = 16 * 2**20  # of all requests being read together, whoever sends them
+SERVE_S: Final = 5.0  # timeout for an incoming exchange; enough for 4 MiB over a slow link
+MAX_SERVED: Final = 32  # concurrent incoming exchanges; each member starts one every 30 s
+MAX_SERVED_BYTES: Final = 16 * 2**20  # total size of all requests being read
 _LENGTH_BYTES: Final = 4
 
 Answer = Callable[[bytes], bytes | None]
 
 
 class ExchangeRejected(Exception):
-    """The other side sent what no exchange has; `reason` is a counter's name."""
+    """The peer's message exceeds a limit. `reason` is the name of the counter to increment."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -33,7 +33,7 @@ class ExchangeRejected(Exception):
 
 
 class Exchanges:
-    """State: how many exchanges are being served, and how many bytes of requests they may hold."""
+    """Sends and serves TCP exchanges, and limits the number and total size of incoming ones."""
 
     def __init__(self, own: Address, family: socket.AddressFamily, *, max_bytes: int, counters: Counters) -> None:
         self._own = own
@@ -43,10 +43,10 @@ class Exchanges:
         self._served = 0
         self._held_bytes = 0
 
-    # --- asked by others ----------------------------------------------------------------------------
+    # --- server side ---
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Answer) -> None:
-        """One exchange from its first byte to its end; whoever was given the connection closes it. Raises nothing that a peer can cause."""
+        """Serve one exchange. The caller closes the connection. Errors caused by the peer are counted, never raised."""
         if self._served >= MAX_SERVED:
             self._counters.count("streams_crowded")
             return
@@ -74,16 +74,16 @@ class Exchanges:
         if reply is not None:
             await self._write(writer, reply)
 
-    # --- asking others ------------------------------------------------------------------------------
+    # --- client side ---
 
     async def ask(self, request: StreamRequest[bytes]) -> bytes | None:
-        """The answer, None if there was none in time."""
+        """Send a request and return the response, or None on failure or timeout."""
         try:
             async with asyncio.timeout(request.timeout_s):
                 return await self._ask(request)
         except ExchangeRejected as refused:
             self._counters.count(refused.reason)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError):  # the last: a host name that cannot be one
+        except (OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError):  # UnicodeError: an invalid host name
             pass
         return None
 
@@ -99,7 +99,7 @@ class Exchanges:
         return reply
 
     async def _resolve(self, address: Address) -> list[Address]:
-        """The numeric addresses behind a seed, in random order, without our own."""
+        """Resolve a seed to IP addresses in random order, excluding this node's own."""
         host, port = address
         if is_numeric(host):
             return [address]
@@ -107,12 +107,12 @@ class Exchanges:
         found = await loop.getaddrinfo(host, port, family=self._family, type=socket.SOCK_STREAM)
         numeric = {(str(each[4][0]), port) for each in found} - {self._own}
         if not numeric:
-            raise OSError(f"{host} has no address but our own")
+            raise OSError(f"{host} resolves only to this sidecar's own address")
         shuffled = sorted(numeric)
         random.shuffle(shuffled)
         return shuffled
 
-    # --- both ---------------------------------------------------------------------------------------
+    # --- framing ---
 
     async def _length(self, reader: asyncio.StreamReader) -> int:
         length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
@@ -127,7 +127,7 @@ class Exchanges:
 
 
 async def first_connection(addresses: list[Address], timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """To the first that takes it, each given its share of the time. Raises OSError or TimeoutError of the last one."""
+    """Connect to the first address that accepts, splitting the timeout among them. Raises the last OSError or TimeoutError."""
     for left, address in zip(range(len(addresses), 1, -1), addresses, strict=False):
         try:
             async with asyncio.timeout(timeout_s / left):
@@ -138,7 +138,7 @@ async def first_connection(addresses: list[Address], timeout_s: float) -> tuple[
 
 
 def is_numeric(host: str) -> bool:
-    """True if the host is an address and no name."""
+    """Return whether the host is an IP address rather than a DNS name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -1,6 +1,6 @@
-"""The key file and the ring: what an operator may change of the keys while the sidecar runs.
+"""Read the key file and rotate gossip keys at runtime.
 
-A key file has one key a line, 32 bytes in base64, the one that seals first; lines that begin with # are comments.
+A key file has one base64-encoded 32-byte key per line. The first key encrypts. Lines that start with # are comments.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ MAX_FILE_BYTES = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class KeyName:
-    """A key as it may be shown."""
+    """A key's public ID, and whether it is the key that encrypts."""
 
     key_id: str
     is_in_use: bool
 
 
 def read_key_file(path: Path) -> tuple[bytes, ...]:
-    """The keys, the one that seals first. Raises CannotStart, naming the file and the line; never shows a key."""
+    """Return the file's keys, the encryption key first. Raises CannotStart with the file and line, but never the key."""
     try:
         check_private(path, "key_file (--key-file, ROOST_GOSSIP_KEY_FILE):")
         with path.open("rb") as file:
@@ -48,15 +48,15 @@ def read_key_file(path: Path) -> tuple[bytes, ...]:
 def _key(line: str, where: str) -> bytes:
     try:
         key = base64.b64decode(line.strip(), validate=True)
-    except ValueError as error:  # also for what is no ASCII
-        raise CannotStart(f"{where}: is no base64; make a key with: roost keys generate") from error
+    except ValueError as error:  # also covers non-ASCII text
+        raise CannotStart(f"{where}: is not base64; create a key with: roost keys generate") from error
     if len(key) != KEY_BYTES:
-        raise CannotStart(f"{where}: a key has {KEY_BYTES} bytes, this has {len(key)}; make one with: roost keys generate")
+        raise CannotStart(f"{where}: a key must have {KEY_BYTES} bytes (got {len(key)}); create one with: roost keys generate")
     return key
 
 
 class Keys:
-    """`ring` None: the cluster is not encrypted, and there is nothing to change."""
+    """Changes the keyring and saves it to the key file. `ring` is None if the cluster is not encrypted."""
 
     def __init__(self, ring: Keyring | None, path: Path | None, log: Logger) -> None:
         self._ring = ring
@@ -64,27 +64,27 @@ class Keys:
         self._log = log
 
     def names(self) -> list[KeyName]:
-        """The key in use first."""
+        """List the installed keys, the encryption key first."""
         if self._ring is None:
             return []
         return [KeyName(key_id(key).hex(), position == 0) for position, key in enumerate(self._ring.keys)]
 
     def install(self, key: bytes) -> tuple[str, bool]:
-        """The key's name, and whether it was saved. Raises InvalidField."""
+        """Accept packets encrypted with `key`. Return its ID and whether the key file was updated. Raises InvalidField."""
         ring = self._encrypted()
         with _refusing("key"):
             ring.install(key)
         return key_id(key).hex(), self._changed("key_installed", key)
 
     def use(self, name: str) -> bool:
-        """Whether it was saved. Raises InvalidField."""
+        """Encrypt with the key of this ID. Return whether the key file was updated. Raises InvalidField."""
         ring, key = self._encrypted(), self._find(name)
         with _refusing("key_id"):
             ring.use(key)
         return self._changed("key_in_use", key)
 
     def remove(self, name: str) -> bool:
-        """Whether it was saved. Raises InvalidField."""
+        """Remove the key of this ID. Return whether the key file was updated. Raises InvalidField."""
         ring, key = self._encrypted(), self._find(name)
         with _refusing("key_id"):
             ring.remove(key)
@@ -99,7 +99,7 @@ class Keys:
         for key in self._encrypted().keys:
             if key_id(key).hex() == name:
                 return key
-        raise InvalidField("key_id", f"names no key of this sidecar (got {name[:16]!r}); roost keys list shows them")
+        raise InvalidField("key_id", f"is not installed on this sidecar (got {name[:16]!r}); roost keys list shows the installed keys")
 
     def _changed(self, event: str, key: bytes) -> bool:
         saved = self._save(self._encrypted().keys)
@@ -107,15 +107,15 @@ class Keys:
         return saved
 
     def _save(self, keys: Sequence[bytes]) -> bool:
-        """Writes the file anew, at once and as a whole. A read-only one stays as it is, and the operator is told."""
+        """Replace the key file atomically. If it is not writable, log a warning and return False."""
         if self._path is None:
             return False
         text = "".join(f"{base64.b64encode(key).decode()}\n" for key in keys)
         try:
             with tempfile.NamedTemporaryFile("w", dir=self._path.resolve().parent, prefix=f".{self._path.name}.", delete=False) as file:
                 file.write(text)
-            path = self._path.resolve()  # what a link names is replaced, not the link
-            Path(file.name).chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)  # as it was, but nobody else's
+            path = self._path.resolve()  # replace a symlink's target, not the symlink
+            Path(file.name).chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)  # keep the mode, minus access for others
             Path(file.name).replace(path)
         except OSError as error:
             self._log.warning("key_file_not_written", path=str(self._path), why=error.strerror)

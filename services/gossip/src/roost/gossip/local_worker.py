@@ -1,8 +1,7 @@
-"""The worker beside this sidecar: what it last said, whether it is here, and telling both to the view and to the others.
+"""Track the sidecar's own worker, and pass its reports and liveness to the local view and to the other members.
 
-State: its current stream and last report, when that came, and since when it is away. Invariants: at most one stream is current, the one
-opened last; a worker is away while it has no stream or is silent on it; whatever the view holds of our own worker, the node has been told
-too. The sidecar outlives its worker and the worker its sidecar: neither waits for the other.
+Only the most recently opened stream is current. The worker is suspect while it has no stream or sends no reports. Every change to the local
+view is also published. The worker and the sidecar can restart independently.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from roost.service.telemetry.logs import Logger
 
 
 class Speaker(Protocol):
-    """Who spreads what we say."""
+    """Publishes a load record through gossip."""
 
     def publish_load(self, load: Load) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Voice:
-    """How the others hear of our worker: what changes seldom by records, what changes all the time by loads."""
+    """Publishes the local worker's state: slow-changing fields as cold keys, and its load as a hot record."""
 
     publishing: Publisher
     speaker: Speaker
@@ -42,7 +41,7 @@ class Voice:
 
 
 class LocalWorker:
-    """Must be used from one event loop. `dead_after_s`: seconds away after which the worker is said to be dead."""
+    """The worker attached to this sidecar. It is declared dead after `dead_after_s` seconds as a suspect. Use from one event loop."""
 
     def __init__(
         self,
@@ -69,21 +68,24 @@ class LocalWorker:
 
     @property
     def sidecar(self) -> SidecarRecord:
-        """Where this sidecar is reached, which its worker tells a coordinator."""
+        """This sidecar's gRPC addresses, which the worker passes on to a coordinator."""
         return self._voice.publishing.sidecar
 
     @property
     def is_here(self) -> bool:
-        """Whether it reports to us."""
+        """Whether the worker is connected and reporting."""
         return self._liveness is Liveness.LIVE
 
     @property
     def is_known(self) -> bool:
-        """True once a worker has connected in this life of the sidecar."""
+        """Whether a worker has connected since this sidecar started."""
         return self._last is not None
 
     def open(self, first: WorkerState) -> WorkerStream:
-        """The worker's new current stream, after its first report. Raises InvalidField (another's report), WorkerSuperseded."""
+        """Open a stream for the worker's first report, replacing any older stream.
+
+        Raises InvalidField if the report is from another worker, or WorkerSuperseded.
+        """
         if first.node_id != self.node_id:
             raise InvalidField("node_id", f"must be {self.node_id}, the --node-id of this sidecar (got {first.node_id})")
         stream = WorkerStream(self.node_id, first.epoch, self._opened + 1, self._ids.next_id)
@@ -96,11 +98,11 @@ class LocalWorker:
         return stream
 
     def report(self, state: WorkerState, stream: WorkerStream) -> None:
-        """A further report on that stream. Raises WorkerSuperseded if a later life has taken its place."""
+        """Apply a report from an open stream. Raises WorkerSuperseded if the worker has reconnected with a later epoch."""
         self._take(state, stream)
 
     def close(self, stream: WorkerStream) -> None:
-        """The stream ended. If it was the current one, the worker is away."""
+        """Close a stream. If it was the current one, the worker becomes suspect."""
         stream.end(WorkerUnreachable(self.node_id, "its stream was closed"))
         if self._stream is not stream:
             return
@@ -110,17 +112,17 @@ class LocalWorker:
 
     @property
     def has_stream(self) -> bool:
-        """Whether commands can be sent to it now."""
+        """Whether the worker has an open stream to receive commands on."""
         return self._stream is not None
 
     async def command(self, action: Action, timeout_s: float) -> CommandResult:
-        """What the worker answers. Raises NoCapacity (too many under way), WorkerUnreachable."""
+        """Send a command and return the worker's result. Raises NoCapacity if too many are in flight, or WorkerUnreachable."""
         if self._stream is None:
-            raise WorkerUnreachable(self.node_id, "it holds no stream to its sidecar, so commands cannot be sent to it")
+            raise WorkerUnreachable(self.node_id, "it is not connected to its sidecar, so it cannot receive commands")
         return await self._stream.command(action, timeout_s)
 
     def advance(self, expected_interval_s: float) -> None:
-        """Lets the time that has passed take effect. Called later than expected, we stood still: what it said meanwhile lies unread."""
+        """Check the worker's liveness. A late call means this process stalled and reports may be unread, so the silence timer restarts."""
         now = self._plane.shell.now
         if now - self._advanced_at > expected_interval_s + STOOD_STILL_S:
             self._heard_at = now
@@ -157,4 +159,4 @@ class LocalWorker:
             self._voice.tell(self._last, liveness, self._plane.shell.now)
 
     def __repr__(self) -> str:
-        return f"<OwnWorker {self.node_id} {'here' if self.is_here else 'away'}, last {self._last!r}>"
+        return f"<LocalWorker {self.node_id} {'here' if self.is_here else 'away'}, last {self._last!r}>"

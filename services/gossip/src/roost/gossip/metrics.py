@@ -1,4 +1,4 @@
-"""The sidecar's metrics, all of them. Counts are the node's and its driver's own, read once a second as the gauges are."""
+"""The sidecar's Prometheus metrics. Gauges and protocol counters are sampled once a second."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from roost.gossip.protocol.wire import REJECTIONS
 from roost.service.admin.metrics import CommandMetrics
 from roost.service.scheduler.metrics import DecisionMetrics
 
-# What the node and the driver count, by what the count means. Everything else that they count is in roost_gossip_events_total.
+# Map the node's and driver's counters to metrics. All other counters are exported as roost_gossip_events_total.
 _DATAGRAMS: Final = {"in": "datagrams_in", "out": "datagrams_out"}
 _BYTES: Final = {
     ("in", "udp"): "bytes_in",
@@ -34,7 +34,7 @@ _DROPS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class GossipGauges:
-    """What the metrics show, at one moment. `counts` are all counters by name."""
+    """A snapshot of the values behind the metrics. `counts` holds all counters by name."""
 
     members: Mapping[Status, int]
     workers: Mapping[Liveness, int]
@@ -49,7 +49,7 @@ class GossipGauges:
 
 
 class GossipMetrics(DecisionMetrics):
-    """State: the collectors, registered once, and what was last seen."""
+    """Registers the sidecar's collectors and updates them from snapshots."""
 
     def __init__(self, registry: CollectorRegistry, policy: str) -> None:
         super().__init__(registry, policy)
@@ -58,23 +58,23 @@ class GossipMetrics(DecisionMetrics):
         def gauge(name: str, text: str, *labels: str) -> Gauge:
             return Gauge(f"roost_{name}", text, labels, registry=registry)
 
-        members = gauge("gossip_members", "Members of the cluster by what is believed of their life, this one included.", "status")
+        members = gauge("gossip_members", "Cluster members by status, including this sidecar.", "status")
         self._members = {status: members.labels(status.name.lower()) for status in Status}
-        workers = gauge("workers", "Known workers by what is believed of their life.", "liveness")
+        workers = gauge("workers", "Known workers by liveness.", "liveness")
         self._workers = {liveness: workers.labels(liveness.value) for liveness in Liveness}
-        ages = gauge("gossip_view_age_seconds", "Age of the load records of members that are alive, by their owners' writing.", "stat")
+        ages = gauge("gossip_view_age_seconds", "Age of live members' load records, from the time they were written.", "stat")
         self._ages = {stat: ages.labels(stat) for stat in ("median", "p99", "max")}
-        self._health = gauge("gossip_health_score", "Local health by Lifeguard: 0 is well; probes wait (score + 1) times as long.")
-        self._rate = gauge("gossip_state_bytes_per_second", "Datagram bytes this member sends, smoothed, as its budget counts them.")
-        self._interval = gauge("gossip_state_interval_seconds", "Time between rounds of state exchange; grows where the budget is short.")
-        self._reservations = gauge("reservations", "Decisions that no report has shown yet.")
-        self._view_version = gauge("view_version", "Visible changes of the view since the sidecar started.")
+        self._health = gauge("gossip_health_score", "Lifeguard local health score. 0 is healthy; probe timeouts scale by score + 1.")
+        self._rate = gauge("gossip_state_bytes_per_second", "Smoothed UDP send rate, as counted against the bandwidth budget.")
+        self._interval = gauge("gossip_state_interval_seconds", "Time between state exchange rounds. Grows when bandwidth is short.")
+        self._reservations = gauge("reservations", "Scheduling decisions not yet reflected in a worker report.")
+        self._view_version = gauge("view_version", "Changes to the cluster view since the sidecar started.")
         self._worker_connected = gauge("gossip_worker_connected", "1 while this sidecar's own worker reports to it.")
         self._counts = _Counts()
         registry.register(self._counts)
 
     def measure(self, seen: GossipGauges) -> None:
-        """Shows what was seen, until this is called again."""
+        """Update the metrics from a snapshot."""
         self._counts.seen = seen.counts
         for status, gauge in self._members.items():
             gauge.set(seen.members.get(status, 0))
@@ -92,9 +92,9 @@ class GossipMetrics(DecisionMetrics):
 
 
 class _Counts(Collector):
-    """Counters that the node and the driver keep themselves, as of the last look: scrapes come from another thread.
+    """Exports the latest snapshot of the node's and driver's counters. Scrapes run on another thread, so they cannot read them directly.
 
-    Their names come from the code, so the labels are bounded.
+    Counter names are fixed in the code, so label cardinality is bounded.
     """
 
     def __init__(self) -> None:
@@ -108,12 +108,12 @@ class _Counts(Collector):
         volume = CounterMetricFamily("roost_gossip_bytes", "Bytes sent and received.", labels=["direction", "transport"])
         for (direction, transport), name in _BYTES.items():
             volume.add_metric([direction, transport], counts.pop(name, 0))
-        drops = CounterMetricFamily("roost_gossip_drops", "What was dropped, by why; never logged one by one.", labels=["reason"])
+        drops = CounterMetricFamily("roost_gossip_drops", "Dropped packets and records by reason. Drops are not logged.", labels=["reason"])
         for reason in REJECTIONS:
             drops.add_metric([reason], counts.pop(_REJECTED + reason, 0))
         for name in _DROPS:
             drops.add_metric([name], counts.pop(name, 0))
-        events = CounterMetricFamily("roost_gossip_events", "Everything else that the protocol counts.", labels=["event"])
+        events = CounterMetricFamily("roost_gossip_events", "Other gossip protocol events.", labels=["event"])
         for name in sorted(counts):
             events.add_metric([name], counts[name])
         return (packets, volume, drops, events)

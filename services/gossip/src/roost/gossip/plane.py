@@ -1,7 +1,4 @@
-"""The gossip plane: what the node says is noted for the decider, and logged; what our own worker says is a fact at once.
-
-State: the watchers of the members.
-"""
+"""Feed gossip events and the local worker's reports to the sidecar's scheduler, and log membership changes."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ _WARNED: Final = {MemberTransition.SUSPECTED, MemberTransition.DIED}
 
 
 class GossipPlane:
-    """Must be used from one event loop."""
+    """Connects the gossip node to the scheduler and notifies membership watchers. Must be used from one event loop."""
 
     def __init__(self, shell: DeciderShell, local: LocalView, node: Node[bytes], *, log: Logger) -> None:
         self.shell = shell
@@ -42,7 +39,7 @@ class GossipPlane:
         shell.refresh = local.refresh
 
     def heard(self, event: Event, now: float) -> None:
-        """The node says that something happened. Whoever waits for a worker is told at once, and else whoever asks next."""
+        """Record a node event. The scheduler's view is refreshed immediately if requests are queued, and otherwise on the next request."""
         self.local.happened(event)
         self._tell(event)
         if isinstance(event, MemberChanged | ColdChanged):
@@ -53,22 +50,22 @@ class GossipPlane:
         self.shell.changes.announce()
 
     def own(self, fact: Fact) -> bool:
-        """Our own worker said something, or was found to be away. False if that was known, or is past."""
+        """Pass an event about the local worker to the scheduler. Return False if it is a duplicate or stale."""
         is_new = self.shell.hear(fact)
         self.shell.changes.announce()
         return is_new
 
     def advance(self) -> None:
-        """Lets the time that has passed take effect."""
+        """Run periodic work: forget pruned members and advance the scheduler's clock."""
         now = self.shell.now
         self.local.forget_pruned((peer.name for peer in self._node.peers()), self._node.identity.name, now)
-        if self.shell.initiative.acts:  # by what is there now; else nobody looks, and reading it can wait
+        if self.shell.initiative.acts:  # background plans need a current view; otherwise the refresh can wait
             self.local.refresh(now)
         self.shell.hear(TimePassed(), now)
         self.shell.changes.announce()
 
     def stop(self) -> None:
-        """Refuses whoever waits for a worker."""
+        """Reject all queued requests and stop the scheduler."""
         self.shell.hear(Stopping(NAME))
         self.shell.close()
 
@@ -84,7 +81,7 @@ class GossipPlane:
             case ClusterJoined(seed):
                 self._log.info("cluster_joined", seed=join(*seed))
             case SeedsSilent(seeds):
-                hint = "give gossip ports, UDP and TCP, of sidecars with the same --cluster and keys; they are asked on"
+                hint = "still retrying; seeds must be gossip ports (UDP and TCP) of sidecars with the same --cluster and keys"
                 self._log.warning("seeds_silent", seeds=" ".join(join(*seed) for seed in seeds), hint=hint)
             case _:
                 pass

@@ -1,4 +1,4 @@
-"""The members as an operator sees them: what the node believes of each, what each tells of its worker, and this sidecar itself."""
+"""The member list for operators: each member's status and worker presence, including this sidecar's."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _STATUSES = {
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """Reads the node; owns nothing."""
+    """A read-only view of a node's members."""
 
     node: Node[bytes]
     cluster: str
 
     def peers(self) -> list[Peer]:
-        """Every member, this one included, ordered by name."""
+        """Return all members, including this one, sorted by name."""
         me = self.node.identity
         status = Status.LEFT if me.is_leaving else Status.ALIVE
         own = Peer(me.name, me.address, me.epoch, me.incarnation, status)

@@ -1,4 +1,4 @@
-"""The sidecar's settings: read once, in `__main__`, from flags and from the environment (`ROOST_GOSSIP_*`)."""
+"""The sidecar's settings, read at startup from flags and `ROOST_GOSSIP_*` environment variables."""
 
 from __future__ import annotations
 
@@ -30,79 +30,77 @@ MAX_SEEDS = 64
 
 
 class GossipSettings(ServiceSettings):
-    """Frozen. The common fields (host, TLS, logging) are `ServiceSettings`'."""
+    """Immutable sidecar settings. Host, TLS and logging fields come from `ServiceSettings`."""
 
     model_config = SettingsConfigDict(env_prefix="ROOST_GOSSIP_")
 
     node_id: str = Field(
-        "", max_length=MAX_WORKER_NAME, description="this member's name, which must be its worker's node_id too; empty for the host's name"
+        "", max_length=MAX_WORKER_NAME, description="member name, which must equal its worker's node_id; empty for the hostname"
     )
-    port: int = Field(GOSSIP_PORT, ge=0, le=65535, description="UDP and TCP port of the gossip; 0 for any free one")
-    grpc_port: int = Field(7846, ge=0, le=65535, description="gRPC port for clients and the worker; 0 for any free one")
-    metrics_port: int = Field(9201, ge=0, le=65535, description="port of /metrics; 0 for any free one")
+    port: int = Field(GOSSIP_PORT, ge=0, le=65535, description="UDP and TCP gossip port; 0 picks a free port")
+    grpc_port: int = Field(7846, ge=0, le=65535, description="gRPC port for clients and the worker; 0 picks a free port")
+    metrics_port: int = Field(9201, ge=0, le=65535, description="port of /metrics; 0 picks a free port")
     advertise: str = Field(
         "",
         max_length=261,
-        description="HOST or HOST:PORT by which other sidecars reach this one; empty for its own host, or where that is every interface "
-        "for the address that reaches a seed",
+        description="HOST or HOST:PORT at which other sidecars reach this one; if empty, the listen address, or for a wildcard address "
+        "the interface that routes to a seed",
     )
     grpc_advertise: str = Field(
-        "", max_length=261, description="HOST or HOST:PORT by which clients reach its gRPC port; empty for the host of --advertise"
+        "", max_length=261, description="HOST or HOST:PORT at which clients reach the gRPC port; empty for the host of --advertise"
     )
     grpc_peer_address: str = Field(
         "",
         max_length=261,
-        description="HOST:PORT by which coordinators and other sidecars reach its gRPC port, where clients reach it by another one, as "
-        "from outside of its containers' network; empty for that of clients",
+        description="HOST:PORT at which coordinators and other sidecars reach the gRPC port, if clients use another address (for example "
+        "from outside a container network); empty for the client address",
     )
     seeds: str = Field(
         "",
         max_length=16_384,
-        description="HOST:PORT of some other sidecars, with commas between; names are looked up at each attempt; empty to begin a cluster",
+        description="comma-separated HOST:PORT of other sidecars, resolved at each attempt; empty to start a new cluster",
     )
-    cluster: str = Field("roost", min_length=1, max_length=64, description="name of the cluster; packets of another one are dropped")
+    cluster: str = Field("roost", min_length=1, max_length=64, description="cluster name; packets from other clusters are dropped")
     key_file: Path | None = Field(
         None,
-        description="file with the cluster's keys, one a line; empty for a cluster that is not encrypted, which only this machine reaches "
-        "or --insecure allows",
+        description="file with the cluster's encryption keys, one per line; empty for no encryption, which requires a loopback address "
+        "or --insecure",
     )
-    profile: Literal["lan", "serving"] = Field(
-        "lan", description="how fast failures are looked for: a probe every second, or every half a second"
-    )
-    policy: str = Field(DEFAULT_POLICY, min_length=1, max_length=64, description=f"how a worker is chosen: {', '.join(policy_names())}")
+    profile: Literal["lan", "serving"] = Field("lan", description="failure detection speed: lan probes every 1 s, serving every 0.5 s")
+    policy: str = Field(DEFAULT_POLICY, min_length=1, max_length=64, description=f"scheduling policy: {', '.join(policy_names())}")
     plans: str = Field(
         default=",".join(DEFAULT_PLANS),
         max_length=256,
-        description=f"what is loaded and moved without being asked for, with commas, empty for none: {', '.join(plan_names())}",
+        description=f"comma-separated background plans that load and move models, empty for none: {', '.join(plan_names())}",
     )
     models: Path | None = Field(
-        None, description="file (models.toml) of the models that are known before any worker told of its own, instead of the one that ships"
+        None, description="model catalogue (models.toml) used until workers report theirs; empty for the built-in one"
     )
     dead_after_s: float = Field(
         4.0,
         ge=0.05,
         le=3600,
         json_schema_extra={"flag": "--dead-after"},
-        description="seconds after which a worker that left its sidecar, or fell silent, is listed dead; it gets no new work before that",
+        description="seconds until a disconnected or silent worker is declared dead; it gets no new requests meanwhile",
     )
     command_timeout_s: float = Field(
         300.0,
         gt=0,
         le=86_400,
         json_schema_extra={"flag": "--command-timeout"},
-        description="seconds a worker has to load, unload or drain where the caller sets no deadline; large models load for minutes",
+        description="timeout in seconds for load, unload and drain if the caller sets no deadline; large models take minutes",
     )
     peer_tls_authority: Path | None = Field(
         None,
-        description="PEM file of the authority that signed the other sidecars' certificates, where this one speaks TLS: commands for their "
-        "workers are sent to them; empty for the file of --tls-authority, or without one for the system's authorities",
+        description="PEM file of the CA that signed the other sidecars' certificates, used to forward commands over TLS; if empty, "
+        "--tls-authority, or else the system's CAs",
     )
 
     remember: int = Field(
         DEFAULT_CAPACITY,
         ge=0,
         le=100_000,
-        description="decisions kept for roost explain, the last ones; each keeps what was known of up to eight workers; 0 for none",
+        description="number of recent decisions kept for roost explain, each with up to 8 candidate workers; 0 for none",
     )
 
     aging_s: float = Field(
@@ -110,18 +108,16 @@ class GossipSettings(ServiceSettings):
         gt=0,
         le=3600,
         json_schema_extra={"flag": "--aging"},
-        description="seconds of waiting that raise a waiting request's priority by one, here as on the workers; at 9 the order is that of "
-        "arrival",
+        description="seconds of waiting that raise a queued request's priority by 1, as on the workers; requests at priority 9 are served "
+        "in arrival order",
     )
 
-    record: Path | None = Field(
-        None, description="file to record decisions to, with all that they were made of, for roost replay; empty for none"
-    )
+    record: Path | None = Field(None, description="file that records decisions and their inputs for roost replay; empty for none")
     record_bytes: int = Field(
         DEFAULT_BYTES,
         ge=LEAST_BYTES,
         le=1_000_000_000_000,
-        description="size at which that file becomes FILE.1, in place of the one before, and a new one begins; the disk needs twice that",
+        description="size at which the recording is rotated to FILE.1; needs twice this much disk space",
     )
 
     @field_validator("node_id")
@@ -133,14 +129,14 @@ class GossipSettings(ServiceSettings):
     @classmethod
     def _check_seeds(cls, seeds: str) -> str:
         if len(parse_seeds(seeds)) > MAX_SEEDS:
-            raise ValueError(f"names more than {MAX_SEEDS} sidecars; a few are enough")
+            raise ValueError(f"must list at most {MAX_SEEDS} sidecars; a few are enough")
         return seeds
 
     @field_validator("advertise", "grpc_advertise")
     @classmethod
     def _check_advertise(cls, advertise: str) -> str:
         if advertise and is_every_address(split(advertise, GOSSIP_PORT)[0]):
-            raise ValueError("is what is listened on, which nobody can dial; give an address by which others reach it")
+            raise ValueError("must not be a wildcard address; use an address that other hosts can connect to")
         return advertise
 
     @field_validator("grpc_peer_address")
@@ -152,33 +148,33 @@ class GossipSettings(ServiceSettings):
     @field_validator("plans")
     @classmethod
     def _check_plans(cls, plans: str) -> str:
-        plans_named(plans)  # raises InvalidField, with the names there are
+        plans_named(plans)  # raises InvalidField listing the valid names
         return plans
 
     @field_validator("policy")
     @classmethod
     def _check_policy(cls, policy: str) -> str:
-        policy_factory(policy)  # raises InvalidField, with the names there are
+        policy_factory(policy)  # raises InvalidField listing the valid names
         return policy
 
     @model_validator(mode="after")
     def _keep_open_gossip_here(self) -> Self:
         if self.key_file is None and not self.insecure and not is_here_only(self.host):
             problem = (
-                f"is needed to listen on {self.host}: without keys whoever reaches the gossip port is a member; make one for all sidecars "
-                "with `roost keys generate > FILE`, or say with --insecure that everybody on that network is trusted"
+                f"is required to listen on {self.host}: without keys, any host that reaches the gossip port can join; create one key file "
+                "for all sidecars with `roost keys generate > FILE`, or pass --insecure if the network is trusted"
             )
             raise InvalidField("key_file", problem)
         return self
 
     @property
     def name(self) -> str:
-        """This member's name."""
+        """The member name: `node_id`, or else the sanitized hostname."""
         return self.node_id or re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:MAX_WORKER_NAME] or "sidecar"
 
     @property
     def peer_tls(self) -> TlsFiles | None:
-        """How the other sidecars are spoken to: as they speak to us."""
+        """The TLS files for calling other sidecars, or None if this sidecar does not use TLS."""
         if self.tls is None:
             return None
         return replace(self.tls, authority=self.peer_tls_authority or self.tls_authority)
@@ -193,5 +189,5 @@ class GossipSettings(ServiceSettings):
 
 
 def parse_seeds(text: str) -> tuple[Address, ...]:
-    """HOST:PORT with commas or spaces between; the port may be left out where it is 7946. Raises ValueError."""
+    """Parse HOST:PORT seeds separated by commas or spaces. The port defaults to 7946. Raises ValueError."""
     return tuple(split(seed, GOSSIP_PORT) for seed in text.replace(",", " ").split())

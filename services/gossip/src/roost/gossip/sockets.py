@@ -1,4 +1,4 @@
-"""The two sockets of a member, UDP and TCP on one port number, and the address by which the others know it."""
+"""Bind a member's UDP and TCP sockets to one port number, and choose the address to advertise."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from roost.gossip.protocol.config import Address
 from roost.service.process.addresses import check_free, join, reachable_host
 from roost.service.process.startup import CannotStart, PortTaken
 
-RECEIVE_BUFFER_BYTES = 4 * 2**20  # a stalled second of a large cluster; the kernel grants what it may
+RECEIVE_BUFFER_BYTES = 4 * 2**20  # holds 1 s of a large cluster's traffic during a stall; the kernel may grant less
 BACKLOG = 64
-_ATTEMPTS = 32  # to find a number that is free for both kinds of socket, where any will do
+_ATTEMPTS = 32  # tries to find a port that is free for both UDP and TCP, when the port is 0
 
 
 @dataclass(frozen=True, slots=True)
 class Sockets:
-    """Bound and not blocking; the TCP one listens."""
+    """A member's bound, non-blocking sockets. The TCP socket is listening."""
 
     udp: socket.socket
     tcp: socket.socket
@@ -33,7 +33,7 @@ class Sockets:
 
 @contextlib.contextmanager
 def bound(host: str, port: int) -> Iterator[Sockets]:
-    """Both sockets for as long as the block lasts. Port 0 takes a free one. Raises PortTaken."""
+    """Bind both sockets for the duration of the block. Port 0 picks a free port. Raises PortTaken."""
     with contextlib.ExitStack() as open_sockets:
         yield _bind(host, port, open_sockets)
 
@@ -63,7 +63,7 @@ def _bind(host: str, port: int, open_sockets: contextlib.ExitStack) -> Sockets:
         open_sockets.enter_context(udp)
         open_sockets.enter_context(tcp)
         return Sockets(udp, tcp, taken)
-    raise PortTaken(join(host, port), "no number is free for UDP and TCP")
+    raise PortTaken(join(host, port), "no port is free for both UDP and TCP")
 
 
 def _socket(numeric: str, kind: socket.SocketKind) -> socket.socket:
@@ -77,25 +77,25 @@ def _socket(numeric: str, kind: socket.SocketKind) -> socket.socket:
 
 def _why(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
-        return "another process has this UDP or TCP port; stop it, or choose another one with --port"
+        return "another process uses this UDP or TCP port; stop it, or choose another one with --port"
     return error.strerror or str(error)
 
 
 def advertised(wanted: str, host: str, sockets: Sockets, seeds: tuple[Address, ...]) -> Address:
-    """The numeric address that others are told: `wanted` (HOST or HOST:PORT), else the one listened on, else the one that reaches a seed.
+    """Return the IP address and port to advertise: `wanted` (HOST[:PORT]), else the listen address, else the one that routes to a seed.
 
-    Raises CannotStart if none can be found.
+    Raises CannotStart if the host cannot be resolved.
     """
     name, port = split(wanted, sockets.port) if wanted else (host, sockets.port)
     try:
         numeric = str(socket.getaddrinfo(name, port, sockets.family, socket.SOCK_DGRAM)[0][4][0])
     except OSError as error:
-        raise CannotStart(f"advertise (--advertise): the host {name!r} is not known here: {error.strerror}") from error
+        raise CannotStart(f"advertise (--advertise): the host {name!r} cannot be resolved: {error.strerror}") from error
     return reachable_host(numeric, towards=seeds, is_ipv6_only=True), port
 
 
 def split(text: str, default_port: int) -> Address:
-    """HOST, HOST:PORT or [IPv6]:PORT. Raises ValueError."""
+    """Parse HOST, HOST:PORT or [IPv6]:PORT. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):
         host, port = text, str(default_port)

@@ -1,1 +1,1 @@
-"""What a sidecar makes of what it hears and tells, as values: no IO, no clock, no wire. The simulator drives the same code."""
+"""Convert between worker state and gossip records. Uses no IO and no clock, so the simulator runs the same code."""

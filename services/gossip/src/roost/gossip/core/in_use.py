@@ -1,8 +1,8 @@
-"""Which ready models of a worker are in use, as the others are told: what lasts, not each request.
+"""Debounce the "in use" flag that a sidecar publishes for each ready model.
 
-State: the models that are told to be in use, and since when each has had no request. A model in use cannot be put out, so who knows of
-it loads another one elsewhere. Use is told as soon as it begins and its end only after LEFT_AFTER_S, so that a model which is asked for all
-the time is told once; a model whose requests are over within MOMENT_S is never told, for it is free again before anybody has heard.
+A model in use cannot be evicted, so other sidecars place new loads elsewhere. The flag is set immediately and cleared after IDLE_AFTER_S
+without requests, so a busy model is published only once. It is never set for a model whose requests take less than SHORT_REQUEST_S, because
+that model would be idle again before the update arrived.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from collections.abc import Set as AbstractSet
 
 from roost.cluster.worker_state import WorkerState
 
-MOMENT_S = 0.5  # about what news takes to reach the others
-LEFT_AFTER_S = 1.0  # at most one change a second and model
+MOMENT_S = 0.5  # about the time an update takes to reach all members
+LEFT_AFTER_S = 1.0  # limits changes to 1 per second per model
 
 
 class ModelsInUse:
-    """Of one worker. Time never goes back."""
+    """Tracks which of one worker's models are published as in use. Time must not go backwards."""
 
     def __init__(self) -> None:
-        self._left_at: dict[str, float] = {}  # infinite while requests run or wait for it
+        self._left_at: dict[str, float] = {}  # when each model became idle; infinite while it has running or queued requests
 
     def of(self, state: WorkerState, now: float) -> AbstractSet[str]:
-        """The models that are told to be in use from this report on."""
+        """Apply a worker report and return the models to publish as in use."""
         left_at: dict[str, float] = {}
         for name, status in state.models.items():
             if not status.is_ready:
@@ -43,6 +43,6 @@ class ModelsInUse:
 
 
 def _is_momentary(state: WorkerState, model: str) -> bool:
-    """Whether its requests were seen to be over within a moment."""
+    """Return whether the model's measured service time is below SHORT_REQUEST_S."""
     timing = state.timings.get(model)
     return timing is not None and 0.0 < timing.service_time_s < MOMENT_S

@@ -1,9 +1,7 @@
-"""The cluster as this sidecar knows it: membership and spread records in, facts for its decider out.
+"""Turn gossip membership and records into events for the sidecar's scheduler. Uses no IO and no clock.
 
-State: for each other member what it last told, whether it changed since the decider was told, and how long it is known. Invariants: a
-worker of another member is LIVE in the decider's view only while that member is alive and says its worker is here; an entry's age counts
-from when its own sidecar wrote it down. Telling the decider is put off until somebody looks, so that records nobody asks for cost next to
-nothing. No IO, no clock.
+A remote worker is LIVE only while its sidecar is alive and reports it as connected. An entry's age counts from when its own sidecar wrote
+it. Updates are applied lazily, when the scheduler needs the view, so unused records cost almost nothing.
 """
 
 from __future__ import annotations
@@ -26,16 +24,16 @@ from roost.placement.inputs import Fact, Forgotten, Gossiped, LivenessJudged, Re
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.queueing.dispatcher import AGING_S
 
-# A request has reached its worker this long after its decision; a load written later counts it. Who is wrong by being too early knows no
-# less than the other sidecars; who is too late counts it twice, and still when it has been answered.
+# Assumed time from a decision until the request reaches its worker; load records written later include the request. Too small a value only
+# makes this sidecar as uninformed as the others. Too large a value counts the request twice, even after it has finished.
 ARRIVAL_S = 0.1
-RESERVATION_BOUND_S = 3.0  # a load record that counts the request has come by then, or its request never arrived
+RESERVATION_BOUND_S = 3.0  # by then a load record includes the request, or the request never arrived
 
 
 def sidecar_terms(
     decider: str, policy: str, *, beside: str = "", aging_s: float = AGING_S, plans: tuple[str, ...] = DEFAULT_PLANS
 ) -> SchedulerConfig:
-    """What holds for every sidecar's decider. `beside` which worker it stands."""
+    """Return the scheduler config for a sidecar. `beside` is the ID of the sidecar's own worker."""
     return SchedulerConfig(
         decider,
         policy,
@@ -49,11 +47,11 @@ def sidecar_terms(
 
 
 Hear = Callable[[Fact, float], bool]
-"""`Decider.hear`, and whatever taps it."""
+"""Passes an event to the scheduler and its observers, and returns whether the event changed anything."""
 
 
 class RecordSource(Protocol):
-    """What the gossip node knows of others."""
+    """Read access to the members, load records and cold keys that a gossip node holds."""
 
     def peers(self) -> tuple[Peer, ...]: ...
 
@@ -64,8 +62,10 @@ class RecordSource(Protocol):
 
 @dataclass(slots=True)
 class _Other:
-    """Another member. `told` None: it has no worker, or nothing readable was heard of it. `is_shown`: the view has its catalogue;
-    `asked` is what the decider knows of what clients ask it for, `loading_since` when each load under way was heard of first.
+    """The state kept for one other member.
+
+    `report` is None if the member has no worker or its records are unreadable. `has_catalogue_in_view` means the scheduler already has its
+    catalogue. `demand` holds the request rates last passed to the scheduler. `loading_since` is when each running load was first seen.
     """
 
     status: Status
@@ -82,9 +82,12 @@ _LIVENESS = {Status.ALIVE: Liveness.LIVE, Status.SUSPECT: Liveness.SUSPECT, Stat
 
 
 class LocalView:
-    """Owned by one thread. `hear` tells the decider whose view has these `entries`; `wall_offset_s`: wall clock minus the calls' `now`."""
+    """Keeps a scheduler's view in sync with gossip. Not thread-safe.
 
-    def __init__(  # where it hears from, where it tells, and how both are read
+    `emit` passes events to the scheduler whose view holds `entries`. `wall_offset_s` is the wall clock minus the `now` arguments.
+    """
+
+    def __init__(
         self,
         hear: Hear,
         entries: Mapping[str, WorkerEntry],
@@ -101,14 +104,14 @@ class LocalView:
         self._counters = counters
         self._wall_offset_s = wall_offset_s
         self._others: dict[str, _Other] = {}
-        # As sets, but in order, so that a run in virtual time can be repeated.
-        self._changed: dict[str, None] = {}  # in load alone
-        self._changed_lives: dict[str, None] = {}  # in what decides whether they may get work
+        # Dicts used as ordered sets, to keep simulations deterministic.
+        self._changed: dict[str, None] = {}  # members whose load changed
+        self._changed_lives: dict[str, None] = {}  # members whose liveness or cold keys changed
 
-    # --- what happens -------------------------------------------------------------------------------
+    # --- recording events ---
 
     def happened(self, event: Event) -> None:
-        """Note an event of the node."""
+        """Record a node event, to be applied at the next refresh."""
         match event:
             case HotChanged(names):
                 self._changed.update(dict.fromkeys(names))
@@ -128,10 +131,10 @@ class LocalView:
             self._others[name] = _Other(status, RemoteWorker(name, self._read_record))
         return self._others[name]
 
-    # --- looking ------------------------------------------------------------------------------------
+    # --- updating the scheduler ---
 
     def refresh(self, now: float) -> None:
-        """Tell the decider all that has changed."""
+        """Pass all pending changes to the scheduler."""
         self.refresh_lives(now)
         if self._changed:
             changed, self._changed = self._changed, {}
@@ -139,7 +142,7 @@ class LocalView:
                 self._update(name, now)
 
     def refresh_lives(self, now: float) -> None:
-        """Tell who lives and holds what, and leave the loads for later: most changes are of load, and few are looked at."""
+        """Pass pending liveness and model changes to the scheduler. Load changes wait, because they are frequent and rarely read."""
         if self._changed_lives:
             changed, self._changed_lives = self._changed_lives, {}
             for name in changed:
@@ -147,7 +150,7 @@ class LocalView:
                 self._update(name, now)
 
     def forget_pruned(self, known: Iterable[str], own: str, now: float) -> None:
-        """Drop members that the node has forgotten."""
+        """Drop the members that the node has pruned."""
         names = {*known, own}
         for name in [name for name in self._others if name not in names]:
             self._drop(name, now)
@@ -168,7 +171,7 @@ class LocalView:
         self._show(name, other, other.told, now)
 
     def _tell_asked(self, name: str, other: _Other, now: float) -> None:
-        """What clients ask it for, unless it is dead: then they ask somebody else."""
+        """Pass on the member's request rates. A dead member's rates are cleared, because its clients use other sidecars."""
         asked = () if other.told is None or other.status is Status.DEAD else other.told.asked
         if asked != other.asked:
             other.asked = asked
@@ -190,9 +193,9 @@ class LocalView:
         other.told, other.is_shown = told, other.is_shown and _has_same_catalogue(other.told, told)
 
     def _show(self, name: str, other: _Other, told: RemoteReport, now: float) -> None:
-        """One member's worker as the decider should know it."""
+        """Combine the member's records and load into a worker state, and pass it to the scheduler."""
         liveness = max(_LIVENESS[other.status], told.liveness, key=_GRAVITY)
-        if liveness is not Liveness.LIVE and name in self._entries:  # a late record brings nobody back
+        if liveness is not Liveness.LIVE and name in self._entries:  # a late record must not revive the worker
             self._hear(LivenessJudged(name, liveness), now)
             return
         load, age_s = self._spread.load_of(name, now) or (Load(is_draining=True), now - other.told_at)

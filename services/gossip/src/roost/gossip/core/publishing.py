@@ -1,7 +1,7 @@
-"""What this sidecar tells of its own worker: which records have to change so that the others know what the worker last said.
+"""Publish the local worker's state as cold keys, sending only the records that changed.
 
-State: the records as they were last told, and the worker's catalogue, which its reports do not repeat. Invariant: `told` is what the
-node holds under our name, because it changes only when the node has taken the changes.
+`_published` always equals what the node holds for this member, because it changes only after the node accepts a change. The worker's
+catalogue is cached here, because only its first report includes it.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from roost.placement.cost.demand import Demand
 
 Changes = Mapping[str, bytes | None]
 Said = tuple[WorkerState, Liveness]
-COUNTERS_EVERY_S = 5.0  # people read them; nothing is decided by them
-TIMINGS_EVERY_S = 2.0  # once a model was measured: chance moves a mean of a few requests by a tenth several times a second
-ASKED_EVERY_S = 2.0  # what is in demand shows over half a minute
-LEAST_ASKED_PER_S = 0.01  # what was asked for once, two half minutes ago
+COUNTERS_EVERY_S = 5.0  # cache counters are only displayed; scheduling does not use them
+TIMINGS_EVERY_S = 2.0  # after the first measurement; a mean of a few requests moves by 10% several times a second
+ASKED_EVERY_S = 2.0  # request rates are averaged over 30 s
+LEAST_ASKED_PER_S = 0.01  # about the rate that remains 60 s after a single request
 
 
 class Publisher:
-    """`publish` hands changes to the node; it raises ColdLimit if they are too many. `write` makes a record's bytes."""
+    """Publishes changed records. `publish` passes changes to the node and may raise ColdLimit. `write` encodes a record."""
 
     def __init__(self, publish: Callable[[Changes], None], counters: Counters, *, write: Callable[[Record], bytes]) -> None:
         self._publish = publish
@@ -49,21 +49,21 @@ class Publisher:
         self._epoch = 0
         self._last: Said | None = None
         self._counted_at = -math.inf
-        self._counts: CacheCounters | None = None  # as they were told then
+        self._counts: CacheCounters | None = None  # as last published
         self._timed_at = -math.inf
-        self._timings: Mapping[str, ModelTiming] | None = None  # as they were told then
-        self.sidecar = SidecarRecord()  # where this one serves, once it does
+        self._timings: Mapping[str, ModelTiming] | None = None  # as last published
+        self.sidecar = SidecarRecord()  # empty until the gRPC server has started
         self._asked_at = -math.inf
         self._models_in_use = ModelsInUse()
         self._in_use: AbstractSet[str] = frozenset()
 
     def introduce(self, sidecar: SidecarRecord) -> None:
-        """Tell where this sidecar serves gRPC."""
+        """Publish this sidecar's gRPC addresses."""
         self.sidecar = sidecar
         self._tell({SIDECAR: sidecar})
 
     def tell(self, state: WorkerState, liveness: Liveness, now: float) -> None:
-        """Tell what changed. Where the whole is too much, what others need least is left out: measurements, then the catalogue."""
+        """Publish the changed records. If they exceed the size limit, drop timings first, then the catalogue, then the resident models."""
         if state.catalogue is not None or state.epoch != self._epoch:
             self._catalogue, self._epoch, self._last = state.catalogue, state.epoch, None
         before, self._in_use = self._in_use, self._models_in_use.of(state, now)
@@ -92,7 +92,7 @@ class Publisher:
             return
 
     def tell_asked(self, demand: Demand, now: float) -> None:
-        """Tell how often clients ask this sidecar for each model, now and then."""
+        """Publish this sidecar's request rate per model, at most once every DEMAND_EVERY_S."""
         if now - self._asked_at < ASKED_EVERY_S:
             return
         self._asked_at = now
@@ -106,7 +106,7 @@ class Publisher:
         return self._changes([key for key in self._told if key != SIDECAR and not key.startswith(ASKED)], wanted)
 
     def _changes(self, told: Sequence[str], wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
-        """From those keys to what is wanted in their place."""
+        """Return the changes that replace the given published keys with `wanted`. None marks a deletion."""
         changed = {key: value for key, value in wanted.items() if key not in self._told or is_worth_telling(self._told[key], value)}
         gone = [key for key in told if key not in wanted]
         return {**dict.fromkeys(gone), **changed}
@@ -122,16 +122,16 @@ class Publisher:
                 self._told[key] = value
 
     def __repr__(self) -> str:
-        return f"<Publishing {len(self._told)} records of epoch {self._epoch}>"
+        return f"<Publisher {len(self._told)} records of epoch {self._epoch}>"
 
 
 def _is_measured(record: Record) -> bool:
-    """Whether it tells how long a model's requests take: the first word of that waits for nothing."""
+    """Return whether the record holds a measured service time. A model's first measurement is published without delay."""
     return isinstance(record, ModelTiming) and record.service_time_s > 0
 
 
 def _is_alike(one: Said, other: Said) -> bool:
-    """True if nothing has changed that records tell: most reports differ in their load alone."""
+    """Return whether two reports produce the same cold records. Most reports differ only in load."""
     (before, liveness), (after, liveness_after) = one, other
     return (
         liveness is liveness_after

@@ -1,7 +1,6 @@
-"""A worker's state as sidecars spread it: what changes seldom in records under keys, what changes all the time in a `Load`.
+"""The gossip representation of a worker: keyed records for slow-changing state, and a `Load` for fast-changing state.
 
-`records_of` makes the records of one worker; `hearing` puts them together to a state again. A record that is out of its range cannot be
-made, and a state neither: each raises InvalidField and nothing else.
+`records_of` splits a worker state into records; `remote_worker` reassembles them. Out-of-range values raise only InvalidField.
 """
 
 from __future__ import annotations
@@ -36,20 +35,20 @@ CATALOGUE: Final = "c/"
 FAILING: Final = "f/"
 ASKED: Final = "d/"
 
-MAX_TOLD_MODELS: Final = 500  # of one worker; with the next two, and as many deleted keys, half of what one owner may hold
+MAX_TOLD_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of an owner's key limit
 MAX_TOLD_TIMINGS: Final = 64
 MAX_TOLD_FAILING: Final = 32
-MAX_TOLD_WHY: Final = 80  # characters, up to 320 bytes of the 512 that one record may have
-MAX_TOLD_CATALOGUE: Final = 256  # a larger one is not told: the worker then counts as one that can load whatever is known
-MAX_TOLD_ASKED: Final = 64  # what is asked for most of all
-TIMING_STEP: Final = 1.1  # a measurement is told anew when it has moved by a tenth
-ASKED_STEP: Final = 1.5  # a rate is told anew when it has moved by half: chance alone moves one of a few requests by a tenth all the time
-MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can answer
+MAX_TOLD_WHY: Final = 80  # characters, so at most 320 of a record's 512 bytes
+MAX_TOLD_CATALOGUE: Final = 256  # a larger catalogue is not published, and the worker is assumed able to load any known model
+MAX_TOLD_ASKED: Final = 64  # the most requested models
+TIMING_STEP: Final = 1.1  # republish a timing when it changes by this factor
+ASKED_STEP: Final = 1.5  # republish a request rate when it changes by this factor; low rates vary by 10% from noise alone
+MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can serve
 
 
 @dataclass(frozen=True, slots=True)
 class SidecarRecord:
-    """Where a sidecar serves gRPC, HOST:PORT: for clients, and for the cluster's own processes where these reach it elsewhere."""
+    """A sidecar's gRPC HOST:PORT for clients, and optionally a different one for other cluster processes."""
 
     grpc_address: str = ""
     grpc_peer_address: str = ""
@@ -61,7 +60,7 @@ class SidecarRecord:
 
 @value
 class WorkerRecord:
-    """One life of a worker. `catalogue_models` of its catalogue are told under keys of their own, None if it is not told."""
+    """A worker's fixed properties in one epoch. `catalogue_models` counts its catalogue records, or is None if they are not published."""
 
     presence: Liveness
     epoch: int
@@ -76,14 +75,14 @@ class WorkerRecord:
 
 @value
 class CountersRecord:
-    """What its cache has counted."""
+    """A worker's model cache counters."""
 
     counters: CacheCounters
 
 
 @value
 class DemandRecord:
-    """Requests a second for one model that clients bring to this sidecar. Raises InvalidField."""
+    """One model's request rate at one sidecar, in requests per second. Raises InvalidField if out of range."""
 
     rate_per_s: float
 
@@ -93,22 +92,22 @@ class DemandRecord:
 
 
 Record = SidecarRecord | WorkerRecord | CountersRecord | ModelStatus | ModelTiming | CatalogueModel | ModelFailure | DemandRecord
-"""Under MODEL, TIMING, CATALOGUE and FAILING stand what the worker itself reports, by the model's name."""
+"""The value of a cold key. MODEL, TIMING, CATALOGUE and FAILING keys end in a model name and hold the worker's own report types."""
 
 
 def load_of(state: WorkerState, liveness: Liveness) -> Load:
-    """What changes all the time. A worker that is away is said to take nothing new."""
+    """Return the fast-changing part of a worker's state. A worker that is not live is marked as draining."""
     gpu = min(1.0, max(0.0, state.gpu_utilization))
     return Load(state.queue_depth, state.busy_slots, gpu, state.is_draining or liveness is not Liveness.LIVE)
 
 
-# --- telling --------------------------------------------------------------------------------------
+# --- publishing ---
 
 
 def records_of(
     state: WorkerState, liveness: Liveness, catalogue: tuple[CatalogueModel, ...] | None, in_use: AbstractSet[str] = frozenset()
 ) -> dict[str, Record]:
-    """Everything that is told of one worker. A worker that is gone has nothing resident. `in_use`: as `ModelsInUse` has it."""
+    """Split a worker's state into records by key. A dead worker has no resident models. `in_use` comes from `ModelsInUse`."""
     told = catalogue if catalogue is not None and len(catalogue) <= MAX_TOLD_CATALOGUE else None
     records: dict[str, Record] = {
         WORKER: WorkerRecord(
@@ -135,24 +134,24 @@ def records_of(
 
 
 def _foremost(state: WorkerState) -> list[ModelStatus]:
-    """The resident models, ready ones first, at most as many as are told."""
+    """Return up to MAX_PUBLISHED_MODELS resident models, ready ones first."""
     return sorted(state.models.values(), key=lambda status: (not status.is_ready, status.name))[:MAX_TOLD_MODELS]
 
 
 def _failing(state: WorkerState) -> list[tuple[str, ModelFailure]]:
-    """Of what deciders ask elsewhere for, what failed last: at most as many as are told."""
+    """Return the most recent model failures that affect scheduling, up to MAX_PUBLISHED_FAILURES."""
     last = [(name, each) for name, each in state.failing.items() if strikes(each)][-MAX_TOLD_FAILING:]
     return [(name, replace(each, why=each.why[:MAX_TOLD_WHY])) for name, each in last]
 
 
 def residency(status: ModelStatus, in_use: AbstractSet[str]) -> ModelStatus:
-    """What is told of it. Its requests come and go too fast: one stands for any number of them."""
+    """Return a model's status as published. Request counts change too fast for gossip, so `in_flight` is reduced to 0 or 1."""
     ready_in_s, in_flight = round(status.ready_in_s, 1), int(status.name in in_use)
     return ModelStatus(status.name, status.phase, status.size_bytes, in_flight, ready_in_s=ready_in_s, is_pinned=status.is_pinned)
 
 
 def is_worth_telling(before: Record, after: Record) -> bool:
-    """False for a change that the others can do without: a load that goes on, a measurement that hardly moved."""
+    """Return whether a record changed enough to republish. Load progress and small changes in measurements do not count."""
     if before is after or before == after:
         return False
     if isinstance(before, ModelStatus) and isinstance(after, ModelStatus):
@@ -176,6 +175,6 @@ def _has_moved(before: float, after: float) -> bool:
 
 
 def asked_records(rates: Mapping[str, float]) -> dict[str, Record]:
-    """What a sidecar is asked for, as far as it is told."""
+    """Return demand records for the most requested models."""
     most = sorted(rates, key=lambda model: (-rates[model], model))[:MAX_TOLD_ASKED]
     return {ASKED + model: DemandRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}

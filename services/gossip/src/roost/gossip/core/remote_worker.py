@@ -1,4 +1,4 @@
-"""What another sidecar tells of its worker, put together from its records. A change costs what has changed, not all that is told."""
+"""Rebuild a remote worker's state from its sidecar's cold keys. Only changed keys are decoded."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from roost.gossip.protocol.state.hot_state import Load
 from roost.placement.cost.demand import Rates
 
 ReadRecord = Callable[[str, bytes], Record | None]
-"""A record from its key and bytes; None for a key that nobody knows. Raises InvalidField."""
+"""Decodes a record from its key and bytes, or returns None for an unknown key. Raises InvalidField."""
 
 _KINDS: Final[dict[str, type]] = {
     WORKER: WorkerRecord,
@@ -54,20 +54,22 @@ _KINDS: Final[dict[str, type]] = {
 
 @value
 class RemoteReport:
-    """What a sidecar tells of its worker. `state` has no load; `liveness` is its own judgement, `asked` what clients ask it for."""
+    """A remote worker's state without its load, its liveness according to its own sidecar, and that sidecar's request rates."""
 
     state: WorkerState
     liveness: Liveness
     asked: Rates = ()
 
     def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
-        """The worker's state under that load. `timestamp`: when the load was written; `loading_for_s`: how long each load is known of.
+        """Return the worker's state combined with a load record written at `timestamp`.
 
-        `has_catalogue` False: as a report that leaves the catalogue as it was.
+        `loading_for_s` is how long each running model load has been known. With `has_catalogue` False, the catalogue is omitted, which
+        leaves the scheduler's copy unchanged.
         """
         state = self.state
-        held_up = load.queue_depth if load.busy_slots < state.slots else 0  # who waits beside a free slot waits for a load
-        return WorkerState(  # `replace` takes three times as long
+        # requests queued despite a free slot must be waiting for a model load
+        held_up = load.queue_depth if load.busy_slots < state.slots else 0
+        return WorkerState(  # `replace` is 3 times slower
             state.node_id,
             _nearer(state.models, loading_for_s, held_up) if loading_for_s else state.models,
             load.queue_depth,
@@ -92,7 +94,7 @@ class RemoteReport:
 
 
 def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
-    """The models, with loads that much nearer to their end, for which so many wait in equal shares: nobody tells who waits for which."""
+    """Advance each running load by `by_s` seconds. Gossip has no per-model queue lengths, so split the `waiting` requests evenly."""
     nearer, queued = dict(models), waiting // len(by_s)
     for name, seconds in by_s.items():
         nearer[name] = replace(models[name], queued=queued, ready_in_s=max(SOONEST_READY_S, models[name].ready_in_s - seconds))
@@ -100,9 +102,9 @@ def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waitin
 
 
 class RemoteWorker:
-    """Of one other sidecar. State: its keys as they were last read, and their records by kind and model.
+    """Caches the decoded records of one remote sidecar, by record type and model.
 
-    Invariant: a table that went into a state is never written to again; one that did not change goes into the next state as it is.
+    Tables are copied on write: a table used in a WorkerState is never modified, and unchanged tables are shared between states.
     """
 
     def __init__(self, node_id: str, read: ReadRecord) -> None:
@@ -114,7 +116,7 @@ class RemoteWorker:
         self._asked: Rates = ()
 
     def told(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
-        """What it tells by these, which are all of its keys; None if it tells of no worker. Raises InvalidField."""
+        """Apply the sidecar's complete set of keys and return its report, or None if it has no worker. Raises InvalidField."""
         changed = self._changed_tables(keys)
         self._keys = dict(keys)
         self._tables.update(changed)
@@ -128,9 +130,9 @@ class RemoteWorker:
         return RemoteReport(self._state(worker), worker.presence, self._asked) if isinstance(worker, WorkerRecord) else None
 
     def _changed_tables(self, keys: Mapping[str, bytes]) -> dict[str, dict[str, Record]]:
-        """New ones in place of those that differ. Raises InvalidField."""
+        """Return updated copies of the tables whose keys changed. Raises InvalidField."""
         changed: dict[str, dict[str, Record]] = {}
-        for key in sorted({key for key, _ in keys.items() ^ self._keys.items()}):  # in order, so that a run can be repeated
+        for key in sorted({key for key, _ in keys.items() ^ self._keys.items()}):  # sorted to keep simulations deterministic
             record = self._read(key, keys[key]) if key in keys else None
             prefix, name = key[: len(MODEL)], key[len(MODEL) :]
             if prefix not in _KINDS:
@@ -142,13 +144,13 @@ class RemoteWorker:
             elif type(record) is _KINDS[prefix]:
                 changed[prefix][check_model_name(name, "record") if prefix.endswith("/") else name] = record
             else:
-                raise InvalidField("record", f"{key!r} is of another kind")
+                raise InvalidField("record", f"{key!r} has the wrong record type")
         return changed
 
     def _state(self, worker: WorkerRecord) -> WorkerState:
         models, failing = cast("dict[str, ModelStatus]", self._tables[MODEL]), cast("dict[str, ModelFailure]", self._tables[FAILING])
         counters = self._tables[COUNTERS].get("")
-        is_whole = worker.catalogue_models == len(self._catalogue)  # else a part of it is still on its way
+        is_whole = worker.catalogue_models == len(self._catalogue)  # otherwise some catalogue records have not arrived yet
         return WorkerState(
             self._node_id,
             models,
@@ -167,4 +169,4 @@ class RemoteWorker:
         )
 
     def __repr__(self) -> str:
-        return f"<Hearing {len(self._keys)} keys of {self._node_id}>"
+        return f"<RemoteWorker {len(self._keys)} keys of {self._node_id}>"

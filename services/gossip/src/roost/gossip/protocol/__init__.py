@@ -1,1 +1,1 @@
-"""The gossip protocol as a pure library: no sockets, no clocks, no threads. Begin with `node.Node`."""
+"""The gossip protocol as a pure library: no sockets, clocks or threads. Start with `node.Node`."""

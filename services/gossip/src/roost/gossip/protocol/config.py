@@ -1,25 +1,25 @@
-"""Every number the protocol depends on, with its unit and the reason for its default.
+"""The gossip protocol's parameters, with units and reasons for the defaults.
 
-`SwimParameters` are HashiCorp memberlist's LAN profile; `StateParameters` are Roost's own; `Bounds` keep memory finite.
+`SwimParameters` follow HashiCorp memberlist's LAN profile. `StateParameters` are specific to Roost. `Bounds` limit memory use.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-Address = tuple[str, int]  # an IP literal (a seed may have a DNS name, resolved by the driver at each attempt) and a port
+Address = tuple[str, int]  # an IP address and a port; a seed may have a DNS name, which the driver resolves at each attempt
 
 MAX_EPOCH = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwimParameters:
-    """Failure detection and rumours. Seconds unless the name says otherwise."""
+    """Parameters of SWIM failure detection and membership broadcasts."""
 
     probe_interval_s: float = 1.0
     probe_timeout_s: float = 0.5
     indirect_probes: int = 3
-    nack_share: float = 0.8  # of the probe timeout: a helper says "no answer yet" in time for the prober to hear it
+    nack_share: float = 0.8  # fraction of the probe timeout after which a helper sends a nack, so that it arrives in time
     suspicion_alpha: int = 4
     suspicion_beta: int = 6
     retransmit_lambda: int = 4
@@ -27,21 +27,21 @@ class SwimParameters:
     gossip_fanout: int = 3
     gossip_to_the_dead_s: float = 30.0
     push_pull_interval_s: float = 30.0
-    push_pull_threshold: int = 32  # members up to which the interval is not stretched
+    push_pull_threshold: int = 32  # above this many members, the push/pull interval grows
     max_health_score: int = 7
-    late_s: float = 0.2  # a timer this late means our own process stalled: nobody else is accused for it
+    late_s: float = 0.2  # a timer this late means this process stalled, so no member is suspected for it
     stream_timeout_s: float = 10.0
     join_retry_s: float = 1.0  # doubles up to max_join_retry_s
     max_join_retry_s: float = 30.0
-    reseed_interval_s: float = 60.0  # islands that share a seed find each other without an operator
-    reseed_dead_s: float = 5.0  # while somebody is dead, the cluster as a whole asks a seed this often: its place may have been taken
+    reseed_interval_s: float = 60.0  # lets partitioned groups that share a seed merge without an operator
+    reseed_dead_s: float = 5.0  # while a member is dead, the whole cluster contacts a seed this often, in case it was replaced
     reconnect_interval_s: float = 30.0
-    prune_dead_after_s: float = 3600.0  # as long as the coordinator's view remembers the dead
+    prune_dead_after_s: float = 3600.0  # matches how long the coordinator keeps dead workers
     prune_left_after_s: float = 60.0
     tombstone_s: float = 86_400.0
-    leave_linger_s: float = 1.0  # five gossip rounds: the goodbye has left before the process does
-    is_lifeguard_enabled: bool = True  # off only to measure what it is worth
-    is_doubting: bool = True  # who leaves a state exchange unanswered is probed at once
+    leave_linger_s: float = 1.0  # 5 gossip rounds, so that the leave message is sent before the process exits
+    is_lifeguard_enabled: bool = True  # disabled only to measure its benefit
+    is_doubting: bool = True  # immediately probe a member that does not respond to a digest
 
     def __post_init__(self) -> None:
         if not 0 < self.probe_timeout_s < self.probe_interval_s:
@@ -58,43 +58,43 @@ SERVING = SwimParameters(probe_interval_s=0.5, probe_timeout_s=0.25)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateParameters:
-    """Dissemination of worker state."""
+    """Parameters for replicating worker state."""
 
     is_enabled: bool = True
     interval_s: float = 0.2
-    max_interval_s: float = 1.0  # how far a byte budget may stretch it
+    max_interval_s: float = 1.0  # upper limit when the bandwidth budget lengthens the interval
     fanout: int = 2
-    bytes_per_s: float = 24_000.0  # of everything this node sends in datagrams
-    answer_s: float = 0.1  # an exchange unanswered for so long makes us probe: a wrong guess costs one ping
-    fewest_told: int = 6  # members who get a new record of ours at once, 80 bytes each
-    all_told: int = 20  # members up to which everybody does, while bytes are to spare
-    push_records: int = 90  # when a digest of all owners does not fit a packet
+    bytes_per_s: float = 24_000.0  # budget for all datagrams that this node sends
+    answer_s: float = 0.1  # probe a member after this long without a digest response; a false alarm costs one ping
+    fewest_told: int = 6  # minimum number of members that a new local record is pushed to, at 80 bytes each
+    all_told: int = 20  # up to this cluster size, push to every member while the budget allows
+    push_records: int = 90  # records pushed per round when the full digest does not fit in a packet
     sampled_owners: int = 150
-    min_publish_s: float = 0.05  # between two records of our load, on average: as between a worker's reports
-    publish_s_per_member: float = 0.005  # so that each hears of 200 a second at most, up to a hundred members
-    max_publish_s: float = 0.5  # beyond them rounds carry the freshest
-    publish_ahead_s: float = 0.3  # of that pace: changes come in pairs, a request that ends and one that begins
-    heartbeat_s: float = 5.0  # "at least every 5 s"
-    tombstone_s: float = 120.0  # four push/pull rounds: whoever was away that long takes the whole state anew
-    membership_room_bytes: int = 140  # of every state packet: four rumours
-    clock_window_s: float = 300.0  # a smallest delay older than this is forgotten, so that clocks may drift
+    min_publish_s: float = 0.05  # minimum average gap between load records; matches the worker's report interval
+    publish_s_per_member: float = 0.005  # limits each member to receiving 200 records per second, up to 100 members
+    max_publish_s: float = 0.5  # in larger clusters, rounds carry the freshest records
+    publish_ahead_s: float = 0.3  # burst allowance; changes come in pairs, as one request ends and the next starts
+    heartbeat_s: float = 5.0  # republish an unchanged load this often
+    tombstone_s: float = 120.0  # 4 push/pull rounds; a member that was away for longer fetches the complete state
+    membership_room_bytes: int = 140  # reserved in every state packet for 4 membership broadcasts
+    clock_window_s: float = 300.0  # the minimum observed delay expires after this long, to allow for clock drift
 
     def publish_gap_s(self, members: int) -> float:
-        """How soon a load that has changed is written anew. What a small cluster has to spare of bytes buys it fresher news."""
+        """Return the minimum gap between load records. Small clusters have spare bandwidth and publish more often."""
         return max(self.min_publish_s, min(self.max_publish_s, self.publish_s_per_member * members))
 
     def first_told(self, members: int) -> int:
-        """How many get a new record at once, while bytes are to spare. Beyond `all_told` members, the more the fewer."""
+        """Return how many members a new record is pushed to while the budget allows. The count falls above `full_push_members`."""
         return max(self.fewest_told, self.all_told**2 // max(1, members))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """A limit on everything that a peer could make grow."""
+    """Limits on every structure that a peer could make grow."""
 
-    datagram_bytes: int = 1_400  # no fragmentation on any path with Ethernet's 1,500
+    datagram_bytes: int = 1_400  # avoids fragmentation at Ethernet's MTU of 1,500
     stream_bytes: int = 4 * 2**20
-    members: int = 5_000  # five times the largest cluster simulated
+    members: int = 5_000  # 5 times the largest simulated cluster
     tombstones: int = 10_000
     rumours: int = 4_096
     relays: int = 1_024
@@ -106,7 +106,7 @@ class Bounds:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """One node's identity and parameters. `epoch` must be larger in each life of the process (wall milliseconds at boot will do)."""
+    """One node's identity and parameters. `epoch` must increase with each restart; wall-clock milliseconds at startup work."""
 
     name: str
     address: Address

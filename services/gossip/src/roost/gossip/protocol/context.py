@@ -1,4 +1,4 @@
-"""What the two halves of a node (membership and state) share: each thing is owned by the node and has its own invariants."""
+"""The components that a node's membership and state layers share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from roost.gossip.protocol.timers import Timers
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """Passed down by `Node`, which builds everything once."""
+    """Shared components, created and owned by `Node`."""
 
     config: Config
     rng: GossipRng

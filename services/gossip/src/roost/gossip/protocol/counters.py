@@ -1,4 +1,4 @@
-"""Counts of what happened, by words of a fixed set, for metrics: everything that is dropped is counted, nothing is logged per packet."""
+"""Protocol event counters for metrics. Dropped packets are counted, never logged."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 
 class Counters:
-    """Named counts that only grow. The names come from the code, never from the network."""
+    """Monotonic counters by name. Names come from the code, never from the network."""
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""What a node tells its owner through `next_event()`, and the work it hands to a driver."""
+"""A node's outputs: the events from `next_event()`, and the datagrams and stream requests for the driver to send."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from roost.gossip.protocol.wire import D
 
 @value
 class Peer:
-    """What is known of one member at one moment."""
+    """An immutable snapshot of one member."""
 
     name: str
     address: Address
@@ -24,7 +24,7 @@ class Peer:
 
 
 class MemberTransition(enum.Enum):
-    """Why a member's row changed."""
+    """The kind of change in a member's status."""
 
     JOINED = "joined"
     RESTARTED = "restarted"  # a new epoch
@@ -36,7 +36,7 @@ class MemberTransition(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """Something happened to another member."""
+    """Another member's status or epoch changed."""
 
     happening: MemberTransition
     member: Peer
@@ -44,7 +44,7 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class NameConflict:
-    """Two living nodes use one name; the first holder stays. Said once for each claimant."""
+    """Two live nodes use the same name, and the first holder keeps it. Emitted once per claimant."""
 
     name: str
     holder: Address
@@ -53,21 +53,21 @@ class NameConflict:
 
 @dataclass(frozen=True, slots=True)
 class EpochRaised:
-    """We took a new epoch: the cluster remembered a later life of ours, or our owner id collided with another's."""
+    """This node took a new epoch, because the cluster knew a later one for its name or its owner ID collided with another member's."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterJoined:
-    """A seed answered."""
+    """A seed responded, and this node joined the cluster."""
 
     seed: Address
 
 
 @dataclass(frozen=True, slots=True)
 class SeedsSilent:
-    """None of them has answered for some seconds. They are asked on."""
+    """No seed has responded for several seconds. The node keeps retrying."""
 
     seeds: tuple[Address, ...]
 
@@ -88,7 +88,7 @@ class ColdChanged:
 
 @dataclass(frozen=True, slots=True)
 class LeaveCompleted:
-    """The goodbye has been said often enough; the process may end."""
+    """The leave message has been broadcast, and the process may exit."""
 
 
 Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsSilent | HotChanged | ColdChanged | LeaveCompleted
@@ -96,7 +96,7 @@ Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsSilent
 
 @value
 class Datagram(Generic[D]):
-    """To be sent now, unreliably."""
+    """A UDP packet for the driver to send immediately."""
 
     address: Address
     data: D
@@ -104,9 +104,9 @@ class Datagram(Generic[D]):
 
 @value
 class StreamRequest(Generic[D]):
-    """To be sent over a new stream; its answer goes to `receive_stream_reply`, its failure to `stream_failed`.
+    """A request for the driver to send over a new TCP connection. Pass the response to `receive_stream_reply`, or call `stream_failed`.
 
-    The host of `address` may be a DNS name where a seed was given so: resolve it now, not from a cache of ours.
+    A seed's `address` may have a DNS name. Resolve it for each request, without caching.
     """
 
     request: int

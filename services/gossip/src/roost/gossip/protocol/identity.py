@@ -1,6 +1,6 @@
-"""Who this node is: the one row of the cluster that only this node writes.
+"""This node's own membership entry, which no other node writes.
 
-Invariants: (epoch, incarnation) never decreases; a node that is leaving does not refute, and one that has left does nothing at all.
+(epoch, incarnation) never decreases. A leaving node does not refute suspicions, and a node that has left does nothing.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class Identity:
         self.has_left = False
 
     def outbid(self, incarnation: int) -> None:
-        """max(own, accused) + 1."""
+        """Raise this node's incarnation above both its current value and `incarnation`, to refute a claim."""
         self.incarnation = min(MAX_INCARNATION, max(self.incarnation, incarnation) + 1)
 
     def be_reborn(self, epoch: int) -> None:
-        """Begin a new life in the same process."""
+        """Start a new epoch without restarting the process."""
         self.epoch = min(MAX_EPOCH, epoch)
         self.incarnation = 0
         self.owner = owner_id(self.name, self.epoch)

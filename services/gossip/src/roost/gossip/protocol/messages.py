@@ -1,6 +1,6 @@
-"""What nodes say to each other, as immutable values. How they look as bytes is the codec's business.
+"""The gossip protocol's messages as immutable values. `roost.gossip.wire` encodes them.
 
-A datagram carries a `Packet` of frames; a stream carries one `StreamMessage` and is answered with one.
+A datagram carries a `Packet` of frames. A TCP stream carries one `StreamMessage` in each direction.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from roost.gossip.protocol.config import Address
 
 
 class Status(enum.IntEnum):
-    """What a claim says of a member. Within one epoch a leave is final; else within one incarnation the larger value wins."""
+    """A member's status. LEFT is final within an epoch; otherwise the larger value wins within one incarnation."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -27,7 +27,7 @@ class Status(enum.IntEnum):
 
 @value
 class Ping:
-    """Are you there? Only the node of that name answers."""
+    """A direct probe. Only the node named `target` responds."""
 
     sequence: int
     target: str
@@ -35,7 +35,7 @@ class Ping:
 
 @dataclass(frozen=True, slots=True)
 class IndirectPing:
-    """Ping `target` for me; answer with an Ack or, at 80 % of the probe timeout, with a Nack."""
+    """A request to ping `target` for the sender. The helper responds with an Ack, or with a Nack at 80% of the probe timeout."""
 
     sequence: int
     target: str
@@ -44,21 +44,21 @@ class IndirectPing:
 
 @value
 class Ack:
-    """I am here (or: the one you asked me about is)."""
+    """The response to a successful direct or indirect ping."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """I hear you; the one you asked me about has not answered yet."""
+    """A helper's response that the target of an indirect ping has not responded yet."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class Alive:
-    """`name` lives its life `epoch` at `address`. Said first by itself."""
+    """A claim that `name` is alive at `address` in `epoch`. It originates from that member."""
 
     name: str
     address: Address
@@ -68,7 +68,7 @@ class Alive:
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """`accuser` got no answer from `name`."""
+    """A claim that `name` failed a probe by `accuser`."""
 
     name: str
     epoch: int
@@ -78,7 +78,7 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """A suspicion of `name` ran out at `accuser`."""
+    """A claim that the suspicion of `name` timed out at `accuser`."""
 
     name: str
     epoch: int
@@ -88,7 +88,7 @@ class Dead:
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """`name` said goodbye. Final for this epoch."""
+    """A claim that `name` left the cluster gracefully. Final for this epoch."""
 
     name: str
     epoch: int
@@ -101,10 +101,10 @@ Claim = Alive | Suspect | Dead | Left
 
 
 class HotRecord(NamedTuple):
-    """A worker's load at one moment, quantised: 13 bytes on the wire. A NamedTuple because thousands a second are built.
+    """A worker's quantised load, 13 bytes on the wire. A NamedTuple for speed, because thousands are built per second.
 
-    `owner` is the owner's id (hash of name and epoch), `version` the moment in ticks of the owner's clock since its epoch began,
-    `gpu` utilisation in percent, plus 128 if the worker is draining.
+    `owner` is a hash of the member's name and epoch. `version` is the time of writing, in ticks of the owner's clock since its epoch began.
+    `gpu` is the utilisation in percent, plus 128 if the worker is draining.
     """
 
     owner: int
@@ -123,9 +123,9 @@ class HotRecords:
 
 @value
 class Digest:
-    """What the sender holds: for each owner the low 16 bits of its hot and its cold version (serial numbers, RFC 1982).
+    """The versions that the sender holds: the low 16 bits of each owner's hot and cold version (serial numbers, RFC 1982).
 
-    Columns as they travel: big-endian, 4 bytes for an owner and 2 for a version. `digests` makes and reads them.
+    The fields are big-endian wire columns, with 4 bytes per owner and 2 per version. See `state.digests`.
     """
 
     owners: bytes
@@ -135,7 +135,7 @@ class Digest:
 
 @value
 class Want:
-    """The answer to a digest that was ahead: records I lack, and my exact cold versions."""
+    """A response to a digest that requests newer data: the owners whose load records are missing, and the exact cold versions held."""
 
     hot: tuple[int, ...]
     cold: tuple[tuple[int, int], ...]  # (owner, version held)
@@ -152,9 +152,9 @@ class ColdEntry:
 
 @value
 class ColdDelta:
-    """Changes of one owner's keys after `after`, up to `version`, oldest first.
+    """The changes to one owner's keys after version `after` and up to `version`, oldest first.
 
-    `floor`: tombstones up to it are forgotten, so whoever is below it needs a complete state (`is_complete`: nothing omitted).
+    Tombstones up to `floor` have been collected, so a receiver below it needs the complete state, which `is_complete` marks.
     """
 
     owner: int
@@ -182,7 +182,7 @@ class Packet:
 
 @dataclass(frozen=True, slots=True)
 class StreamPing:
-    """The ping that gets through where UDP does not."""
+    """A probe over TCP, for networks that drop UDP."""
 
     request: int
     target: str
@@ -190,7 +190,7 @@ class StreamPing:
 
 @dataclass(frozen=True, slots=True)
 class StreamAck:
-    """The answer to a StreamPing or a ColdPush."""
+    """The response to a StreamPing or a ColdPush."""
 
     request: int
 
@@ -208,7 +208,7 @@ class MemberEntry:
 
 @dataclass(frozen=True, slots=True)
 class PushPull:
-    """Everything the sender holds, with exact cold versions in place of the cold states."""
+    """A full state sync request: the sender's members, load records and exact cold versions."""
 
     request: int
     members: tuple[MemberEntry, ...]
@@ -218,7 +218,7 @@ class PushPull:
 
 @dataclass(frozen=True, slots=True)
 class PushPullReply:
-    """The same the other way, with the cold states that the asker lacked and the versions held where the asker was ahead."""
+    """The response to a PushPull: members, load records, the cold deltas that the requester lacks, and the cold versions to update."""
 
     request: int
     members: tuple[MemberEntry, ...]
@@ -229,7 +229,7 @@ class PushPullReply:
 
 @dataclass(frozen=True, slots=True)
 class ColdPush:
-    """The third leg of a push/pull: cold states the replier lacked."""
+    """The third message of a push/pull: the cold deltas that the responder requested."""
 
     request: int
     deltas: tuple[ColdDelta, ...]

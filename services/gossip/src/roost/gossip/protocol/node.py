@@ -1,7 +1,7 @@
-"""One node of the gossip plane as a pure machine: what came in, what the time is, what to send, what happened.
+"""One gossip member as a pure state machine. Packets and the time go in; packets, timers and events come out.
 
-`Node` owns everything below it and knows neither sockets nor clocks. Invariants: `next_timer()` lies after the `now` of the last
-`handle_timer`; every datagram fits the limit; after `leave` has completed it says and does nothing more.
+`next_timer()` is always later than the `now` of the last `handle_timer`. Every datagram fits the size limit. After `leave` completes, the
+node does nothing more.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import TimerKey, Timers
 from roost.gossip.protocol.wire import Codec, D, Rejected
 
-REBIRTH_SPREAD = 1_000  # epochs are milliseconds at boot: the clock has caught up in a second
+REBIRTH_SPREAD = 1_000  # range of the random epoch increase; epochs are milliseconds, so the clock catches up within 1 s
 
 
 class Node(Generic[D]):
-    """A member of the cluster. `D` is what its codec makes of packets: bytes, or the packets themselves."""
+    """A member of the gossip cluster. `D` is the codec's encoded type: bytes, or packet objects in simulations."""
 
     def __init__(self, config: Config, rng: GossipRng, *, codec: Codec[D], now: float) -> None:
         self.config = config
@@ -88,33 +88,33 @@ class Node(Generic[D]):
     # --- commands ---
 
     def join(self, seeds: Sequence[Address], now: float) -> None:
-        """Ask `seeds` (host or DNS name, port) until one answers, then once in a while; [] begins a new cluster."""
+        """Contact `seeds` until one responds, then periodically. An empty list starts a new cluster."""
         if not self.identity.is_leaving:
             self._push_pulls.join(seeds, now)
 
     def leave(self, now: float) -> None:
-        """Say goodbye. LeaveCompleted follows within a bounded time if the timers are handled."""
+        """Start leaving the cluster. LeaveCompleted is emitted within a bounded time, provided that timers are handled."""
         if not self.identity.is_leaving:
             self.swim.leave(now)
 
     def publish_load(self, load: Load, now: float) -> None:
-        """Our worker's load (hot): sent on change, as often as `StateParameters.publish_gap_s` allows, at least every 5 s."""
+        """Publish the local worker's load. It is sent on change, limited by `StateParameters.publish_gap_s`, and at least every 5 s."""
         if not self.identity.has_left:
             self.state.publish_load(load, now)
 
     def publish_keys(self, changes: Mapping[str, bytes | None], now: float) -> None:
-        """Set our cold keys; None deletes. Raises ColdLimit, having changed nothing."""
+        """Set this node's cold keys; None deletes a key. Raises ColdLimit without changing anything."""
         if not self.identity.has_left:
             self.state.publish_keys(changes, now)
 
     def set_keys(self, keys: Sequence[bytes]) -> None:
-        """Accept packets sealed with any of `keys`, seal with the first. Raises ValueError for a key that is no key."""
+        """Accept packets encrypted with any of `keys`, and encrypt with the first. Raises ValueError for an invalid key."""
         self._codec.set_keys(tuple(keys))
 
     # --- input ---
 
     def receive_datagram(self, data: D, addr: Address, now: float) -> None:
-        """Take in one datagram; junk is dropped and counted."""
+        """Process one datagram. Invalid ones are dropped and counted."""
         if self.identity.has_left:
             return
         self.counters.count("datagrams_in")
@@ -132,7 +132,7 @@ class Node(Generic[D]):
             self._receive_frame(frame, packet, addr, now)
 
     def receive_stream(self, data: D, now: float) -> D | None:
-        """The answer to a request that came over a stream; None if it deserves none."""
+        """Process a request from a TCP stream. Return the response, or None if the request is invalid."""
         if self.identity.has_left:
             return None
         message = self._decode_stream(data, now)
@@ -151,7 +151,7 @@ class Node(Generic[D]):
         return None
 
     def receive_stream_reply(self, request: int, data: D, now: float) -> None:
-        """The answer to the StreamRequest of that number."""
+        """Process the response to the StreamRequest numbered `request`."""
         asked = self._streams.settle(request)
         message = self._decode_stream(data, now) if asked is not None and not self.identity.has_left else None
         if asked is None or message is None:
@@ -165,12 +165,12 @@ class Node(Generic[D]):
             self.swim.probing.receive_stream_ack(request)
 
     def stream_failed(self, request: int) -> None:
-        """The StreamRequest of that number could not be sent, or was not answered in time."""
+        """Record that the StreamRequest numbered `request` failed or timed out."""
         if self._streams.settle(request) is not None:
             self.counters.count("streams_failed")
 
     def handle_timer(self, now: float) -> None:
-        """Do what is due. Feed what has been received first: what lies unread in a socket must not be held against its sender."""
+        """Run all due timers. Pass in received packets first, so that unread acks do not cause false suspicions."""
         due = self.timers.next()
         if due is None or due > now:
             return
@@ -182,7 +182,7 @@ class Node(Generic[D]):
     # --- output ---
 
     def datagrams_to_send(self, now: float) -> list[Datagram[D]]:
-        """Everything to be sent now; calling it empties the outbox."""
+        """Return the datagrams to send now, and empty the outbox."""
         if self.outbox.is_empty:
             return []
         datagrams: list[Datagram[D]] = []
@@ -197,7 +197,7 @@ class Node(Generic[D]):
         return datagrams
 
     def stream_requests(self, now: float) -> list[StreamRequest[D]]:
-        """Requests to be sent over new streams now."""
+        """Return the requests to send over new TCP connections now."""
         if not self._streams.has_unsent:
             return []
         return [
@@ -214,24 +214,24 @@ class Node(Generic[D]):
         return self._events.popleft() if self._events else None
 
     def next_timer(self) -> float | None:
-        """When `handle_timer` is to be called; None if never."""
+        """Return when `handle_timer` must be called next, or None if no timer is set."""
         return self.timers.next()
 
-    # --- the view ---
+    # --- queries ---
 
     def peers(self) -> tuple[Peer, ...]:
-        """Every other member known, the dead and the left included."""
+        """Return all other known members, including those that are dead or have left."""
         return tuple(member.peer() for member in self.members)
 
     def load_of(self, name: str, now: float) -> tuple[Load, float] | None:
-        """A member's last known load and its age in seconds."""
+        """Return a member's last known load and its age in seconds."""
         owner = self._owner(name)
         record = None if owner is None else self.state.hot.get(owner)
         age_s = None if owner is None else self.state.hot.age_s(owner, now)
         return None if record is None or age_s is None else (restore(record), age_s)
 
     def keys_of(self, name: str) -> Mapping[str, bytes]:
-        """A member's cold keys as last heard; empty if nothing is known."""
+        """Return a member's last known cold keys, or an empty mapping."""
         owner = self._owner(name)
         state = None if owner is None else self.state.cold.get(owner)
         return {} if state is None else state.items()
@@ -242,7 +242,7 @@ class Node(Generic[D]):
         member = self.members.get(name)
         return None if member is None else member.owner
 
-    # --- inside ---
+    # --- internals ---
 
     def _timer_table(self) -> Mapping[str, Callable[[TimerKey, float], None]]:
         swim, state, push_pulls = self.swim, self.state, self._push_pulls
@@ -268,7 +268,7 @@ class Node(Generic[D]):
         }
 
     def _notice(self, sender: str, epoch: int, addr: Address, now: float) -> None:
-        """What a packet says before its frames: its sender lives, perhaps a new life. One from a new address is asked about it."""
+        """Record that the sender is responsive, and check for a new epoch. A new epoch at a new address triggers a push/pull."""
         self.state.heard(sender)
         member = self.members.get(sender)
         if member is None or epoch <= member.epoch:
@@ -299,7 +299,7 @@ class Node(Generic[D]):
             case Alive() | Suspect() | Dead() | Left():
                 self.swim.receive_claim(frame, now)
 
-    def _exchange_if(self, is_needed: bool, sender: str, now: float) -> None:  # noqa: FBT001 - named by the function
+    def _exchange_if(self, is_needed: bool, sender: str, now: float) -> None:  # noqa: FBT001 - clear from the function's name
         if is_needed and (member := self.members.get(sender)) is not None and member.status is not Status.LEFT:
             self._push_pulls.exchange_with(member.address, now)
 
@@ -307,10 +307,9 @@ class Node(Generic[D]):
         self.swim.probing.doubt(name, now)
 
     def _be_reborn(self, after: int, now: float) -> None:
-        """Take an epoch later than `after`: the cluster remembers one of ours that is not over for it, or our owner id is another's too.
+        """Take an epoch later than `after`, because the cluster knows a conflicting epoch for this name or the owner ID collided.
 
-        How much later is left to chance: an earlier life of ours may have heard and outbid the same one, and what it wrote as the next
-        epoch would pass for what we write.
+        The increase is random. An earlier process may have superseded the same epoch, and its records must not be mistaken for this one's.
         """
         old_owner = self.identity.owner
         self.identity.be_reborn(after + 1 + int(self._rng.random() * REBIRTH_SPREAD))
@@ -343,5 +342,5 @@ class Node(Generic[D]):
 
 
 def body_request(body: StreamBody) -> int:
-    """The number that ties an answer to its request."""
+    """Return the number that matches a response to its request."""
     return body.request

@@ -1,7 +1,7 @@
-"""Frames on their way out, packed into datagrams: what is addressed to one member travels together, rumours ride in the room that is left.
+"""Pack outgoing frames into datagrams, one batch per address, and fill the spare space with membership broadcasts.
 
-Invariants: no packet exceeds the room of a datagram; at most `capacity` frames wait (state frames are refused first come, membership never
-starves because each state packet leaves room for it).
+No packet exceeds the datagram limit. At most `capacity` frames are queued, and further frames are dropped. Membership broadcasts cannot
+starve, because each state packet reserves space for them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from roost.gossip.protocol.messages import Frame
 
 @value
 class Parcel:
-    """The frames of one datagram and the bytes they take."""
+    """The frames of one datagram and their total size."""
 
     address: Address
     frames: tuple[Frame, ...]
@@ -25,7 +25,7 @@ class Parcel:
 
 
 class Outbox:
-    """Frames by address, in the order in which the addresses were first used since the last flush."""
+    """Queues frames by address, in order of each address's first use since the last flush."""
 
     def __init__(self, *, room: int, capacity: int, frame_size: Callable[[Frame], int], rumours: Rumours, counters: Counters) -> None:
         self.room = room
@@ -37,7 +37,7 @@ class Outbox:
         self._count = 0
 
     def put(self, address: Address, *frames: Frame) -> None:
-        """Send `frames` to `address`; no frames at all is a packet of rumours, if there are any."""
+        """Queue `frames` for `address`. With no frames, the packet carries only membership broadcasts, if there are any."""
         if self._count + len(frames) > self._capacity:
             self._counters.count("outbox_full")
             return
@@ -46,18 +46,18 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody is to be written to."""
+        """Whether no packets are queued."""
         return not self._waiting
 
     def flush(self, rumour_limit: int, silent: Container[Address] = ()) -> list[Parcel]:
-        """Everything that waits, packed; each rumour is told at most `rumour_limit` times in all, beside the `silent`."""
+        """Pack and return all queued frames. A broadcast is sent up to `rumour_limit` times; `silent` addresses do not count."""
         if not self._waiting:
             return []
         waiting, self._waiting, self._count = self._waiting, {}, 0
         parcels: list[Parcel] = []
         has_rumours = len(self._rumours) > 0
         for address, frames in waiting.items():
-            if not has_rumours and 0 < (size := sum(map(self.frame_size, frames))) <= self.room:  # nearly always
+            if not has_rumours and 0 < (size := sum(map(self.frame_size, frames))) <= self.room:  # the common case
                 parcels.append(Parcel(address, tuple(frames), size))
             else:
                 parcels += self._pack(address, frames, rumour_limit, is_silent=address in silent)

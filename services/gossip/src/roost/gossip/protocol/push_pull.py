@@ -1,7 +1,7 @@
-"""Whole states over streams: joining through seeds, the periodic exchange with a random member, and knocking at the doors of the dead.
+"""Full state sync over TCP (push/pull): join through seeds, sync periodically with a random member, and retry dead members.
 
-A remote *dead* is taken as *suspect*, so that one who lives can say so. Invariant: until a seed has led to a member that lives, or after
-everybody else is gone, the join timer runs whenever there are seeds.
+A remote DEAD status is merged as SUSPECT, so that a live member can refute it. If there are seeds, the join timer runs whenever no other
+member is reachable.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ JOIN: TimerKey = ("join", 0)
 PUSH_PULL: TimerKey = ("push_pull", 0)
 RECONNECT: TimerKey = ("reconnect", 0)
 
-_SEEDS_AT_ONCE = 8  # of a longer list a random choice is asked at each attempt
-_TRIES_UNTIL_TOLD = 4  # some 7 s: longer than a cluster takes that starts all at once
+_SEEDS_AT_ONCE = 8  # seeds contacted per attempt, chosen at random from a longer list
+_TRIES_UNTIL_TOLD = 4  # about 7 s: longer than a cluster needs to form when all members start together
 _MAX_SEEDS = 1_024
-_EXTRA_EXCHANGE_S = 1.0  # a cold state too large for packets asks for a stream at most this often
+_EXTRA_EXCHANGE_S = 1.0  # minimum gap between extra push/pulls for cold states that do not fit in a datagram
 
 
 def interval_scale(members: int, threshold: int) -> int:
-    """1 up to `threshold` (32) members, then ⌈log2 n − log2 threshold⌉ + 1, so that the cluster's total stays bearable."""
+    """Return the push/pull interval multiplier, which limits total traffic: 1 up to `threshold` members, then ⌈log2(n / threshold)⌉ + 1."""
     if members <= threshold:
         return 1
     return math.ceil(math.log2(members) - math.log2(threshold)) + 1
 
 
 class PushPulls:
-    """Asks for and answers exchanges of whole states."""
+    """Starts and serves push/pull exchanges."""
 
     def __init__(self, context: NodeContext, swim: Swim, state: AntiEntropy) -> None:
         self._context = context
@@ -67,17 +67,17 @@ class PushPulls:
         self._timers.set(PUSH_PULL, now + self._context.rng.random() * self._parameters.push_pull_interval_s)
         self._timers.set(RECONNECT, now + jittered(self._parameters.reconnect_interval_s, self._context.rng))
 
-    # --- when to ask ---
+    # --- starting exchanges ---
 
     def join(self, seeds: Sequence[Address], now: float) -> None:
-        """Ask `seeds` until one answers. An empty list makes this node the first of its cluster."""
+        """Contact `seeds` until one responds. An empty list makes this node the first of its cluster."""
         self._seeds = tuple(seed for seed in dict.fromkeys(seeds) if seed != self._me.address)[:_MAX_SEEDS]
         self._retry_s, self._tries = self._parameters.join_retry_s, 0
         if self._seeds:
             self._timers.set(JOIN, now)
 
     def try_seeds(self, now: float) -> None:
-        """The join timer."""
+        """Contact the seeds, and schedule the next attempt with exponential backoff."""
         rng = self._context.rng
         self._tries += 1
         if self._tries == _TRIES_UNTIL_TOLD:
@@ -88,7 +88,7 @@ class PushPulls:
         self._retry_s = min(self._parameters.max_join_retry_s, 2 * self._retry_s)
 
     def reseed(self, now: float) -> None:
-        """The reseed timer: islands find each other through a common seed; one who is all alone, or just became so, joins anew."""
+        """Contact one seed, so that partitioned groups can merge. If no member is reachable, restart the join instead."""
         if not self._members.reachable_count:
             self.join(self._seeds, now)
             return
@@ -97,25 +97,25 @@ class PushPulls:
             self._ask(seed, Purpose.JOIN, now)
 
     def _unreached(self) -> tuple[Address, ...]:
-        """The seeds at which nobody is known to live, names among them."""
+        """Return the seeds that match no reachable member's address. This includes all DNS names."""
         reached = {member.address for member in self._members.reachable()}
         return tuple(seed for seed in self._seeds if seed not in reached)
 
     def exchange(self, now: float) -> None:
-        """The push/pull timer."""
+        """Run the periodic push/pull with a random member."""
         scale = interval_scale(self._swim.cluster_size, self._parameters.push_pull_threshold)
         self._timers.set(PUSH_PULL, now + jittered(self._parameters.push_pull_interval_s * scale, self._context.rng))
         for member in self._members.pick(1, self._context.rng):
             self._ask(member.address, Purpose.PUSH_PULL, now)
 
     def exchange_with(self, address: Address, now: float) -> None:
-        """An exchange out of turn, because something does not fit a packet."""
+        """Run an extra, rate-limited push/pull with `address`."""
         if now >= self._extra_after:
             self._extra_after = now + _EXTRA_EXCHANGE_S
             self._ask(address, Purpose.PUSH_PULL, now)
 
     def reconnect(self, now: float) -> None:
-        """The reconnect timer: the more are dead, the likelier we try one; the whole cluster tries each about once an interval (Serf)."""
+        """Contact a random dead member, with a probability such that the cluster tries each one about once per interval (as in Serf)."""
         rng = self._context.rng
         self._timers.set(RECONNECT, now + jittered(self._parameters.reconnect_interval_s, rng))
         dead = self._members.dead()
@@ -128,10 +128,10 @@ class PushPulls:
         body = PushPull(request, self._rows(), self._state.records(), versions_of(self._state.cold))
         streams.ask(PendingExchange(request, purpose, address, body, self._parameters.stream_timeout_s), now)
 
-    # --- being asked, being answered ---
+    # --- requests and responses ---
 
     def answer(self, asked: PushPull, sender: str, now: float) -> PushPullReply:
-        """Take in what the asker holds, then say what we hold. One of our own name is only told who holds it."""
+        """Merge the requester's state and return this node's. A requester with this node's name gets only this node's entry."""
         if sender == self._me.name:
             return PushPullReply(asked.request, (self._me.entry(),), (), (), ())
         self._merge(asked.members, sender, now)
@@ -146,9 +146,9 @@ class PushPulls:
         return PushPullReply(asked.request, rows, self._state.records(), deltas, wanted)
 
     def receive_reply(self, asked: PendingExchange, reply: PushPullReply, sender: str, now: float) -> None:
-        """Take in the answer; push the cold states the other side wants."""
+        """Merge a push/pull response, and push the cold deltas that it requests."""
         if sender == self._me.name:
-            return  # a namesake: reported already
+            return  # a name conflict, which was already reported
         self._merge(reply.members, sender, now)
         self._state.receive_records(reply.hot, now)
         for delta in reply.deltas:
@@ -161,7 +161,7 @@ class PushPulls:
             push: StreamBody = ColdPush(request, deltas)
             streams.ask(PendingExchange(request, Purpose.COLD_PUSH, asked.address, push, self._parameters.stream_timeout_s), now)
         if not self._members.reachable_count:
-            return  # it is leaving, or knows nobody who lives: others may, or it may itself in its next life
+            return  # the responder is leaving or knows no live member, so keep trying the seeds
         if asked.purpose is Purpose.JOIN and self._timers.deadline(JOIN) is not None:
             self._timers.cancel(JOIN)
             self._context.emit(ClusterJoined(asked.address))
@@ -169,7 +169,7 @@ class PushPulls:
             self._timers.set(RESEED, now + jittered(self._swim.reseed_interval_s, self._context.rng))
 
     def meet_namesake(self, body: StreamBody) -> bool:
-        """A message from one of our own name: False if it is we ourselves (or no exchange), else the conflict is reported."""
+        """Handle a message sent under this node's name. Report a conflict and return True if it is a push/pull from another address."""
         if not isinstance(body, PushPull | PushPullReply):
             return False
         for row in body.members:
@@ -183,7 +183,7 @@ class PushPulls:
         return (self._me.entry(), *rows)
 
     def _grave_of(self, rows: Sequence[MemberEntry], sender: str) -> tuple[MemberEntry, ...]:
-        """Why we refuse a sender we have buried: it has to hear of the life that ended, or it could never come back."""
+        """Return the sender's tombstone, if it has one. The sender must learn which epoch ended in order to rejoin with a later one."""
         grave = self._members.tombstone(sender)
         if grave is None or self._members.get(sender) is not None:
             return ()
@@ -191,7 +191,7 @@ class PushPulls:
         return tuple(MemberEntry(sender, row.address, epoch, incarnation, Status(status)) for row in rows if row.name == sender)[:1]
 
     def _merge(self, rows: Sequence[MemberEntry], sender: str, now: float) -> None:
-        """Take in the sender's rows, its own first: the table behind it may be about to fill."""
+        """Merge the sender's member entries, its own first in case the table fills up."""
         for row in sorted(rows, key=lambda row: row.name != sender):
             self._merge_row(row, now)
 
@@ -200,7 +200,7 @@ class PushPulls:
         accusation = Suspect(row.name, row.epoch, row.incarnation, me.name)
         is_gone = row.status in (Status.DEAD, Status.LEFT)
         if row.name == me.name and row.epoch > me.epoch and (is_gone or row.address == me.address):
-            swim.receive_claim(Alive(row.name, me.address, row.epoch, row.incarnation), now)  # our own later life
+            swim.receive_claim(Alive(row.name, me.address, row.epoch, row.incarnation), now)  # a later epoch of this node
         elif row.status is Status.ALIVE:
             swim.receive_claim(Alive(row.name, row.address, row.epoch, row.incarnation), now)
         elif row.status is Status.LEFT:

@@ -1,6 +1,6 @@
-"""Who is reached at each address, so that what is sent there can be sealed for them and nobody else can be made to take it.
+"""Map addresses to member names, so that each packet can be bound to its recipient and cannot be replayed to another member.
 
-State: a name for each address, at most `most`. What was learned last holds; whose address was not heard of for longest goes first.
+The latest name for an address wins. When the table is full, the least recently seen address is evicted.
 """
 
 from __future__ import annotations
@@ -9,22 +9,22 @@ from roost.gossip.protocol.config import Address
 
 
 class Recipients:
-    """Learns from members' claims to live somewhere, and from packets that come from there."""
+    """Member names by address, learned from Alive claims and from received packets."""
 
     def __init__(self, most: int) -> None:
         self._most = most
         self._names: dict[Address, str] = {}
 
     def learn(self, address: Address, name: str) -> None:
-        """That member is reached there now."""
+        """Record that member `name` is at `address`."""
         self._names.pop(address, None)
         if len(self._names) >= self._most:
             del self._names[next(iter(self._names))]
         self._names[address] = name
 
     def at(self, address: Address) -> str:
-        """Empty where nobody is known to be: what is sent there is for whoever it reaches."""
+        """Return the member name at `address`, or "" if unknown. A packet without a recipient is accepted by any member."""
         return self._names.get(address, "")
 
     def __repr__(self) -> str:
-        return f"<Addressees at {len(self._names)} addresses>"
+        return f"<Recipients at {len(self._names)} addresses>"

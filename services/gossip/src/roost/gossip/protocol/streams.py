@@ -1,7 +1,6 @@
-"""Requests over streams that wait to be sent or to be answered.
+"""Track outgoing TCP requests until they complete.
 
-Invariant: at most `capacity` requests are out; each has a timer ("stream", request), so that none waits for ever even if a driver never
-reports.
+At most `capacity` requests are pending. Each has a ("stream", request) timer, so it expires even if the driver never reports back.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.messages import StreamBody
 from roost.gossip.protocol.timers import Timers
 
-_GRACE_S = 1.0  # the driver's own deadline strikes first
+_GRACE_S = 1.0  # lets the driver's own timeout fire first
 
 
 class Purpose(enum.Enum):
-    """Why we asked."""
+    """The reason for a TCP request."""
 
     JOIN = "join"
     PING = "ping"
@@ -28,7 +27,7 @@ class Purpose(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class PendingExchange:
-    """One request."""
+    """An outgoing TCP request that has not completed."""
 
     request: int
     purpose: Purpose
@@ -38,7 +37,7 @@ class PendingExchange:
 
 
 class Streams:
-    """The requests of this node."""
+    """This node's pending TCP requests."""
 
     def __init__(self, capacity: int, timers: Timers, counters: Counters) -> None:
         self._capacity = capacity
@@ -49,7 +48,7 @@ class Streams:
         self._waiting: dict[int, PendingExchange] = {}
 
     def next_request(self) -> int:
-        """A number for a new request; it wraps at 32 bits."""
+        """Return a new request number. Numbers wrap at 32 bits."""
         self._requests = self._requests % 0xFFFF_FFFF + 1
         return self._requests
 
@@ -70,7 +69,7 @@ class Streams:
         return unsent
 
     def settle(self, request: int) -> PendingExchange | None:
-        """The request that was answered or failed, once; None if nobody waits for it."""
+        """Remove and return a request that has completed or failed. Return None if it is not pending."""
         self._timers.cancel(("stream", request))
         return self._waiting.pop(request, None)
 

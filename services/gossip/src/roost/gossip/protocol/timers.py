@@ -1,16 +1,16 @@
-"""One heap of absolute deadlines: at most one for each key.
+"""A heap of absolute deadlines, at most one per key.
 
-Invariant: an entry of the heap is current only if `_deadlines` holds the same deadline and ticket for its key; cancelled and replaced
-entries stay behind until they surface or outnumber the current ones.
+A heap entry is valid only if `_deadlines` holds the same ticket for its key. Cancelled and replaced entries are removed when they reach the
+top or outnumber the valid ones.
 """
 
 from __future__ import annotations
 
 import heapq
 
-TimerKey = tuple[str, str | int]  # what is due, and for whom
+TimerKey = tuple[str, str | int]  # the timer's kind, and its member name or sequence number
 
-_REBUILD_ABOVE = 64  # below this many entries the stale ones cost nothing
+_REBUILD_ABOVE = 64  # smaller heaps are not worth compacting
 
 
 class Timers:
@@ -22,7 +22,7 @@ class Timers:
         self._tickets = 0
 
     def set(self, key: TimerKey, deadline: float) -> None:
-        """Let `key` be due at `deadline`, in place of any earlier deadline of it."""
+        """Set the deadline of `key`, replacing any previous one."""
         self._tickets += 1
         self._deadlines[key] = (deadline, self._tickets)
         heapq.heappush(self._heap, (deadline, self._tickets, key))
@@ -42,7 +42,7 @@ class Timers:
         return None if entry is None else entry[0]
 
     def next(self) -> float | None:
-        """The earliest deadline, or None if nothing is waited for."""
+        """Return the earliest deadline, or None if no timer is set."""
         heap = self._heap
         while heap:
             deadline, ticket, key = heap[0]
@@ -53,7 +53,7 @@ class Timers:
         return None
 
     def pop_due(self, now: float) -> TimerKey | None:
-        """The key with the earliest deadline at or before `now`, removed; None if nothing is due."""
+        """Remove and return the earliest key that is due at `now`, or None."""
         deadline = self.next()
         if deadline is None or deadline > now:
             return None

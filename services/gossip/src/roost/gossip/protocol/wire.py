@@ -1,4 +1,4 @@
-"""What the protocol asks of a codec: whether packets travel as bytes or as objects is a layer, not a matter of the core."""
+"""The codec interface, which keeps the protocol independent of how packets are encoded."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ D = TypeVar("D")
 
 
 class Rejected(Exception):
-    """A peer (or whoever wrote this datagram) misbehaved. `reason` is a word of a fixed set, fit for a metric's label."""
+    """A received packet is invalid. `reason` is one of REJECTIONS and is used as a metric label."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -21,28 +21,28 @@ REJECTIONS = ("malformed", "oversized", "version", "wrong_cluster", "wrong_key",
 
 
 class Codec(Protocol[D]):
-    """Packets to `D` and back. The decoders raise Rejected and nothing else, whatever they are given."""
+    """Encodes packets to `D` and back. Decoders raise only Rejected, for any input."""
 
     def room(self, sender: str) -> int:
-        """Bytes left for frames in one datagram, after every header and seal."""
+        """Return the bytes available for frames in one datagram, after headers and encryption overhead."""
         ...
 
     def frame_size(self, frame: Frame) -> int:
-        """Bytes that `frame` takes in a packet."""
+        """Return the encoded size of `frame` in bytes."""
         ...
 
     def encode(self, packet: Packet, now: float, to: str = "") -> D:
-        """For the member of that name alone, where packets are sealed; empty for whoever gets it."""
+        """Encode a datagram. If it is encrypted and `to` is set, only that member accepts it."""
         ...
 
     def decode(self, datagram: D, now: float) -> Packet: ...
 
     def encode_stream(self, message: StreamMessage, now: float, to: str = "") -> D:
-        """As `encode`."""
+        """Encode a stream message. If it is encrypted and `to` is set, only that member accepts it."""
         ...
 
     def decode_stream(self, blob: D, now: float) -> StreamMessage: ...
 
     def set_keys(self, keys: tuple[bytes, ...]) -> None:
-        """Accept these keys; seal with the first. Raises ValueError for a key that is no key."""
+        """Accept these keys and encrypt with the first. Raises ValueError for an invalid key."""
         ...

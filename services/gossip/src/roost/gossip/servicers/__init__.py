@@ -1,1 +1,1 @@
-"""The sidecar's doors: wire types in, wire types out, and nothing decided here."""
+"""The sidecar's gRPC handlers. They convert protobuf messages and delegate all logic."""

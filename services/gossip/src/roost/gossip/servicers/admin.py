@@ -1,4 +1,4 @@
-"""`roost.v1.Coordinator` as a sidecar serves it: what operators ask, for the whole cluster. Workers are sent to their own sidecars."""
+"""Serve the operator RPCs of `roost.v1.Coordinator` from a sidecar. Worker RPCs are rejected."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ _FIX = "a worker reports to its own sidecar: start it with --sidecar HOST:PORT, 
 class SidecarOperatorServicer(OperatorServicer):
     """Load, unload and drain on any worker of the cluster."""
 
-    async def Connect(  # type: ignore[override]  # a coroutine, not a generator: it only refuses
+    async def Connect(  # type: ignore[override]  # a coroutine, not a generator, because it only raises
         self,
         request_iterator: AsyncIterable[coordinator_pb2.ConnectRequest],
         context: aio.ServicerContext[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse],
     ) -> None:
-        raise NotServedHere("a sidecar takes no worker's stream by Coordinator.Connect", _FIX)
+        raise NotServedHere("a sidecar does not serve Coordinator.Connect", _FIX)
 
     async def ReportLoad(
         self,
         request: coordinator_pb2.ReportLoadRequest,
         context: aio.ServicerContext[coordinator_pb2.ReportLoadRequest, coordinator_pb2.ReportLoadResponse],
     ) -> coordinator_pb2.ReportLoadResponse:
-        raise NotServedHere("a sidecar takes no reports by Coordinator.ReportLoad", _FIX)
+        raise NotServedHere("a sidecar does not serve Coordinator.ReportLoad", _FIX)

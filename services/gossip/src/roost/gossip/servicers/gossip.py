@@ -1,4 +1,4 @@
-"""`roost.v1.Gossip`: the worker's stream, commands for it, the members, and an operator's wishes."""
+"""Serve `roost.v1.Gossip`: the local worker's stream and commands, membership, and key management."""
 
 from __future__ import annotations
 
@@ -30,10 +30,7 @@ Context = aio.ServicerContext[object, object]
 
 
 class GossipServicer(gossip_pb2_grpc.GossipServicer):
-    """Hands what is the worker's to `worker`, and everything else to `operator`.
-
-    `command_timeout_s` holds for commands whose sender sets no deadline.
-    """
+    """Delegates worker RPCs to `worker` and the rest to `operator`. `command_timeout_s` applies to commands without a deadline."""
 
     def __init__(
         self, plane: GossipPlane, worker: LocalWorker, operator: SidecarAdmin, *, command_timeout_s: float, stop: StopSignal
@@ -77,7 +74,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         own = self._worker.node_id
         if request.worker_id != own:
             raise InvalidField(
-                "worker_id", f"must be {own}, the worker of this sidecar (got {request.worker_id}); commands are not passed on"
+                "worker_id", f"must be {own}, the worker of this sidecar (got {request.worker_id}); commands are not forwarded"
             )
         command, remaining_s = command_from_wire(request.command), context.time_remaining()
         result = await self._worker.command(command.action, self._command_timeout_s if remaining_s is None else remaining_s)

@@ -1,1 +1,1 @@
-"""TODO."""
+"""The gossip wire format: encoding, decoding and encryption of packets and records."""

@@ -1,9 +1,10 @@
-"""Packets as bytes (`BytesCodec`), or as they are (`ObjectCodec`, for fast simulations with the same sizes).
+"""Encode packets as bytes (`BytesCodec`), or pass them through as objects for fast simulations (`ObjectCodec`).
 
     datagram = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | frames
     stream   = version 1 | cluster 4 | sender (length 1, bytes) | epoch 8 | body
 
-The same inside a seal, if there is a keyring. Decoders raise Rejected and nothing else, and never build more than their bytes can carry.
+Numbers are sizes in bytes. With a keyring, the whole packet is encrypted. Decoders raise only Rejected, and their allocations are bounded
+by the input size.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from roost.gossip.wire.stream_format import encode_body, read_body
 VERSION = 1
 _DATAGRAM = b"datagram"
 _STREAM = b"stream"
-_LENGTH_AT = 5  # of the sender's name, behind version and cluster
-MAX_HEADS = 8_192  # members and their recent former lives
+_LENGTH_AT = 5  # offset of the sender name's length, after version and cluster
+MAX_HEADS = 8_192  # cached headers: enough for all members and their recent epochs
 
 
 def cluster_mark(cluster: str) -> bytes:
-    """Four bytes by which a plain packet of another cluster is recognised (a sealed one fails its seal)."""
+    """Return the 4-byte checksum of the cluster name, which identifies unencrypted packets from another cluster."""
     return zlib.crc32(cluster.encode()).to_bytes(4, "big")
 
 
@@ -35,13 +36,13 @@ def header_size(sender: str) -> int:
 
 
 class BytesCodec:
-    """Packets as bytes, sealed if there is a keyring."""
+    """Encodes packets as bytes, and encrypts them if there is a keyring."""
 
     def __init__(self, cluster: str, *, keyring: Keyring | None = None, bounds: Bounds | None = None) -> None:
         self._mark = cluster_mark(cluster)
         self._keyring = keyring
         self._bounds = bounds or Bounds()
-        self._heads: dict[bytes, tuple[str, int]] = {}  # a life begins all its packets alike: each is read once
+        self._heads: dict[bytes, tuple[str, int]] = {}  # parsed headers; a sender's header is constant within an epoch
         self._own_head = ("", 0, b"")
 
     def room(self, sender: str) -> int:
@@ -86,7 +87,7 @@ class BytesCodec:
         return self._own_head[2]
 
     def _sender_of(self, plain: bytes) -> tuple[str, int]:
-        """Its name and epoch. Raises Rejected."""
+        """Return the sender's name and epoch from a packet header. Raises Rejected."""
         head = plain[: _LENGTH_AT + 9 + plain[_LENGTH_AT]] if len(plain) > _LENGTH_AT else b""
         known = self._heads.get(head)
         if known is None:
@@ -105,7 +106,7 @@ class BytesCodec:
 
 
 class ObjectCodec:
-    """Packets as they are, with the sizes they would have in bytes: for simulations that want speed."""
+    """Passes packets through unencoded but reports their encoded sizes, for fast simulations."""
 
     def __init__(self, bounds: Bounds | None = None) -> None:
         self._bounds = bounds or Bounds()
@@ -116,7 +117,7 @@ class ObjectCodec:
     def frame_size(self, frame: Frame) -> int:
         return frame_size(frame)
 
-    def encode(self, packet: Packet, now: float, to: str = "") -> Packet | StreamMessage:  # noqa: ARG002 - they matter to seals only
+    def encode(self, packet: Packet, now: float, to: str = "") -> Packet | StreamMessage:  # noqa: ARG002 - used only for encryption
         return packet
 
     def decode(self, datagram: Packet | StreamMessage, now: float) -> Packet:  # noqa: ARG002 - as above
@@ -133,4 +134,4 @@ class ObjectCodec:
         return blob
 
     def set_keys(self, keys: tuple[bytes, ...]) -> None:
-        """Objects have no seals."""
+        """Do nothing: objects are not encrypted."""

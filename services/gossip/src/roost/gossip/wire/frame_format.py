@@ -1,8 +1,9 @@
-"""How frames look as bytes; their sizes are known without writing them.
+"""Encode and decode datagram frames, and compute their sizes without encoding them.
 
-    frame = kind 1 | length 2 | body          a frame of an unknown kind is skipped, so that versions can live together
+    frame = kind 1 | length 2 | body
 
-Integers are big-endian, records are in columns. Readers raise Rejected and nothing else.
+Frames of an unknown kind are skipped, so that versions can be mixed. Integers are big-endian, and records are stored in columns. Readers
+raise only Rejected.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ from roost.gossip.wire.reader import ByteReader
 _FRAME_HEAD = struct.Struct(">BH")
 _ONE_RECORD = struct.Struct(">IIHHB")
 _WANTED = struct.Struct(">HH")
-_TOMBSTONE = 0xFFFF  # in place of a value's length
-_new_tuple = tuple.__new__  # a third of the time of the class that wraps it
+_TOMBSTONE = 0xFFFF  # sent as the value length of a deleted key
+_new_tuple = tuple.__new__  # 3 times faster than the NamedTuple constructor
 
 
 @lru_cache(maxsize=1_024)
 def columns(kinds: str, n: int) -> struct.Struct:
-    """Columns of `n` numbers each. A cluster sends a few hundred kinds, and `struct` itself remembers a hundred."""
+    """Return a Struct with a column of `n` numbers per format character. A cluster uses hundreds; `struct` caches only 100."""
     return struct.Struct(">" + "".join([f"{n}{kind}" for kind in kinds]))
 
 
@@ -79,7 +80,7 @@ _BODY_SIZE: Mapping[type[Frame], Callable[..., int]] = {
 
 
 def frame_size(frame: Frame) -> int:
-    """Bytes of `frame` in a packet, its head included."""
+    """Return the encoded size of `frame` in bytes, including its header."""
     return _FRAME_HEAD.size + _BODY_SIZE[type(frame)](frame)
 
 
@@ -99,7 +100,7 @@ def life_bytes(epoch: int, incarnation: int) -> bytes:
 
 def record_bytes(records: tuple[HotRecord, ...]) -> bytes:
     n = len(records)
-    if n < 2:  # half of all packets tell the sender's own alone
+    if n < 2:  # half of all packets carry only the sender's own record
         return _ONE_RECORD.pack(*records[0]) if n else b""
     owners, versions, queues, slots, gpus = zip(*records, strict=True)
     return columns("IIHHB", n).pack(*owners, *versions, *queues, *slots, *gpus)
@@ -271,7 +272,7 @@ def read_frames(reader: ByteReader) -> tuple[Frame, ...]:
         body = reader.within(length)
         read = _FRAME_READERS.get(kind)
         if read is None:
-            continue  # of a later version
+            continue  # a frame kind from a newer version
         frames.append(read(body))
         body.end()
     return tuple(frames)

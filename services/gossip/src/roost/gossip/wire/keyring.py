@@ -1,11 +1,11 @@
-"""Sealed datagrams: AES-256-GCM with a key for each boot, a counter for a nonce, and windows against replays.
+"""Encrypt gossip packets with AES-256-GCM and reject replays.
 
-Each boot of a node seals with its own subkey, HKDF-SHA256(key, salt = 12 random bytes of the boot), so a counter that starts at 0 never
-repeats a nonce; the cluster's name is authenticated with each packet, and so is the member whom it is for, if that is known.
+Each boot (process start) encrypts with its own subkey, HKDF-SHA256(key, salt = 12 random boot bytes), so a counter starting at 0 never
+repeats a nonce. The cluster name is authenticated with each packet, as is the recipient's name if it is known.
 
-Invariants: the first key of the ring seals; a window exists only for boots that have proved to know a key, at most `MAX_BOOTS` of them,
-and is dropped only when everything it has seen is too old to be accepted; nothing is opened that was sealed before this boot, or in the
-second in which it began, for nobody knows what their earlier life has opened.
+The first key in the ring encrypts. Replay windows are kept for at most `MAX_BOOTS` authenticated boots. A window is dropped only when all
+its packets are too old to be accepted. Packets encrypted before this process started, or in the same second, are rejected, because the
+previous process may already have accepted them.
 
     version 1 | key id 4 | boot 12 | counter 6 | wall seconds 4 | ciphertext | tag 16
 """
@@ -26,8 +26,8 @@ from roost.gossip.protocol.wire import Rejected
 KEY_BYTES = 32
 BOOT_BYTES = 12
 MAX_KEYS = 8  # a rotation needs two
-MAX_BOOTS = 8_192  # members and their recent former lives
-WINDOW = 4_096  # packets of one boot: a minute of its traffic, longer than a stream may lag behind datagrams
+MAX_BOOTS = 8_192  # enough for all members and their recent restarts
+WINDOW = 4_096  # replay window in packets: 1 minute of one sender's traffic, more than a TCP stream can lag behind datagrams
 SKEW_S = 30.0
 
 _VERSION = 0x81
@@ -40,12 +40,12 @@ _WHOLE_WINDOW = (1 << WINDOW) - 1
 
 
 def key_id(key: bytes) -> bytes:
-    """Four bytes that name a key without telling anything of it."""
+    """Return a 4-byte ID for a key that reveals nothing about the key."""
     return hashlib.sha256(b"roost gossip key id" + key).digest()[:4]
 
 
 class _Boot:
-    """One boot of one sender: which counters were seen, and the ciphers made for it."""
+    """The replay window and derived ciphers for one boot of one sender."""
 
     __slots__ = ("_highest", "_seen", "ciphers", "heard_at")
 
@@ -69,12 +69,13 @@ class _Boot:
 
 
 class Keyring:
-    """Seals and opens. `boot`: 12 random bytes of this life of the process; `wall_offset_s`: wall clock minus the `now` of the calls.
+    """Encrypts and decrypts packets.
 
-    `name`: this member's; `began_at`: when this life began, by the wall clock.
+    `boot` is 12 random bytes, new for each process. `wall_offset_s` is the wall clock minus the `now` arguments. `name` is this member's
+    name, and `began_at` is the wall-clock time at which the process started.
     """
 
-    def __init__(  # who it is, and when
+    def __init__(
         self,
         keys: tuple[bytes, ...],
         *,
@@ -92,21 +93,21 @@ class Keyring:
         self._name = name
         self._began_at = began_at
         self._keys: dict[bytes, bytes] = {}
-        self._boots: dict[bytes, _Boot] = {}  # the longest silent first
+        self._boots: dict[bytes, _Boot] = {}  # least recently seen first
         self._counter = 0
         self.set_keys(keys)
 
-    # --- the ring ---
+    # --- key management ---
 
     def set_keys(self, keys: tuple[bytes, ...]) -> None:
-        """Accept exactly these keys; seal with the first. Raises ValueError, having changed nothing."""
+        """Accept exactly these keys and encrypt with the first. Raises ValueError without changing anything."""
         if not 1 <= len(keys) <= MAX_KEYS:
             raise ValueError(f"a keyring holds 1-{MAX_KEYS} keys")
         if any(len(key) != KEY_BYTES for key in keys):
             raise ValueError(f"a key must have {KEY_BYTES} bytes")
         ring = {key_id(key): key for key in keys}
         if len(ring) != len(set(keys)):
-            raise ValueError("two keys have one id; make another one")
+            raise ValueError("two keys have the same ID; generate another key")
         self._keys = ring
         self._sealer = self._derive(keys[0], self._boot)
         self._sealer_id = key_id(keys[0])
@@ -114,17 +115,17 @@ class Keyring:
             boot.ciphers = {known: cipher for known, cipher in boot.ciphers.items() if known in ring}
 
     def install(self, key: bytes) -> None:
-        """Accept `key` too."""
+        """Also accept packets encrypted with `key`."""
         self.set_keys((*dict.fromkeys((*self.keys, key)),))
 
     def use(self, key: bytes) -> None:
-        """Seal with an installed key from now on."""
+        """Encrypt with an installed key from now on."""
         if key not in self.keys:
             raise ValueError("install the key everywhere before it is used")
         self.set_keys((*dict.fromkeys((key, *self.keys)),))
 
     def remove(self, key: bytes) -> None:
-        """Accept `key` no longer."""
+        """Stop accepting packets encrypted with `key`."""
         if key == self.keys[0]:
             raise ValueError("the key is in use; use another one first")
         self.set_keys(tuple(known for known in self.keys if known != key))
@@ -137,20 +138,20 @@ class Keyring:
     def boots(self) -> int:
         return len(self._boots)
 
-    # --- sealing ---
+    # --- encryption ---
 
     def seal(self, plain: bytes, kind: bytes, now: float, to: str = "") -> bytes:
-        """`plain` sealed; `kind` (datagram or stream) is authenticated with it. Only the member `to` can open it; empty: any member."""
+        """Encrypt `plain` and authenticate `kind` (datagram or stream) with it. If `to` is set, only that member accepts the packet."""
         self._counter += 1
         if self._counter > _MAX_COUNTER:
-            raise OverflowError("a boot may seal 2**48 packets")
+            raise OverflowError("a process may encrypt at most 2**48 packets; restart it")
         high, low = divmod(self._counter, 2**32)
         wall = int(now + self.wall_offset_s) & 0xFFFF_FFFF
         head = _HEAD.pack(_VERSION_TO_ONE if to else _VERSION, self._sealer_id, self._boot, high, low, wall)
         return head + self._sealer.encrypt(_nonce(self._counter), plain, head + kind + self._cluster + _addressed(to))
 
     def open(self, sealed: bytes, kind: bytes, now: float) -> bytes:
-        """What was sealed. Raises Rejected: malformed, version, wrong_key, skewed, replayed, crowded."""
+        """Decrypt a packet. Raises Rejected with reason malformed, version, wrong_key, skewed, replayed or crowded."""
         if len(sealed) < SEAL_BYTES:
             raise Rejected("malformed")
         version, name, boot_id, high, low, sent_at = _HEAD.unpack_from(sealed)
@@ -179,7 +180,7 @@ class Keyring:
         return plain
 
     def _remember(self, boot_id: bytes, boot: _Boot, wall: float) -> None:
-        """Called only with a boot that has proved to know a key."""
+        """Keep the replay window of an authenticated boot. Raises Rejected if the table is full of recently seen boots."""
         if self._boots.pop(boot_id, None) is None and len(self._boots) >= MAX_BOOTS:
             longest_silent = next(iter(self._boots))
             if wall - self._boots[longest_silent].heard_at <= 2 * SKEW_S:
@@ -197,7 +198,7 @@ class Keyring:
 
 
 def _addressed(to: str) -> bytes:
-    """After a byte that is in no name, so that no cluster's name and member's name make another pair."""
+    """Encode the recipient for authentication. The NUL separator, which no name contains, keeps cluster and member names unambiguous."""
     return b"\0" + to.encode() if to else b""
 
 

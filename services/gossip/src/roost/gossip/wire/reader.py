@@ -12,7 +12,7 @@ from roost.gossip.protocol.wire import Rejected
 
 
 class ByteReader:
-    """Every step that would leave the bytes raises Rejected, and so does every value out of its range."""
+    """Reads fields from untrusted bytes. Raises Rejected on reading past the end or on an out-of-range value."""
 
     __slots__ = ("_at", "_bytes", "_end")
 
@@ -46,7 +46,7 @@ class ByteReader:
         return int.from_bytes(self.take(size), "big")
 
     def count(self, size: int, least_bytes: int) -> int:
-        """A number of things, each of which takes at least `least_bytes` of what is left."""
+        """Read an item count of `size` bytes, and check that the remaining bytes can hold that many items of `least_bytes` each."""
         count = int.from_bytes(self.take(size))
         if count * least_bytes > self._end - self._at:
             raise Rejected("malformed")

@@ -1,4 +1,4 @@
-"""Records as they travel: one small protobuf message each, under a key. What cannot be read raises InvalidField and nothing else."""
+"""Encode and decode the values of cold keys, one small protobuf message each. Decoding raises only InvalidField."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _SOURCE_OF: Final = {number: source for source, number in GPU_SOURCES.items()}
 
 
 def record_to_bytes(record: Record) -> bytes:
-    """The same bytes for the same record, in every process."""
+    """Encode a record deterministically: equal records give equal bytes in every process."""
     return _to_wire(record).SerializeToString(deterministic=True)
 
 
@@ -92,11 +92,11 @@ def _to_wire(record: Record) -> Message:  # noqa: PLR0911  # one for each kind
 
 
 def record_from_bytes(key: str, data: bytes) -> Record | None:
-    """None for a key that this version does not know: a later one may tell more. Raises InvalidField."""
+    """Decode a record. Return None for an unknown key, which may come from a newer version. Raises InvalidField."""
     try:
         return _from_bytes(key, data)
     except DecodeError as error:
-        raise InvalidField("record", f"{key!r} cannot be read") from error
+        raise InvalidField("record", f"{key!r} cannot be decoded") from error
 
 
 def _from_bytes(key: str, data: bytes) -> Record | None:
@@ -167,7 +167,7 @@ _READ: Final[Mapping[str, Callable[[bytes, str], Record]]] = {
 def _worker(wire: gossip_pb2.WorkerRecord) -> WorkerRecord:
     presence = _LIVENESS_OF.get(wire.presence)
     if presence is None:
-        raise InvalidField("presence", f"is none that this version knows ({wire.presence})")
+        raise InvalidField("presence", f"is unknown to this version (got {wire.presence})")
     check_address(wire.address)
     check_address(wire.http_address, "http_address")
     check_address(wire.peer_address, "peer_address")
@@ -185,7 +185,7 @@ def _worker(wire: gossip_pb2.WorkerRecord) -> WorkerRecord:
 
 
 def sidecar_of(records: Mapping[str, bytes]) -> SidecarRecord:
-    """Where a sidecar serves gRPC; nowhere if it has not told, or not so that it can be read."""
+    """Return the gRPC addresses from a sidecar's keys. They are empty if the record is missing or unreadable."""
     try:
         return _sidecar(records.get(SIDECAR, b""), "")
     except DecodeError:
@@ -193,7 +193,7 @@ def sidecar_of(records: Mapping[str, bytes]) -> SidecarRecord:
 
 
 def presence_of(records: Mapping[str, bytes]) -> gossip_pb2.WorkerPresence.ValueType:
-    """What a sidecar tells of its worker's presence, as on the wire."""
+    """Return the worker presence from a sidecar's keys, as a protobuf enum value."""
     try:
         return gossip_pb2.WorkerRecord.FromString(records.get(WORKER, b"")).presence
     except DecodeError:

@@ -1,4 +1,4 @@
-"""How the bodies of stream messages look as bytes.
+"""Encode and decode the bodies of TCP stream messages.
 
 body = kind 1 | request 4 | lists (count 4, items)
 """
@@ -34,8 +34,8 @@ from roost.gossip.wire.frame_format import (
 )
 from roost.gossip.wire.reader import ByteReader
 
-_ROW_BYTES = 22  # at least
-_DELTA_BYTES = 19  # at least
+_ROW_BYTES = 22  # minimum encoded size
+_DELTA_BYTES = 19  # minimum encoded size
 
 
 def _row(row: MemberEntry) -> bytes:

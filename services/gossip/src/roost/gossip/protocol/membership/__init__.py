@@ -1,1 +1,1 @@
-"""TODO."""
+"""Membership and failure detection: SWIM with the Lifeguard extensions."""

@@ -1,7 +1,7 @@
-"""Later lives that claim a name from another address while its holder is believed to live: one that moved, or a second one of that name.
+"""Hold claims to a live member's name that come from another address with a later epoch.
 
-Which of the two it is, the holder tells: one that answers keeps its name, one that is gone or does not answer gives it up. State: of each
-such name the claim of the latest life, at most `capacity`; the one noted longest ago gives way.
+Either the member moved or a second node uses its name. A probe decides: the holder keeps the name if it responds, and loses it otherwise.
+The latest claim is kept for up to `capacity` names, and the oldest is evicted first.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from roost.gossip.protocol.messages import Alive
 
 
 class Contenders:
-    """Claims that wait for the holder of their name to answer or to be gone."""
+    """Name claims that wait for the current holder to respond or be declared dead."""
 
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
         self._claims: dict[str, Alive] = {}
 
     def note(self, claim: Alive) -> None:
-        """Keep it, unless a later life claims the name already."""
+        """Store a claim, unless a later one for the same name is already stored."""
         held = self._claims.pop(claim.name, None)
         if held is None and len(self._claims) >= self._capacity:
             del self._claims[next(iter(self._claims))]
@@ -27,7 +27,7 @@ class Contenders:
         return self._claims.get(name)
 
     def take(self, name: str) -> Alive | None:
-        """The claim, which waits no longer."""
+        """Remove and return the claim to `name`, if any."""
         return self._claims.pop(name, None)
 
     def __len__(self) -> int:

@@ -1,13 +1,13 @@
-"""How much this node trusts itself: Lifeguard's local health multiplier (section IV-A).
+"""Lifeguard's local health multiplier (section IV-A), which slows probing when this node itself seems unhealthy.
 
-Invariant: 0 <= score <= maximum. 0 is healthy; the probe interval and timeout are multiplied by score + 1.
+The score ranges from 0 (healthy) to `maximum`. The probe interval and timeout are multiplied by score + 1.
 """
 
 from __future__ import annotations
 
 
 class LocalHealth:
-    """A saturating counter of the signs that we, not the others, are slow."""
+    """A saturating counter of signs that this node, rather than its peers, is slow."""
 
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum
@@ -21,15 +21,15 @@ class LocalHealth:
         self._move(-1)
 
     def probe_failed(self, expected_nacks: int, nacks: int) -> None:
-        """Helpers that did not even say "no answer" suggest that we do not hear; without helpers any failure does."""
+        """Add 1 for each missing nack, which suggests a local problem. Without helpers, add 1 for the failure itself."""
         self._move(max(0, expected_nacks - nacks) if expected_nacks > 0 else 1)
 
     def refuted(self) -> None:
-        """Somebody had to suspect us."""
+        """Add 1 because this node had to refute a suspicion."""
         self._move(1)
 
     def was_late(self) -> None:
-        """Our own timers fired late."""
+        """Add 1 because this node's timers fired late."""
         self._move(1)
 
     def scale(self, seconds: float) -> float:

@@ -1,12 +1,12 @@
-"""Who is in the cluster, as far as this node knows: the member table, and the one rule by which claims change it.
+"""The member table, and the precedence rule by which claims (Alive, Suspect, Dead, Left) update it.
 
-A claim's place in the order is (epoch, is a leave, incarnation, status); a claim counts iff its place is higher than the member's. Hence
-applying claims is commutative, associative and idempotent. In SWIM's words: alive wins only with a higher incarnation, suspect and dead
-with at least the known one; a leave is final for its epoch; a new epoch wins at once. An alive claim from another address while the holder
-of the name is not dead or gone is no claim but a conflict.
+A claim applies only if its precedence, (epoch, is Left, incarnation, status), is higher than the member's. Applying claims is therefore
+commutative, associative and idempotent. As in SWIM, Alive needs a higher incarnation, while Suspect and Dead need at least the known one.
+Left is final for its epoch, and a new epoch always wins. An Alive claim from another address is a name conflict unless the holder is dead
+or has left.
 
-Invariants: at most `Bounds.members` rows (the longest dead give way, then newcomers are refused); `_reachable` lists exactly the alive and
-suspect rows; `_names_by_owner` maps the owner ids of exactly those.
+The table holds at most `Bounds.members` rows: the longest-gone member is evicted first, then new members are rejected. `_reachable` and
+`_names_by_owner` cover exactly the alive and suspect members.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Place = tuple[int, bool, int, int]
 
 
 def place(epoch: int, incarnation: int, status: Status) -> Place:
-    """Where a claim stands in the order of claims about one name."""
+    """Return the sort key that decides which of two claims about one member wins."""
     if status is Status.LEFT:
         return (epoch, True, 0, Status.LEFT)
     return (epoch, False, incarnation, status)
@@ -36,21 +36,21 @@ STATUS_OF: dict[type[Claim], Status] = {Alive: Status.ALIVE, Suspect: Status.SUS
 
 
 def owner_id(name: str, epoch: int) -> int:
-    """The 32 bits by which state records name their owner. Where two ids collide, the younger takes a new epoch (`node`)."""
+    """Return the 32-bit ID by which state records refer to their owner. On a collision, the newer member takes a new epoch."""
     return zlib.crc32(epoch.to_bytes(8, "big"), zlib.crc32(name.encode()))
 
 
 class ClaimResult(enum.Enum):
-    """What a claim did to the table."""
+    """The outcome of applying a claim to the member table."""
 
     STALE = "stale"  # older than or equal to what is known
-    UNKNOWN = "unknown"  # an accusation or a goodbye of a stranger
+    UNKNOWN = "unknown"  # a Suspect, Dead or Left claim about an unknown member or epoch
     CONFLICT = "conflict"
     FULL = "full"
     JOINED = "joined"
     RESTARTED = "restarted"
     RECOVERED = "recovered"
-    RENEWED = "renewed"  # a higher incarnation of one who was alive
+    RENEWED = "renewed"  # an alive member raised its incarnation
     SUSPECTED = "suspected"
     DIED = "died"
     LEFT = "left"
@@ -67,7 +67,7 @@ _GONE = (Status.DEAD, Status.LEFT)
 
 @dataclass(slots=True)
 class Member:
-    """One row. Only `Members` writes it."""
+    """One row of the member table. Only `Members` modifies it."""
 
     name: str
     address: Address
@@ -98,11 +98,11 @@ class Members:
         self._rows: dict[str, Member] = {}
         self._reachable: list[str] = []
         self._positions: dict[str, int] = {}
-        self._gone: dict[str, None] = {}  # the longest gone first
-        self._tombstones: dict[str, tuple[Place, float]] = {}  # name -> (place, forgotten at)
+        self._gone: dict[str, None] = {}  # dead and left members, oldest first
+        self._tombstones: dict[str, tuple[Place, float]] = {}  # name -> (precedence, expiry time)
         self._names_by_owner: dict[int, str] = {}
-        self.edition = 0  # grows whenever `owners` may have changed
-        self.addressees = Recipients(2 * bounds.members)  # who moves is known at two addresses for a while
+        self.edition = 0  # incremented whenever `owners` may have changed
+        self.addressees = Recipients(2 * bounds.members)  # a member that moves has two addresses for a while
 
     # --- reading ---
 
@@ -117,14 +117,14 @@ class Members:
 
     @property
     def reachable_count(self) -> int:
-        """Alive and suspect members."""
+        """The number of alive and suspect members."""
         return len(self._reachable)
 
     def reachable(self) -> Iterator[Member]:
         return (self._rows[name] for name in self._reachable)
 
     def gone(self) -> Iterator[Member]:
-        """Dead and left members, the longest gone first."""
+        """Return the members that are dead or have left, oldest first."""
         return (self._rows[name] for name in self._gone)
 
     @property
@@ -135,17 +135,17 @@ class Members:
         return [member for member in self.gone() if member.status is Status.DEAD]
 
     def by_owner(self, owner: int) -> Member | None:
-        """The alive or suspect member whose state goes by that id."""
+        """Return the alive or suspect member with this owner ID."""
         name = self._names_by_owner.get(owner)
         return None if name is None else self._rows[name]
 
     @property
     def owners(self) -> dict[int, str]:
-        """Owner id to name, of the alive and suspect. Not to be written."""
+        """The names of alive and suspect members by owner ID. Do not modify."""
         return self._names_by_owner
 
     def tombstone(self, name: str) -> Place | None:
-        """Where the last claim about a member stood that is no longer in the table."""
+        """Return the precedence of the last claim about a pruned member, or None."""
         entry = self._tombstones.get(name)
         return None if entry is None else entry[0]
 
@@ -153,13 +153,13 @@ class Members:
         return len(self._tombstones)
 
     def pick(self, count: int, rng: GossipRng) -> list[Member]:
-        """At most `count` reachable members at random."""
+        """Return up to `count` random reachable members."""
         return [self._rows[name] for name in sample(self._reachable, count, rng)]
 
     # --- writing ---
 
     def apply(self, claim: Claim, now: float) -> ClaimResult:
-        """Let `claim` change the table if it is news."""
+        """Update the table if `claim` takes precedence over what is known."""
         member = self._rows.get(claim.name)
         if member is None:
             return self._admit(claim, now) if isinstance(claim, Alive) else ClaimResult.UNKNOWN
@@ -169,13 +169,13 @@ class Members:
         if place(claim.epoch, claim.incarnation, status) <= member.place:
             return ClaimResult.STALE
         if claim.epoch > member.epoch and not isinstance(claim, Alive):
-            return ClaimResult.UNKNOWN  # a life we have not heard of: its address may differ
+            return ClaimResult.UNKNOWN  # an unknown epoch, whose address may differ
         return self._change(member, claim, status, now)
 
     def prune(self, now: float, *, dead_after_s: float, left_after_s: float) -> list[Member]:
-        """Remove those gone for long, leaving tombstones; forget old tombstones. Returns who was removed."""
+        """Replace long-gone members with tombstones and drop expired tombstones. Return the removed members."""
         while self._tombstones and self._tombstones[oldest := next(iter(self._tombstones))][1] <= now:
-            del self._tombstones[oldest]  # they are in order of burial
+            del self._tombstones[oldest]  # tombstones are in order of creation
         due = [m for m in self.gone() if now - m.since >= (left_after_s if m.status is Status.LEFT else dead_after_s)]
         for member in due:
             self._bury(member, now)
@@ -249,4 +249,4 @@ class Members:
         self._tombstones[member.name] = (member.place, now + self._tombstone_s)
 
     def __repr__(self) -> str:
-        return f"<Members {len(self._reachable)} reachable, {len(self._gone)} gone, {len(self._tombstones)} buried>"
+        return f"<Members {len(self._reachable)} reachable, {len(self._gone)} gone, {len(self._tombstones)} tombstones>"

@@ -1,6 +1,6 @@
-"""Whom to probe next, which probes of ours are out, and the probes we relay for others.
+"""Bookkeeping for probes: the probe order, this node's pending probes, and the pings it relays for other members.
 
-Invariants: the ring holds each reachable member once; at most one probe of a member is out; at most `capacity` relays are out.
+The ring holds each reachable member once. Each member has at most one pending probe, and at most `capacity` relays are pending.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from roost.gossip.protocol.rng import GossipRng, shuffle
 
 
 class Ring:
-    """Round robin over a shuffled ring: each member is probed within 2n - 1 rounds (SWIM, section 4.3); newcomers enter at random."""
+    """Shuffled round-robin probe order, so each member is probed within 2n - 1 rounds (SWIM, section 4.3). Members enter at random."""
 
     def __init__(self, rng: GossipRng) -> None:
         self._rng = rng
@@ -49,7 +49,7 @@ class Ring:
 
 @dataclass(slots=True)
 class Probe:
-    """One probe of our own, unanswered. `stream_request` is 0 until a stream ping is out; `is_void` if we stalled and may not judge."""
+    """A pending probe. `stream_request` is 0 until a TCP ping is sent. `is_void` means this process stalled, so a timeout is ignored."""
 
     sequence: int
     target: str
@@ -61,7 +61,7 @@ class Probe:
 
 @dataclass(slots=True)
 class Relay:
-    """A ping we sent for another member."""
+    """A ping sent on behalf of another member."""
 
     origin: Address
     origin_sequence: int
@@ -69,14 +69,14 @@ class Relay:
 
 
 class Prober:
-    """The ring, the probes and the relays; sequence numbers are shared so that every ack has one meaning."""
+    """Holds the ring, pending probes and relays. Probes and relays share sequence numbers, so every ack is unambiguous."""
 
     def __init__(self, rng: GossipRng, capacity: int) -> None:
         self.ring = Ring(rng)
         self.probes: dict[int, Probe] = {}  # by sequence number
         self.relays: dict[int, Relay] = {}
         self._capacity = capacity
-        self._sequence = rng.randrange(2**32)  # a late ack to an earlier life of ours means nothing to this one
+        self._sequence = rng.randrange(2**32)  # random start, so that late acks to a previous process match nothing
 
     def next_sequence(self) -> int:
         self._sequence = (self._sequence + 1) & 0xFFFF_FFFF
@@ -88,11 +88,11 @@ class Prober:
         return probe
 
     def is_probing(self, name: str) -> bool:
-        """Whether a probe of `name` is out."""
+        """Return whether a probe of `name` is pending."""
         return any(probe.target == name for probe in self.probes.values())
 
     def relay(self, origin: Address, origin_sequence: int) -> int | None:
-        """The sequence number for a relayed ping; None if too many are out."""
+        """Register a relayed ping and return its sequence number, or None if too many are pending."""
         if len(self.relays) >= self._capacity:
             return None
         sequence = self.next_sequence()

@@ -1,6 +1,8 @@
-"""Probes: our own, those we relay for others, and the answers to those of others (SWIM section 3.1, Lifeguard's local-health-aware probe).
+"""Send, relay and respond to probes (SWIM section 3.1, with Lifeguard's local health awareness).
 
-What a failed probe means is for `Swim` to say: this module only hands it the accusation.
+1. Ping the next member of the ring.
+2. After the probe timeout, request indirect pings from helpers and try a TCP ping.
+3. If no ack has arrived at the end of the probe interval, pass a Suspect claim to `Swim`.
 """
 
 from __future__ import annotations
@@ -20,23 +22,23 @@ from roost.gossip.protocol.timers import TimerKey
 
 PROBE: TimerKey = ("probe", 0)
 
-FEW_PROBES = 4  # while fewer are out, one more is begun of a member who owes us an answer; the ring waits for no other probe
+FEW_PROBES = 4  # extra probes start only while fewer than this many are pending; regular probes are not limited
 
 
 class StateSide(Protocol):
-    """What membership needs of the state half: written as a Protocol because the tests of this half alone have their own."""
+    """The part of the state layer that membership uses. A Protocol, so that membership can be tested alone."""
 
     def forget(self, owner: int) -> None:
-        """The owner is gone, or has a new epoch."""
+        """Drop the state of an owner that is gone or has a new epoch."""
         ...
 
     def stamp(self) -> tuple[Frame, ...]:
-        """Our own load record, for a reply that is sent anyway."""
+        """Return this node's load record, to piggyback on a reply."""
         ...
 
 
 class Probing:
-    """Who answers, and who does not."""
+    """The SWIM failure detector."""
 
     def __init__(
         self,
@@ -57,7 +59,7 @@ class Probing:
         self._vouch_for = vouch_for
         self.health = health
         self.prober = Prober(context.rng, context.config.bounds.relays)
-        self._accused: dict[str, tuple[int, int]] = {}  # reachable member -> the epoch and incarnation our last failed probe was of
+        self._accused: dict[str, tuple[int, int]] = {}  # member name -> (epoch, incarnation) at its last failed probe
 
     def start(self, now: float) -> None:
         self._timers.set(PROBE, now + self._context.rng.random() * self._swim.probe_interval_s)
@@ -68,12 +70,12 @@ class Probing:
             self._end(probe)
 
     def void(self) -> None:
-        """This process stood still: the probes that are out prove nothing."""
+        """Invalidate all pending probes, because this process stalled."""
         for probe in self.prober.probes.values():
             probe.is_void = True
 
     def follow(self, member: Member) -> None:
-        """Let the ring hold `member` iff it is reachable."""
+        """Add `member` to the probe ring or remove it, according to whether it is reachable."""
         ring = self.prober.ring
         is_in_ring = member.name in ring
         if member.is_gone and is_in_ring:
@@ -82,20 +84,19 @@ class Probing:
         elif not member.is_gone and not is_in_ring:
             ring.insert(member.name)
 
-    # --- probes of our own ---
+    # --- outgoing probes ---
 
     def begin_probe(self, now: float) -> None:
-        """The probe timer: probe the next of the ring."""
+        """Probe the next member of the ring, and schedule the next probe."""
         target = self._next_target()
         if target is not None:
             self._probe(target, now)
-        self._timers.set(PROBE, now + self.health.scale(self._swim.probe_interval_s))  # after this probe's verdict, which is due then
+        self._timers.set(PROBE, now + self.health.scale(self._swim.probe_interval_s))  # set last, so it fires after this probe's verdict
 
     def doubt(self, name: str, now: float) -> None:
-        """`name` left a state exchange unanswered: probe it now, beside whatever probes are out.
+        """Start an extra probe of `name` immediately, for example after a missed digest response.
 
-        Of several who die together none then waits for the verdict on another. Whom we have accused the ring probes soon enough; and if
-        we are ill, we doubt nobody.
+        This detects simultaneous failures in parallel. It is skipped if the member already failed a probe or this node is unhealthy.
         """
         member = self._members.get(name)
         if not self._swim.is_doubting or self.health.score > 0 or member is None or member.is_gone or self._me.is_leaving:
@@ -104,7 +105,7 @@ class Probing:
             self._probe(member, now)
 
     def has_failed(self, member: Member) -> bool:
-        """Whether our own last probe of `member`, as it is known now, was not answered."""
+        """Return whether `member` failed this node's last probe at its current epoch and incarnation."""
         return self._accused.get(member.name) == (member.epoch, member.incarnation)
 
     def _next_target(self) -> Member | None:
@@ -123,7 +124,7 @@ class Probing:
         self._outbox.put(target.address, *self._ping(target.name, probe.sequence))
 
     def probe_indirectly(self, sequence: int, now: float) -> None:
-        """The probe timeout: ask helpers, and try a stream beside them."""
+        """Handle a probe timeout: request indirect pings from helpers, and try a TCP ping in parallel."""
         probe = self.prober.probes.get(sequence)
         target = self._members.get(probe.target) if probe is not None else None
         if probe is None or target is None or target.is_gone:
@@ -138,12 +139,12 @@ class Probing:
         self._context.streams.ask(PendingExchange(probe.stream_request, Purpose.PING, target.address, ping, left_s), now)
 
     def _helpers(self) -> list[Member]:
-        """Unsuspected members, and none who is being probed: it may be dead too, and the dead do not nack."""
+        """Pick helpers among the alive members that are not being probed. A probed member may be dead too, and would send no nack."""
         fit = [m for m in self._members.reachable() if m.status is Status.ALIVE and not self.prober.is_probing(m.name)]
         return sample(fit, self._swim.indirect_probes, self._context.rng)
 
     def judge(self, sequence: int, now: float) -> None:
-        """The verdict timer: nobody reached the target."""
+        """End a probe that got no direct or indirect ack, and suspect its target."""
         probe = self.prober.probes.get(sequence)
         if probe is None:
             return
@@ -167,19 +168,19 @@ class Probing:
         self._timers.cancel(("verdict", probe.sequence))
 
     def _ping(self, target: str, sequence: int) -> tuple[Frame, ...]:
-        """A ping; a suspect is told so in the ping itself (Lifeguard's buddy system)."""
+        """Return the frames of a ping. A suspected target also gets the suspicion, so that it can refute it (Lifeguard's buddy system)."""
         accusation = self._accusation(target) if self._swim.is_lifeguard_enabled else None
         return (Ping(sequence, target),) if accusation is None else (Ping(sequence, target), accusation)
 
     def _accusation(self, name: str) -> Claim | None:
-        """What we hold against `name`, if anything."""
+        """Return a Suspect or Dead claim for `name` if that is its status, else None."""
         member = self._members.get(name)
         if member is None or member.status in (Status.ALIVE, Status.LEFT):
             return None
         claim = Suspect if member.status is Status.SUSPECT else Dead
         return claim(name, member.epoch, member.incarnation, self._me.name)
 
-    # --- probes of others, and answers ---
+    # --- incoming frames ---
 
     def receive_ping(self, frame: Ping, sender: str, address: Address) -> None:
         if frame.target != self._me.name:
@@ -218,7 +219,7 @@ class Probing:
                 self._answered(probe)
 
     def end_relay(self, sequence: int, now: float) -> None:
-        """The relay timer: first say "no answer yet" and wait on, then give up."""
+        """Handle a relay timeout: send a nack the first time, and drop the relay the second time."""
         relay = self.prober.relays.get(sequence)
         if relay is None:
             return

@@ -1,7 +1,7 @@
-"""Membership news on its way out: each rumour is sent λ·⌈log10(n + 1)⌉ times, the least told first, the newest first among equals.
+"""The broadcast queue for membership claims (rumours). Each is sent λ·⌈log10(n + 1)⌉ times, least sent first, then newest first.
 
-Invariants: at most one rumour a member (a newer one replaces it), but of one suspicion one for each accuser, since each of them counts;
-at most `capacity` rumours (the most told gives way).
+A newer claim about a member replaces the older one, except that a suspicion keeps one claim per accuser. When the queue is at `capacity`,
+the most sent claim is dropped.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from roost.gossip.protocol.messages import Claim, Suspect
 
 
 def retransmissions(multiplier: int, members: int) -> int:
-    """λ · ⌈log10(n + 1)⌉."""
+    """Return how often each claim is sent: λ · ⌈log10(n + 1)⌉."""
     return multiplier * math.ceil(math.log10(members + 1))
 
 
-Key = tuple[str, str]  # whom a rumour is of, and who accuses
+Key = tuple[str, str]  # (member, accuser)
 
 
 class Rumours:
-    """A queue in tiers: `_tiers[k]` holds the rumours told k times, oldest first."""
+    """Membership claims waiting to be broadcast. `_tiers[k]` holds the claims sent k times, oldest first."""
 
     def __init__(self, capacity: int, frame_size: Callable[[Claim], int]) -> None:
         self._capacity = capacity
@@ -31,7 +31,7 @@ class Rumours:
         self._claims_of: dict[str, dict[Key, Claim]] = {}
 
     def add(self, claim: Claim) -> None:
-        """Tell `claim`, in place of what was being told of the same member; other accusers of the same suspicion are told beside it."""
+        """Queue `claim`, replacing older claims about the member. Other accusers' claims for the same suspicion are kept."""
         key = _key(claim)
         for held, other in list(self._claims_of.get(claim.name, {}).items()):
             if held == key or not _is_same_suspicion(claim, other):
@@ -57,9 +57,9 @@ class Rumours:
             del self._claims_of[key[0]]
 
     def take(self, room_bytes: int, limit: int, *, is_silent: bool = False) -> list[Claim]:
-        """The rumours for one packet of `room_bytes`; each counts as told once more and is dropped after `limit` times.
+        """Return the claims for `max_bytes` of packet space. Each counts as sent once more, and is dropped after `limit` sends.
 
-        What is told to one who `is_silent` does not count: it may be dead, and where members are few the others might then never hear.
+        Sends to an unresponsive member (`is_silent`) do not count. It may be dead, and in a small cluster it could use up all the sends.
         """
         if not self._tier_of:
             return []
@@ -100,7 +100,7 @@ class Rumours:
         return name in self._claims_of
 
     def __repr__(self) -> str:
-        return f"<Rumours {len(self)}: {[len(tier) for tier in self._tiers]} by times told>"
+        return f"<Rumours {len(self)}: {[len(tier) for tier in self._tiers]} by times sent>"
 
 
 def _key(claim: Claim) -> Key:
@@ -113,4 +113,4 @@ def _is_same_suspicion(claim: Claim, other: Claim) -> bool:
     )
 
 
-_SMALLEST_RUMOUR = 16  # no claim is smaller on the wire: below this there is no point in looking further
+_SMALLEST_RUMOUR = 16  # minimum encoded size of a claim, in bytes

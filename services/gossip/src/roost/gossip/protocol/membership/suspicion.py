@@ -1,6 +1,6 @@
-"""How long a suspect may take to answer for itself: Lifeguard's shrinking timeout (Dadgar, Phillips, Currey 2018, section IV-B).
+"""Lifeguard's dynamic suspicion timeout (Dadgar, Phillips, Currey 2018, section IV-B).
 
-A lone accuser may be the one that is ill, so it has to wait long; each independent confirmation shortens the wait towards the minimum.
+A single accuser may itself be unhealthy, so the timeout starts long. Each independent confirmation shortens it towards the minimum.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 
 
 def minimum_timeout_s(alpha: int, members: int, probe_interval_s: float) -> float:
-    """α · max(1, log10 n) · probe interval."""
+    """Return the minimum suspicion timeout: α · max(1, log10 n) · probe interval."""
     return alpha * max(1.0, math.log10(max(1, members))) * probe_interval_s
 
 
 def expected_confirmations(alpha: int, members: int) -> int:
-    """K = α − 2, or 0 where fewer than K others (all but the suspect and ourselves) could confirm."""
+    """Return the confirmations needed to reach the minimum timeout: K = α − 2, or 0 if fewer than K other members could confirm."""
     wanted = max(0, alpha - 2)
     return 0 if members - 2 < wanted else wanted
 
 
 def timeout_s(minimum_s: float, maximum_s: float, confirmations: int, expected: int) -> float:
-    """The value of max − (max − min) · ln(c + 1) / ln(K + 1), never below min; min itself where nobody could confirm."""
+    """Return the suspicion timeout, max − (max − min) · ln(c + 1) / ln(K + 1), but at least min. Return min if K is 0."""
     if expected < 1:
         return minimum_s
     share = math.log(confirmations + 1) / math.log(expected + 1)
@@ -41,14 +41,14 @@ class Suspicion:
     confirmers: dict[str, None] = field(default_factory=dict)  # at most `expected`
 
     def confirm(self, accuser: str) -> bool:
-        """Count `accuser`; False if it was counted before or no more are needed."""
+        """Count a confirmation. Return False if `accuser` was already counted or no more are needed."""
         if accuser == self.first_accuser or accuser in self.confirmers or len(self.confirmers) >= self.expected:
             return False
         self.confirmers[accuser] = None
         return True
 
     def postpone(self, lateness_s: float) -> None:
-        """Our own process stood still that long: the suspect could not have been heard meanwhile."""
+        """Extend the deadline by the time this process stalled, during which it could not receive a refutation."""
         self.started_at += lateness_s
 
     @property

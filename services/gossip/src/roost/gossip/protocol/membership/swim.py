@@ -1,7 +1,7 @@
-"""Membership at work: SWIM (Das, Gupta, Motivala 2002) with Lifeguard's four parts, in memberlist's reading of them.
+"""SWIM membership (Das, Gupta, Motivala 2002) with the Lifeguard extensions, following HashiCorp memberlist.
 
-Claims are judged by `Members`; this module owns what follows from them: the running suspicions, our local health and the
-rumours. Invariant: a suspicion (and its timer) exists for exactly the members whose row says SUSPECT.
+`Members` decides whether a claim applies. This module handles the consequences: suspicions, local health and broadcasts. A suspicion and
+its timer exist for exactly the members whose status is SUSPECT.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LEAVE: TimerKey = ("leave", 0)
 RESEED: TimerKey = ("reseed", 0)
 
 _PRUNE_INTERVAL_S = 1.0
-_FIT_SCORE = 1  # of local health: what one failed probe without helpers makes of it. Above, our own probes prove too little
+_FIT_SCORE = 1  # the health score after one failed probe without helpers; above it, this node's own probes are unreliable
 _HAPPENING_OF = {
     ClaimResult.JOINED: MemberTransition.JOINED,
     ClaimResult.RESTARTED: MemberTransition.RESTARTED,
@@ -39,7 +39,7 @@ _HAPPENING_OF = {
 
 
 class Swim:
-    """The membership half of a node."""
+    """The membership layer of a node."""
 
     def __init__(self, context: NodeContext, rumours: Rumours, state: StateSide, be_reborn: Callable[[int, float], None]) -> None:
         self._context = context
@@ -65,7 +65,7 @@ class Swim:
 
     @property
     def cluster_size(self) -> int:
-        """Alive and suspect members, and we."""
+        """The number of alive and suspect members, including this node."""
         return self._members.reachable_count + 1
 
     @property
@@ -74,22 +74,22 @@ class Swim:
 
     @property
     def reseed_interval_s(self) -> float:
-        """Between questions to a seed. Shorter while somebody is dead: a new machine that knows nobody may have taken a seed's place.
+        """The time between contacts with a seed. Shorter while a member is dead, because a fresh node may have replaced a seed.
 
-        All members together ask once in `reseed_dead_s` then, so that no seed is overrun as it comes back.
+        The whole cluster then makes one contact per `reseed_dead_s`, so that a restarting seed is not overloaded.
         """
         longest_s = self._swim.reseed_interval_s
         return min(longest_s, self._swim.reseed_dead_s * self.cluster_size) if self._members.has_dead else longest_s
 
     def silent_addresses(self) -> set[Address]:
-        """Of the suspects, and of those whose answer to a probe is awaited."""
+        """Return the addresses of members that are suspect or have a pending probe."""
         names = (*self.suspicions, *(probe.target for probe in self.probing.prober.probes.values()))
         return {member.address for name in names if (member := self._members.get(name)) is not None}
 
     # --- claims ---
 
     def receive_claim(self, claim: Claim, now: float, *, is_hearsay: bool = False) -> None:
-        """Judge a claim. Hearsay (from a push/pull) may begin a suspicion but confirms none: it is no independent observation."""
+        """Apply a claim. A second-hand claim from a push/pull (`is_second_hand`) can start a suspicion, but never confirms one."""
         if claim.name == self._me.name:
             self._answer_for_myself(claim, now)
             return
@@ -106,12 +106,14 @@ class Swim:
         else:
             self._context.counters.count(f"claims_{outcome.value}")
         if isinstance(claim, Suspect) and claim.accuser == self._me.name and not is_hearsay:
-            self._settle(claim.name, now)  # our own probe failed
+            self._settle(claim.name, now)  # this node's own probe failed
 
-    # --- one name, two addresses ---
+    # --- name conflicts ---
 
     def _contend(self, claim: Alive, holder: Address, now: float) -> None:
-        """Another address claims a name in use. A later life may have moved there: ask the holder; nothing else is a claim to a name."""
+        """Handle a claim to a name in use at another address. A later epoch may be a move, so probe the holder. Otherwise report a
+        conflict.
+        """
         member = self._members.get(claim.name)
         if member is None or claim.epoch <= member.epoch:
             self.report_conflict(claim.name, holder, claim.address)
@@ -122,34 +124,33 @@ class Swim:
         self.probing.doubt(claim.name, now)
 
     def _settle(self, name: str, now: float) -> None:
-        """Admit a later life from another address once the holder is gone, or has left our own probe of it unanswered.
+        """Admit a contender for `name` once the holder is gone or has failed this node's own probe.
 
-        To declare the holder dead then, before its suspicion runs out, takes both: its own later life says that it is over, and we,
-        being well, did not reach it, nor did our helpers.
+        Declaring the holder dead before its suspicion expires needs both a later epoch of that name and a failed probe by a healthy node.
         """
         member = self._members.get(name)
         if member is None or self.contenders.get(name) is None:
             return
         if not member.is_gone:
             if self.health.score <= _FIT_SCORE and self.probing.has_failed(member):
-                self.receive_claim(Dead(name, member.epoch, member.incarnation, self._me.name), now)  # which settles it
+                self.receive_claim(Dead(name, member.epoch, member.incarnation, self._me.name), now)  # calls this method again
             return
         claim = self.contenders.take(name)
         if claim is not None:
             self.receive_claim(claim, now)
 
     def _vouch_for(self, name: str) -> None:
-        """The holder of a name answered, or answered for itself: whoever claims it from elsewhere is a second one."""
+        """Record that the holder of `name` is alive. A contender from another address is then a name conflict."""
         claim, member = self.contenders.take(name), self._members.get(name)
         if claim is not None and member is not None and claim.address != member.address:
             self.report_conflict(name, member.address, claim.address)
 
     def is_second(self, name: str, address: Address) -> bool:
-        """Whether the holder of that name was found to live elsewhere."""
+        """Return whether `address` is known to claim a name that a live member holds elsewhere."""
         return (name, address) in self._conflicts
 
     def report_conflict(self, name: str, holder: Address, claimant: Address) -> None:
-        """One event for each claimant, however often it claims."""
+        """Count a name conflict, and emit NameConflict once per claimant."""
         self._context.counters.count("claims_conflict")
         if (name, claimant) in self._conflicts:
             return
@@ -164,7 +165,8 @@ class Swim:
         if suspicion is None or member is None or (member.epoch, member.incarnation) != (claim.epoch, claim.incarnation):
             return
         if suspicion.confirm(claim.accuser):
-            self._timers.set(("suspicion", claim.name), max(now, suspicion.deadline))  # a shortened wait may be over: that is not lateness
+            # a shortened deadline may be in the past, which must not count as a stall
+            self._timers.set(("suspicion", claim.name), max(now, suspicion.deadline))
             self.rumours.add(claim)
 
     def _take_in(self, outcome: ClaimResult, claim: Claim, old_owner: int | None, now: float) -> None:
@@ -179,21 +181,21 @@ class Swim:
             self._state.forget(old_owner)
         self.rumours.add(claim)
         if isinstance(claim, Suspect | Dead) and claim.accuser == self._me.name:
-            self._timers.set(GOSSIP, now)  # news of our own sets out at once, not at the next round
+            self._timers.set(GOSSIP, now)  # broadcast this node's own accusation without waiting for the next round
         happening = _HAPPENING_OF.get(outcome)
         if happening is not None:
             self._context.emit(MemberChanged(happening, member.peer()))
         if member.is_gone:
             self._reseed_sooner(now)
         if member.owner == self._me.owner and (self._me.epoch, self._me.name) > (member.epoch, member.name):
-            self._be_reborn(self._me.epoch, now)  # our state records would be taken for its
+            self._be_reborn(self._me.epoch, now)  # owner ID collision: the two members' records would be confused
         if member.is_gone:
             self._settle(claim.name, now)
         elif isinstance(claim, Alive) and outcome is not ClaimResult.RESTARTED:
             self._vouch_for(claim.name)
 
     def _reseed_sooner(self, now: float) -> None:
-        """At once if nobody is left to tell us who comes back; else when it is due for somebody who is dead."""
+        """Bring the next seed contact forward after a member is gone. Contact a seed immediately if no member is reachable."""
         due = self._timers.deadline(RESEED)
         soon = now + (jittered(self.reseed_interval_s, self._context.rng) if self._members.reachable_count else 0.0)
         if due is not None and soon < due:
@@ -212,14 +214,14 @@ class Swim:
             self._timers.cancel(("suspicion", name))
 
     def expire_suspicion(self, name: str, now: float) -> None:
-        """The suspicion timer: the suspect did not answer for itself."""
+        """Declare a suspect dead, because it did not refute the suspicion in time."""
         suspicion = self.suspicions.get(name)
         member = self._members.get(name)
         if suspicion is not None and member is not None:
             self.receive_claim(Dead(name, member.epoch, suspicion.incarnation, self._me.name), now)
 
     def postpone(self, lateness_s: float) -> None:
-        """This process stood still: judge nobody for what we may have missed, and trust ourselves less."""
+        """Handle a stall of this process: extend suspicions, invalidate pending probes and raise the local health score."""
         self._context.counters.count("late_timers")
         self.health.was_late()
         for name, suspicion in self.suspicions.items():
@@ -234,7 +236,7 @@ class Swim:
         if isinstance(claim, Alive) and claim.address != me.address:
             self.report_conflict(me.name, claim.address, me.address)
         elif isinstance(claim, Alive) and claim.epoch > me.epoch:
-            self._be_reborn(claim.epoch, now)  # a later life of ours: our clock went back
+            self._be_reborn(claim.epoch, now)  # the cluster knows a later epoch, so the clock went backwards
         elif claim.epoch == me.epoch and isinstance(claim, Left):
             self._be_reborn(claim.epoch, now)  # a leave is final for its epoch
         elif claim.epoch == me.epoch and claim.incarnation >= me.incarnation + (1 if isinstance(claim, Alive) else 0):
@@ -244,12 +246,12 @@ class Swim:
             self.rumours.add(me.alive())
             self._timers.set(GOSSIP, now)
         elif claim.epoch == me.epoch and isinstance(claim, Suspect | Dead) and me.name not in self.rumours:
-            self.rumours.add(me.alive())  # we have answered that, but not everybody has heard it
+            self.rumours.add(me.alive())  # already refuted, but the refutation has not reached every member
 
-    # --- rumours, tombstones, goodbye ---
+    # --- broadcasts, pruning and leaving ---
 
     def gossip(self, now: float) -> None:
-        """The gossip timer: tell the rumours to a few members, the recently dead among them (they may only have been cut off)."""
+        """Send pending broadcasts to a few random members. Recently dead members are included, because they may only be partitioned."""
         self._timers.set(GOSSIP, now + self._swim.gossip_interval_s)
         if not len(self.rumours):
             return
@@ -268,7 +270,7 @@ class Swim:
             self.rumours.drop(member.name)
 
     def leave(self, now: float) -> None:
-        """Say goodbye; `complete_leave` follows when it has been said."""
+        """Broadcast a Left claim, and schedule `complete_leave`."""
         self._me.is_leaving = True
         self.rumours.add(self._me.left())
         self.probing.stop()

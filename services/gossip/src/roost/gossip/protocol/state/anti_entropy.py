@@ -1,8 +1,12 @@
-"""State at work: who tells whom which load records and which cold keys, within the byte budget.
+"""Replicate load records and cold keys within the bandwidth budget. Each round has 3 steps.
 
-Each round, while a digest of all owners fits a packet, digests go to a few members, who answer with what they hold newer and what they
-want; above that size the freshest records are pushed and one digest of a sample is exchanged. Every state packet leaves room for membership
-frames. Invariants: state is held for this node and for alive or suspect members only; records of unknown owners are dropped and counted.
+1. Send a digest of all owners' versions to a few random members. If it does not fit in a packet, push the freshest records instead, and
+   send one member a digest of a sample of owners.
+2. Each receiver responds with its newer data, and with a Want for the data it lacks.
+3. The sender responds to the Want.
+
+Every state packet reserves space for membership frames. State is held only for this node and for alive or suspect members. Records of
+unknown owners are dropped and counted.
 """
 
 from __future__ import annotations
@@ -27,12 +31,12 @@ HOT: TimerKey = ("hot", 0)
 COLLECT: TimerKey = ("collect", 0)
 
 HOT_RECORD_BYTES = 13
-_FRAME_BYTES = 8  # an upper bound of a column frame's own head
-_WANT_SHARE = 4  # at most a quarter of a reply asks; the rest tells
+_FRAME_BYTES = 8  # upper bound on the header size of a column frame
+_WANT_SHARE = 4  # a Want takes at most a quarter of a reply
 
 
 class AntiEntropy:
-    """The state half of a node."""
+    """The state replication layer of a node."""
 
     def __init__(self, context: NodeContext, pace: RateLimiter, doubt: Callable[[str, float], None], now: float) -> None:
         self._context = context
@@ -46,9 +50,9 @@ class AntiEntropy:
         self.hot = HotTable(self._parameters.clock_window_s)
         self.cold: dict[int, ColdState] = {self._me.owner: ColdState(self._me.owner)}
         self._versions = Versions(())
-        self._versions_of: int | None = None  # the edition of the members; None: they are out of date whatever that is
+        self._versions_of: int | None = None  # the member table generation that `_versions` was built for; None forces a rebuild
         self._publisher = self._new_publisher(now)
-        self._deleted: dict[str, tuple[int, float]] = {}  # our own tombstones: key -> (version, written at)
+        self._deleted: dict[str, tuple[int, float]] = {}  # this node's tombstones: key -> (version, written at)
         self._unanswered: dict[str, float] = {}
         self._cursor = 0
         self._room = context.outbox.room - self._parameters.membership_room_bytes
@@ -57,14 +61,14 @@ class AntiEntropy:
         if self._parameters.is_enabled:
             self._timers.set(STATE, now + self._context.rng.random() * self._parameters.interval_s)
 
-    # --- our own state ---
+    # --- local state ---
 
     def publish_load(self, load: Load, now: float) -> None:
         self._publisher.set(load)
         self.write_load(now)
 
     def write_load(self, now: float) -> None:
-        """The hot timer: write our record anew if it is due."""
+        """Write and push a new local load record if one is due."""
         self._publisher.gap_s = self._parameters.publish_gap_s(len(self._members.owners) + 1)
         record = self._publisher.write(now)
         if record is not None:
@@ -76,7 +80,7 @@ class AntiEntropy:
             self._timers.set(HOT, due_at)
 
     def _tell_at_once(self, now: float, *news: Frame) -> None:
-        """What is new starts its way from several members, not only from us at our next round: small packets that save half a round."""
+        """Push new local state to several members immediately. These small packets save half a round of delay."""
         parameters = self._parameters
         if parameters.is_enabled:
             count = parameters.first_told(len(self._members.owners) + 1) if self.pace.has_spare(now) else parameters.fewest_told
@@ -84,7 +88,7 @@ class AntiEntropy:
                 self._outbox.put(member.address, *news)
 
     def publish_keys(self, changes: Mapping[str, bytes | None], now: float) -> None:
-        """Set or delete cold keys of our own. Raises ColdLimit, having written nothing."""
+        """Set or delete this node's cold keys. Raises ColdLimit without changing anything."""
         held = self.own_cold.version
         for entry in self.own_cold.write(changes):
             if entry.value is None:
@@ -99,7 +103,7 @@ class AntiEntropy:
             self._tell_at_once(now, delta)
 
     def collect_tombstones(self, now: float) -> None:
-        """The collect timer: forget our old tombstones."""
+        """Drop this node's expired tombstones."""
         due = {key: v for key, (v, written_at) in self._deleted.items() if written_at + self._parameters.tombstone_s <= now}
         self.own_cold.collect(due)
         self._versions.note_cold(self._me.owner, self.own_cold.version)
@@ -109,7 +113,7 @@ class AntiEntropy:
             self._timers.set(COLLECT, min(at for _, at in self._deleted.values()) + self._parameters.tombstone_s)
 
     def be_reborn(self, old_owner: int, now: float) -> None:
-        """This node has a new epoch: everything of its own is written anew under the new owner id."""
+        """Rewrite all local state under the new owner ID, after this node changed its epoch."""
         keys = self.cold.pop(old_owner).items()
         self.hot.forget(old_owner)
         self._deleted.clear()
@@ -131,7 +135,7 @@ class AntiEntropy:
             self._me.owner, now, gap_s=parameters.min_publish_s, heartbeat_s=parameters.heartbeat_s, ahead_s=parameters.publish_ahead_s
         )
 
-    # --- what membership asks (swim.StateSide) ---
+    # --- called by the membership layer ---
 
     def forget(self, owner: int) -> None:
         self.hot.forget(owner)
@@ -145,7 +149,7 @@ class AntiEntropy:
     # --- rounds ---
 
     def round(self, now: float) -> None:
-        """The state timer: one round of exchanges."""
+        """Run one round of state exchange."""
         self.pace.adjust(now)
         self._timers.set(STATE, now + self.pace.interval_s)
         self.doubt_the_silent(now)
@@ -170,19 +174,19 @@ class AntiEntropy:
         self._timers.set(DOUBT, now + self._parameters.answer_s)
 
     def heard(self, name: str) -> None:
-        """Anything at all came from `name`."""
+        """Record that a packet arrived from `name`."""
         if self._unanswered.pop(name, None) is not None and not self._unanswered:
-            self._timers.cancel(DOUBT)  # nobody need wake up to find that all have answered
+            self._timers.cancel(DOUBT)  # all members responded, so the timer is not needed
 
     def doubt_the_silent(self, now: float) -> None:
-        """The doubt timer: whoever let a digest go unanswered is probed."""
+        """Probe each member that has not responded to a digest in time."""
         silent = [name for name, asked_at in self._unanswered.items() if asked_at + self._parameters.answer_s <= now]
         for name in silent:
             del self._unanswered[name]
             self._doubt(name, now)
 
     def _sample(self, versions: Versions) -> Digest:
-        """The next owners in turn, so that a few rounds cover all of them."""
+        """Return a digest of the next owners in rotation, so that a few rounds cover all of them."""
         count = min(self._parameters.sampled_owners, (self._room - HOT_RECORD_BYTES - 2 * _FRAME_BYTES) // DIGEST_ENTRY_BYTES)
         self._cursor += count
         return versions.sample(self._cursor - count, count)
@@ -203,10 +207,10 @@ class AntiEntropy:
     # --- receiving ---
 
     def receive_digest(self, digest: Digest, address: Address, now: float) -> bool:
-        """Answer with what we hold newer and what we want. True if a cold state is due that only a stream can carry."""
+        """Respond to a digest with newer data and a Want. Return True if a cold state is too large for a datagram and needs a push/pull."""
         if not self.pace.has_room(now):
             self._context.counters.count("replies_over_budget")
-            self._outbox.put(address, *(self.stamp() or (HotRecords(()),)))  # a sign of life costs next to nothing
+            self._outbox.put(address, *(self.stamp() or (HotRecords(()),)))  # a minimal reply, so that the sender does not probe this node
             return False
         hot, cold = self._held_versions().differences(digest)
         newer, lacking = self._compare_hot(hot)
@@ -218,7 +222,7 @@ class AntiEntropy:
         own = self.hot.get(self._me.owner)
         if own is not None and own not in told:
             told.append(own)
-        frames: list[Frame] = [HotRecords(tuple(told))]  # even if empty: the asker waits for a sign of life
+        frames: list[Frame] = [HotRecords(tuple(told))]  # sent even if empty, because the sender waits for a response
         if want.hot or want.cold:
             frames.append(want)
         deltas, is_stream_needed = deltas_after(self.cold, ahead, self._room, self._outbox.frame_size)
@@ -226,7 +230,7 @@ class AntiEntropy:
         return is_stream_needed
 
     def receive_want(self, want: Want, address: Address, now: float) -> bool:
-        """The third leg. True if a cold state is due that only a stream can carry."""
+        """Send the data that a Want requests. Return True if a cold state is too large for a datagram and needs a push/pull."""
         if not self.pace.has_room(now):
             self._context.counters.count("replies_over_budget")
             return False
@@ -265,7 +269,7 @@ class AntiEntropy:
             self._context.emit(ColdChanged(name))
 
     def _compare_hot(self, differences: list[Difference]) -> tuple[list[HotRecord], list[int]]:
-        """Records they lack, and owners whose record we lack."""
+        """Return the load records that the peer lacks, and the owners whose records this node lacks."""
         entries, owners = self.hot.entries, self._members.owners
         newer: list[HotRecord] = []
         lacking: list[int] = []
@@ -277,7 +281,7 @@ class AntiEntropy:
         return newer, lacking
 
     def _compare_cold(self, differences: list[Difference]) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """Where we are ahead (owner, version they hold) and where we are behind (owner, version we hold)."""
+        """Return (owner, peer's version) where this node is ahead, and (owner, local version) where it is behind."""
         ahead: list[tuple[int, int]] = []
         behind: list[tuple[int, int]] = []
         for owner, mine, theirs in differences:
@@ -289,5 +293,5 @@ class AntiEntropy:
         return ahead, behind
 
     def records(self) -> tuple[HotRecord, ...]:
-        """All that are held, for a stream."""
+        """Return all load records, for a push/pull."""
         return tuple(entry.record for entry in self.hot.entries.values())

@@ -1,4 +1,4 @@
-"""What two nodes owe each other of the cold states that they hold, by datagram or by stream."""
+"""Work out which cold state two nodes need from each other, for both datagrams and push/pulls."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from roost.gossip.protocol.messages import ColdDelta, Frame
 from roost.gossip.protocol.state.cold_state import ColdState
 
 States = Mapping[int, ColdState]
-"""By owner."""
+"""Cold states by owner ID."""
 
 
 def versions_of(states: States) -> tuple[tuple[int, int], ...]:
-    """Owner and version of those in which anything is written."""
+    """Return (owner, version) for each non-empty state."""
     return tuple((owner, state.version) for owner, state in states.items() if state.version)
 
 
 def lacking(states: States, theirs: Mapping[int, int], known: Container[int]) -> tuple[tuple[int, int], ...]:
-    """The `known` owners of whom `theirs` is ahead of us, with the versions we hold."""
+    """Return (owner, local version) for each `known` owner whose version in `theirs` is newer."""
     held = {owner: states[owner].version if owner in states else 0 for owner in theirs if owner in known}
     return tuple((owner, version) for owner, version in held.items() if theirs[owner] > version)
 
@@ -25,7 +25,7 @@ def lacking(states: States, theirs: Mapping[int, int], known: Container[int]) ->
 def deltas_after(
     states: States, held: Iterable[tuple[int, int]], room: int, frame_size: Callable[[Frame], int]
 ) -> tuple[tuple[ColdDelta, ...], bool]:
-    """Deltas for one who holds those versions, in `room` bytes; and whether a complete state did not fit even all of them."""
+    """Return the deltas for a peer that holds the `held` versions, within `max_bytes`, and whether one state alone exceeds that size."""
     deltas: list[ColdDelta] = []
     is_stream_needed = False
     left = room

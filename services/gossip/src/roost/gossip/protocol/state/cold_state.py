@@ -1,10 +1,10 @@
-"""State that changes seldom (residency, capacity, addresses, zone): versioned keys of one owner, after scuttlebutt (van Renesse et al.
-2008).
+"""Slow-changing state (resident models, capacity, addresses) as one owner's versioned keys, after Scuttlebutt (van Renesse et al. 2008).
 
-Only the owner writes; every write takes the next version. A deleted key stays as a tombstone until the owner collects it, which raises
-`floor`: whoever's version is below the floor may have missed a deletion, and is given the complete state instead of a delta (chitchat's
-reset); a delta that begins above what the receiver holds is refused (gap). Invariants: entries are in order of their versions; version >=
-every entry's version and >= floor; no tombstone is at or below the floor.
+Only the owner writes, and each write takes the next version. A deleted key stays as a tombstone until the owner collects it, which raises
+`floor`. A replica below the floor may have missed a deletion, so it gets the complete state instead of a delta (chitchat's reset). A delta
+that starts above the replica's version is rejected as a gap.
+
+Entries are ordered by version. `version` is at least `floor` and every entry's version. No tombstone is at or below the floor.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from itertools import takewhile
 from roost.gossip.protocol.messages import ColdDelta, ColdEntry
 from roost.gossip.protocol.state.versions import successor
 
-MAX_COLD_KEYS = 1_024  # of one owner: more models than a worker's memory ever holds at once
-MAX_COLD_KEY_BYTES = 520  # a model's name of 128 characters of four bytes, and a prefix
-MAX_COLD_VALUE_BYTES = 512  # one entry always fits a datagram, so deltas always make progress
-MAX_COLD_BYTES = 64 * 1_024  # of one owner
+MAX_COLD_KEYS = 1_024  # per owner; more models than fit in a worker's memory
+MAX_COLD_KEY_BYTES = 520  # a prefix plus a model name of 128 4-byte characters
+MAX_COLD_VALUE_BYTES = 512  # one entry always fits in a datagram, so deltas always make progress
+MAX_COLD_BYTES = 64 * 1_024  # per owner
 
 
 class ColdLimit(ValueError):
@@ -27,7 +27,7 @@ class ColdLimit(ValueError):
 
 
 class DeltaResult(enum.Enum):
-    """What became of a delta."""
+    """The outcome of applying a delta."""
 
     NEWS = "news"
     STALE = "stale"
@@ -40,7 +40,7 @@ def entry_bytes(entry: ColdEntry) -> int:
 
 
 class ColdState:
-    """The keys of one owner, as the owner or as a replica."""
+    """One owner's versioned keys, held by the owner or by a replica."""
 
     def __init__(self, owner: int) -> None:
         self.owner = owner
@@ -56,7 +56,7 @@ class ColdState:
         return None if entry is None else entry.value
 
     def items(self) -> dict[str, bytes]:
-        """The living keys."""
+        """Return the keys and values, without tombstones."""
         return {entry.key: entry.value for entry in self._entries.values() if entry.value is not None}
 
     def entries(self) -> tuple[ColdEntry, ...]:
@@ -66,10 +66,10 @@ class ColdState:
     def size_bytes(self) -> int:
         return self._bytes
 
-    # --- the owner ---
+    # --- writes by the owner ---
 
     def write(self, changes: Mapping[str, bytes | None]) -> tuple[ColdEntry, ...]:
-        """Set keys (None deletes); returns the entries that changed. Raises ColdLimit, having written nothing."""
+        """Set keys (None deletes) and return the changed entries. Raises ColdLimit without changing anything."""
         wanted = {k: v for k, v in changes.items() if self[k] != v}
         self._check(wanted)
         written = []
@@ -81,7 +81,7 @@ class ColdState:
         return tuple(written)
 
     def collect(self, tombstones: Mapping[str, int]) -> bool:
-        """Forget these tombstones (key to version), those that still stand. Raises the floor; True if anything was forgotten."""
+        """Drop the given tombstones (key to version) if they are still current, and raise the floor. Return whether any were dropped."""
         due = [e for e in self._entries.values() if e.value is None and tombstones.get(e.key) == e.version]
         if not due:
             return False
@@ -102,7 +102,7 @@ class ColdState:
     # --- exchange ---
 
     def delta_after(self, held: int, room_bytes: int, size_of: Callable[[ColdDelta], int]) -> ColdDelta | None:
-        """What one who holds version `held` lacks, as much as fits; None if nothing, or if a complete state is due and does not fit."""
+        """Return as many changes after version `held` as fit. Return None if there are none, or a required complete state does not fit."""
         if held >= self.version:
             return None
         if held < self.floor:
@@ -116,7 +116,7 @@ class ColdState:
         return ColdDelta(self.owner, held, fitting[-1].version, self.floor, False, tuple(fitting)) if fitting else None
 
     def apply(self, delta: ColdDelta) -> DeltaResult:
-        """Take in what `delta` knows better."""
+        """Apply the entries of `delta` that are newer than this state."""
         if delta.version <= self.version:
             return DeltaResult.STALE
         if delta.is_complete and self.version < max(delta.floor, 1):

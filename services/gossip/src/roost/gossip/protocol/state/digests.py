@@ -1,7 +1,7 @@
-"""The versions that a node holds, kept in the columns in which digests travel.
+"""Keep the versions that a node holds in the digest's wire format, so that digests are cheap to build and compare.
 
-Owners stand in the order of their ids, so members who know the same members send the same column of owners, and their digests are compared
-as bytes: nothing is done for an owner on whom they agree. Any other digest is compared owner by owner, with the same result.
+Owners are sorted by ID. Nodes with the same members therefore have the same owner column and can compare versions as bytes, with no work
+for owners that match. Other digests are compared owner by owner, with the same result.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from roost.gossip.protocol.state.versions import low
 DIGEST_ENTRY_BYTES: Final = 8
 
 Row = tuple[int, int, int]
-"""An owner, its hot and its cold version; 0 where there is none."""
+"""(owner, hot version, cold version), with 0 for a missing version."""
 Difference = tuple[int, int, int]
-"""An owner, the low bits of the version that we hold, and those of theirs."""
+"""(owner, low bits of the local version, low bits of the peer's version)."""
 
 
 def digest_of(rows: Iterable[Row]) -> Digest:
-    """These rows, in that order."""
+    """Encode the rows as a digest, in the given order."""
     listed = list(rows)
     return Digest(
         struct.pack(f">{len(listed)}I", *[row[0] for row in listed]),
@@ -38,7 +38,7 @@ def entries_in(digest: Digest) -> int:
 
 
 class Versions:
-    """Of a fixed set of owners: when that changes, another is made."""
+    """The hot and cold versions of a fixed set of owners. Build a new instance when the set changes."""
 
     def __init__(self, rows: Iterable[Row]) -> None:
         ordered = sorted(rows)
@@ -62,16 +62,16 @@ class Versions:
             column[2 * place + 1] = version & 0xFF
 
     def digest(self) -> Digest:
-        """Of all owners."""
+        """Return a digest of all owners."""
         return Digest(self._column, bytes(self._hot), bytes(self._cold))
 
     def sample(self, first: int, count: int) -> Digest:
-        """Of at most `count` owners from the `first` on, and round to the beginning."""
+        """Return a digest of up to `count` owners starting at index `first`, wrapping around."""
         whole, first, count = self.digest(), first % len(self), min(count, len(self))
         return Digest(_around(whole.owners, 4 * first, 4 * count), *(_around(c, 2 * first, 2 * count) for c in (whole.hot, whole.cold)))
 
     def differences(self, theirs: Digest) -> tuple[list[Difference], list[Difference]]:
-        """Of the owners in that digest, in its order: where the hot versions differ, and where the cold ones do."""
+        """Return the hot and the cold version differences for the owners in `theirs`, in that digest's order."""
         owners: Sequence[int] = self._owners
         hot, cold = bytes(self._hot), bytes(self._cold)
         if theirs.owners != self._column:
@@ -89,7 +89,7 @@ def _around(column: bytes, start: int, size: int) -> bytes:
 
 
 def _gathered(column: bytes, places: list[int]) -> bytes:
-    """The versions at those places; behind the last there is none."""
+    """Return the versions at the given indexes. The index after the last gives version 0."""
     return array("H", map(array("H", column + b"\0\0").__getitem__, places)).tobytes()
 
 

@@ -1,7 +1,7 @@
-"""Load that changes all the time: the last record of each owner, and how old it is without synchronised clocks.
+"""Fast-changing load: each owner's latest record, and its age without synchronised clocks.
 
-Only the owner writes a record, records are immutable and the last version wins, so merging them is commutative, associative and
-idempotent. A version is the moment of writing in ticks of the owner's own clock.
+Only the owner writes a record, and the highest version wins, so merging is commutative, associative and idempotent. A version is the time
+of writing in ticks of the owner's clock.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from roost.cluster.values import value
 from roost.gossip.protocol.messages import HotRecord
 from roost.gossip.protocol.state.versions import LOW_BITS, successor
 
-TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes once in a tick at most
+TICK_S = 0.02  # 2**32 ticks are 2.7 years; a publisher writes at most once per tick
 _MAX_QUEUE = 0xFFFF
 _MAX_SLOTS = 0xFFFF
 _DRAINING = 0x80
@@ -22,7 +22,7 @@ _PERCENT = 0x7F
 
 @value
 class Load:
-    """A worker's load in the worker's own terms. `gpu_utilization` is 0.0-1.0."""
+    """A worker's load before quantisation. `gpu_utilization` is 0.0-1.0."""
 
     queue_depth: int = 0
     busy_slots: int = 0
@@ -32,24 +32,24 @@ class Load:
     def __post_init__(self) -> None:
         if self.queue_depth < 0 or self.busy_slots < 0:
             raise ValueError("queue_depth and busy_slots must be 0 or more")
-        if not 0.0 <= self.gpu_utilization <= 1.0:  # also refuses NaN
+        if not 0.0 <= self.gpu_utilization <= 1.0:  # also rejects NaN
             raise ValueError("gpu_utilization must be 0.0-1.0")
 
 
 def quantise(load: Load, owner: int, version: int) -> HotRecord:
-    """`load` as it travels: utilisation in whole percent, counts capped at 65,535."""
+    """Convert `load` to a wire record: utilisation in whole percent, counts capped at 65,535."""
     gpu = round(load.gpu_utilization * 100) | (_DRAINING if load.is_draining else 0)
     return HotRecord(owner, version, min(load.queue_depth, _MAX_QUEUE), min(load.busy_slots, _MAX_SLOTS), gpu)
 
 
 def restore(record: HotRecord) -> Load:
-    """What a record says, give or take half a percent."""
+    """Convert a wire record back to a load. Utilisation is accurate to 0.5%."""
     percent = min(100, record.gpu & _PERCENT)
     return Load(record.queue_depth, record.busy_slots, percent / 100, bool(record.gpu & _DRAINING))
 
 
 class ClockOffset:
-    """The smallest (received − generated) of the last one to two windows: our clock minus the owner's, plus the smallest delay."""
+    """Estimates the local clock minus an owner's, plus the minimum delay, as the smallest (received − generated) over 1 to 2 windows."""
 
     __slots__ = ("_previous", "_smallest", "_started_at", "_window_s")
 
@@ -60,12 +60,13 @@ class ClockOffset:
         self._window_s = window_s
 
     def observe(self, difference: float, now: float) -> float:
-        """The value, with this one counted in."""
+        """Add one sample and return the updated estimate."""
         if now - self._started_at >= self._window_s:
             self._previous, self._smallest, self._started_at = self._smallest, difference, now
         elif difference < self._smallest:
             self._smallest = difference
-        return self._smallest if self._smallest < self._previous else self._previous  # noqa: FURB136  # `min` takes as long as the rest
+        # `min` would double this method's time
+        return self._smallest if self._smallest < self._previous else self._previous  # noqa: FURB136
 
     @property
     def value(self) -> float:
@@ -73,7 +74,7 @@ class ClockOffset:
 
 
 class HotEntry:
-    """The last record of one owner. `generated_at` is on our clock, as well as we know the owner's."""
+    """One owner's latest load record. `generated_at` is its estimated time of writing on the local clock."""
 
     __slots__ = ("generated_at", "offset", "record")
 
@@ -84,14 +85,14 @@ class HotEntry:
 
 
 class HotTable:
-    """The last record of every owner, bounded by the member table: its owner asks `merge` only for members and forgets with them."""
+    """The latest load record of every owner. The caller bounds it by merging only members' records and forgetting removed members."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
         self.entries: dict[int, HotEntry] = {}
 
     def merge(self, record: HotRecord, now: float) -> bool:
-        """Take `record` if it is newer than what is held."""
+        """Store `record` if it is newer than the current one, and return whether it was."""
         owner, version = record.owner, record.version
         entry = self.entries.get(owner)
         if entry is not None and version <= entry.record.version:
@@ -109,7 +110,7 @@ class HotTable:
         return None if entry is None else entry.record
 
     def age_s(self, owner: int, now: float) -> float | None:
-        """Seconds since the owner wrote what we hold; None if we hold nothing."""
+        """Return the seconds since the owner wrote its latest known record, or None if there is no record."""
         entry = self.entries.get(owner)
         return None if entry is None else max(0.0, now - entry.generated_at)
 
@@ -129,15 +130,15 @@ _GENERATED_AT = attrgetter("generated_at")
 
 
 class HotPublisher:
-    """Decides when this node's own load is written anew: on change, every `gap_s` at most on average, at least every `heartbeat_s`.
+    """Paces this node's load records: written on change, on average at most every `gap_s`, and at least every `heartbeat_s`.
 
-    It may be `ahead_s` ahead of that pace (a leaky bucket), so that a load which changes seldom is never told late.
+    A leaky bucket allows bursts of `ahead_s`, so that a load that rarely changes is published without delay.
     """
 
     def __init__(self, owner: int, began_at: float, *, gap_s: float, heartbeat_s: float, ahead_s: float = 0.0) -> None:
         self.owner = owner
         self._began_at = began_at
-        self.gap_s = gap_s  # its owner sets it as the cluster grows
+        self.gap_s = gap_s  # updated by the caller as the cluster grows
         self._heartbeat_s = heartbeat_s
         self._load: Load | None = None
         self._written: HotRecord | None = None
@@ -153,7 +154,7 @@ class HotPublisher:
         return self._load
 
     def due_at(self) -> float | None:
-        """When the record is to be written; None before the first load."""
+        """Return when the next record is due, or None before the first load is set."""
         if self._load is None:
             return None
         if self._written is None:
@@ -163,7 +164,7 @@ class HotPublisher:
         return max(self._written_at + TICK_S, self._paced_at + self.gap_s - self._ahead_s)
 
     def write(self, now: float) -> HotRecord | None:
-        """The new record if it is due, else None."""
+        """Return a new record if one is due, else None."""
         due_at = self.due_at()
         if due_at is None or self._load is None or due_at > now:
             return None

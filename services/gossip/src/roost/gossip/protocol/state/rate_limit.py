@@ -1,7 +1,7 @@
-"""How much state traffic the byte budget allows: a smoothed rate decides fan-out and interval, a token bucket is the hard stop.
+"""Keep state traffic within the bandwidth budget. A smoothed rate sets the fan-out and interval, and a token bucket is the hard limit.
 
-Membership frames are counted but never held back. Invariants: 1 <= fanout <= StateParameters.fanout;
-interval_s <= current interval <= max_interval_s.
+Membership frames count against the budget but are never delayed. The fan-out stays between 1 and `StateParameters.fanout`, and the interval
+between `interval_s` and `max_interval_s`.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ import math
 
 from roost.gossip.protocol.config import StateParameters
 
-_SMOOTHING_S = 2.0  # ten rounds: reacts within seconds, ignores single bursts
-_HIGH = 0.9  # of the budget: the measured rate trails the true one
+_SMOOTHING_S = 2.0  # 10 rounds: reacts within seconds but ignores single bursts
+_HIGH = 0.9  # fraction of the budget; below 1 because the smoothed rate lags
 _LOW = 0.7
 _STRETCH = 1.15
-_BURST_S = 1.0  # what may be sent at once after silence, in seconds of budget
+_BURST_S = 1.0  # token bucket size, in seconds of budget
 
 
 class RateLimiter:
-    """The controller of one node's state traffic."""
+    """Limits one node's state traffic."""
 
     def __init__(self, parameters: StateParameters, now: float) -> None:
         self._parameters = parameters
@@ -31,24 +31,24 @@ class RateLimiter:
         self._adjusted_at = now
 
     def spend(self, size_bytes: int) -> None:
-        """That much was sent, whatever it was."""
+        """Count sent bytes of any kind against the budget."""
         self._spent += size_bytes
         self._tokens -= size_bytes
 
     def has_room(self, now: float) -> bool:
-        """Whether a state frame may be sent now."""
+        """Return whether the budget allows a state frame now."""
         budget = self._parameters.bytes_per_s
         self._tokens = min(budget * _BURST_S, self._tokens + budget * (now - self._filled_at))
         self._filled_at = now
         return self._tokens > 0
 
     def has_spare(self, now: float) -> bool:
-        """Whether more may be sent than must be: the rounds, which mend what was missed, are not slowed or stopped by it."""
+        """Return whether optional pushes fit in the budget without slowing the regular rounds, which repair missed updates."""
         budget = self._parameters.bytes_per_s
         return self.rate_bytes_per_s < _LOW * budget and self.has_room(now) and self._tokens > _LOW * budget * _BURST_S
 
     def adjust(self, now: float) -> None:
-        """Once a round: follow the measured rate."""
+        """Update the smoothed rate and adapt the interval and fan-out. Call once per round."""
         elapsed = now - self._adjusted_at
         if elapsed <= 0:
             return
@@ -73,4 +73,4 @@ class RateLimiter:
             self.fanout += 1
 
     def __repr__(self) -> str:
-        return f"<Pace {self.rate_bytes_per_s / 1000:.1f} KB/s, {self.fanout} every {self.interval_s:.2f} s>"
+        return f"<RateLimiter {self.rate_bytes_per_s / 1000:.1f} KB/s, {self.fanout} every {self.interval_s:.2f} s>"

@@ -1,6 +1,6 @@
-"""Serial numbers in 16 bits (RFC 1982): a digest names a version by its low bits, and both sides still agree which is newer.
+"""16-bit serial number arithmetic (RFC 1982), which lets digests compare versions by their low bits.
 
-A real version's low 16 bits are never 0, so 0 can say "I have none".
+A real version's low 16 bits are never 0, so 0 means "no version".
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ _HALF = 0x8000
 
 
 def successor(version: int) -> int:
-    """The next version whose low bits are not 0."""
+    """Return the next version whose low bits are not 0."""
     return version + 1 if (version + 1) & LOW_BITS else version + 2
 
 
@@ -19,12 +19,12 @@ def low(version: int) -> int:
 
 
 def is_newer(mine: int, theirs: int) -> bool:
-    """Whether low bits `mine` are ahead of low bits `theirs`; having something is ahead of having nothing."""
+    """Return whether the low bits `mine` are newer than the low bits `theirs`. Any version is newer than 0."""
     if mine in (theirs, 0):
         return False
     return theirs == 0 or (mine - theirs) & LOW_BITS < _HALF
 
 
 def expand(theirs: int, mine: int) -> int:
-    """The full version behind low bits `theirs`, of one who is not ahead of our full version `mine`; 0 if it has none."""
+    """Recover a peer's full version from its low bits `theirs`, given that it is not newer than the full version `mine`. 0 stays 0."""
     return 0 if theirs == 0 else max(0, mine - ((low(mine) - theirs) & LOW_BITS))
