@@ -1,4 +1,4 @@
-"""Clusters in seeded virtual time: the product's own decisions, caches, slots and gossip, and times that are drawn or computed.
+"""A deterministic discrete-event simulator that runs Roost's real scheduler, cache, slot and gossip code in virtual time.
 
 ```python
 from roost.sim import Simulation, exponential, poisson

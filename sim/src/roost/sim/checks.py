@@ -1,4 +1,4 @@
-"""What may be said at the simulator's front door; each error names the parameter and what was given."""
+"""Validate the simulator's arguments. Each error names the parameter and the value given."""
 
 from __future__ import annotations
 
@@ -22,35 +22,35 @@ PLANES: Final = ("central", "gossip", "hybrid")
 
 
 def whole(name: str, value: object, *, least: int, most: int | None = None) -> None:
-    """Raises ValueError."""
+    """Raise ValueError unless `value` is an integer from `least` to `most`."""
     if isinstance(value, bool) or not isinstance(value, Integral) or value < least or (most is not None and int(value) > most):
         wanted = f"{least} or more" if most is None else f"{least}-{most}"
         raise ValueError(f"{name} must be a whole number, {wanted} (got {value!r})")
 
 
 def between(name: str, value: object, low: float, high: float = math.inf, *, is_open: bool = False) -> None:
-    """A finite number from `low` to `high`; `is_open`: more than `low`. Raises ValueError."""
+    """Raise ValueError unless `value` is a finite number from `low` to `high`. `is_open` excludes `low` itself."""
     if not isinstance(value, Real) or not math.isfinite(value) or not low <= float(value) <= high or (is_open and value == low):
         wanted = f"{low:g}-{high:g}" if math.isfinite(high) else f"more than {low:g}" if is_open else f"{low:g} or more"
         raise ValueError(f"{name} must be {wanted} (got {value!r})")
 
 
 def one_of(name: str, value: str, allowed: tuple[str, ...]) -> None:
-    """Raises ValueError."""
+    """Raise ValueError unless `value` is in `allowed`."""
     if value not in allowed:
         raise ValueError(f"{name} must be one of {', '.join(allowed)} (got {value!r})")
 
 
 def made_by(name: str, value: object, kind: type) -> None:
-    """Raises ValueError."""
+    """Raise ValueError unless `value` is an instance of `kind`."""
     if not isinstance(value, kind):
-        raise ValueError(f"{name} must be {kind.__name__}(...) (got {value!r})")  # noqa: TRY004  # as all that is wrong here
+        raise ValueError(f"{name} must be {kind.__name__}(...) (got {value!r})")  # noqa: TRY004  # every invalid argument raises ValueError
 
 
 _AT_LEAST_ONE: Final = partial(whole, least=1)
 _NOT_NEGATIVE: Final = partial(between, low=0.0)
 _RULES: Final[Mapping[str, Callable[..., None]]] = MappingProxyType({
-    "workers": partial(whole, least=1, most=MAX_WORKERS),  # as many as a decider's view holds
+    "workers": partial(whole, least=1, most=MAX_WORKERS),  # the size limit of a scheduler's view
     "slots": _AT_LEAST_ONE,
     "queue_capacity": _AT_LEAST_ONE,
     "max_attempts": _AT_LEAST_ONE,
@@ -74,14 +74,14 @@ _RULES: Final[Mapping[str, Callable[..., None]]] = MappingProxyType({
 
 
 def check(**said: object) -> None:
-    """Each by its parameter's name; None is left out. Raises ValueError."""
+    """Validate each keyword argument by the rule for its name, skipping None. Raises ValueError."""
     for name, value in said.items():
         if value is not None:
             _RULES[name](name, value)
 
 
 def check_arrivals(arrivals: Arrivals | ClosedLoop | Distribution | None, trace: Iterable[Ask] | None) -> None:
-    """Raises ValueError."""
+    """Raise ValueError unless exactly one of `arrivals` and `trace` is given, and `arrivals` has a supported type."""
     if (arrivals is None) == (trace is None):
         raise ValueError("give either arrivals or a trace")
     if not (arrivals is None or isinstance(arrivals, Distribution | ClosedLoop) or hasattr(arrivals, "times")):
@@ -89,22 +89,23 @@ def check_arrivals(arrivals: Arrivals | ClosedLoop | Distribution | None, trace:
 
 
 def seconds(name: str, value: object) -> Distribution:
-    """A distribution of times; a number stands for itself. Raises ValueError."""
+    """Return a distribution of durations; a plain number means a constant. Raises ValueError."""
     if isinstance(value, Distribution):
         return value
     if not isinstance(value, Real):
-        raise ValueError(f"{name} must be a distribution or a number of seconds (got {value!r})")  # noqa: TRY004  # as all that is wrong here
+        # every invalid argument raises ValueError
+        raise ValueError(f"{name} must be a distribution or a number of seconds (got {value!r})")  # noqa: TRY004
     between(name, value, 0.0)
     return as_distribution(float(value))
 
 
 def in_order(asks: Iterable[Ask], models: int) -> Iterator[Ask]:
-    """The requests of a trace as they come. Raises ValueError at one that cannot be."""
+    """Yield a trace's requests. Raises ValueError at the first one that is out of order or names an unknown model."""
     last_s = 0.0
     for number, ask in enumerate(asks):
         if not last_s <= ask.at_s < math.inf:
-            raise ValueError(f"trace: request {number} comes at {ask.at_s!r} s, after one at {last_s!r} s; they must be in order of time")
+            raise ValueError(f"trace: request {number} arrives at {ask.at_s!r} s, after one at {last_s!r} s; sort the trace by time")
         if not 0 <= ask.model < models:
-            raise ValueError(f"trace: request {number} asks for model {ask.model} and there are {models}, numbered from 0")
+            raise ValueError(f"trace: request {number} is for model {ask.model}, but there are {models} models, numbered from 0")
         last_s = ask.at_s
         yield ask

@@ -1,7 +1,6 @@
-"""Virtual time: what is due, and the clock that jumps from one to the next.
+"""The event queue and virtual clock that drive a simulation.
 
-State: the time, and what is still to happen. Invariants: time never goes back; what is due at the same time happens in the order in which
-it was put down, arrivals after everything else.
+Time never goes backwards. Events due at the same time run in the order they were scheduled, and request arrivals run last.
 """
 
 from __future__ import annotations
@@ -13,37 +12,38 @@ from typing import TypeVar
 T = TypeVar("T")
 Act = Callable[[T], None]
 
-SOON_S = 0.01  # most events are messages, due by then: on a heap of their own they need not pass all that runs, up and down again
-_LAST = 1 << 60  # above any ticket: an arrival finds everything done that was due by then
+SOON_S = 0.01  # most events are messages due within this time; a separate heap keeps them from sifting past all long-running requests
+_LAST = 1 << 60  # larger than any sequence number, so that arrivals run after other events with the same time
 
 _Due = tuple[float, int, Callable[..., None], object]
 
 
 class EventQueue:
-    """Mutable, one owner. Times are seconds since the start of the run; what has to happen before that begins below 0."""
+    """Runs callbacks in virtual time, in seconds since the start of the run. Warm-up uses negative times. Not thread-safe."""
 
     __slots__ = ("_later", "_soon", "_tickets", "handled", "now")
 
     def __init__(self, begins_at: float = 0.0) -> None:
         self.now = begins_at
-        self.handled = 0  # events so far
+        self.handled = 0  # events run so far
         self._soon: list[_Due] = []
         self._later: list[_Due] = []
         self._tickets = 0
 
     def at(self, when: float, act: Act[T], what: T) -> None:
-        """`act(what)` at `when`, or now if that is past."""
+        """Schedule `callback(argument)` at `when`, or now if that time has passed."""
         self._tickets += 1
         now = self.now
-        heappush(self._soon if when < now + SOON_S else self._later, (when if when > now else now, self._tickets, act, what))  # noqa: FURB136  # max takes as long as the rest
+        # `max` would double this method's time
+        heappush(self._soon if when < now + SOON_S else self._later, (when if when > now else now, self._tickets, act, what))  # noqa: FURB136
 
     def arrival(self, when: float, act: Act[T], what: T) -> None:
-        """As `at`, after everything else that is due at that time."""
+        """Schedule a request arrival, which runs after all other events due at the same time."""
         self._tickets += 1
         heappush(self._soon, (max(self.now, when), _LAST + self._tickets, act, what))
 
     def run_until(self, end: float, is_over: Callable[[], bool] | None = None, *, look_every: int = 1) -> None:
-        """Lets time pass until `end`, or until `is_over()`, which is asked after each `look_every` events."""
+        """Run events until time `end`, or until `is_over()` returns True. That is checked every `check_every` events."""
         soon, later, pop, handled = self._soon, self._later, heappop, self.handled
         next_look = handled + look_every
         while True:
@@ -70,4 +70,4 @@ class EventQueue:
         return len(self._soon) + len(self._later)
 
     def __repr__(self) -> str:
-        return f"<Agenda at {self.now:.3f} s, {len(self)} to come, {self.handled} done>"
+        return f"<EventQueue at {self.now:.3f} s, {len(self)} pending, {self.handled} done>"

@@ -1,4 +1,4 @@
-"""What goes wrong, and when."""
+"""Faults to inject into a simulation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 
 class Kind(enum.Enum):
-    """The value is the word in the run's events."""
+    """The type of a fault. Its value is the text that appears in the run's events."""
 
     KILL_COORDINATOR = "coordinator killed"
     RESTART_COORDINATOR = "coordinator restarted"
@@ -20,7 +20,7 @@ class Kind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing at one time. `workers` are numbers from 0; a worker's sidecar shares its fate."""
+    """One fault at time `at_s`. `workers` are indexes from 0. A fault on a worker also affects its sidecar."""
 
     at_s: float
     kind: Kind
@@ -29,9 +29,9 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class FailingLoads:
-    """Loads that begin on a worker from `from_s` until `until_s` fail, each after `after_s`: of the models of these numbers, or of all.
+    """Makes model loads on one worker fail after `after_s` seconds, if they start between `from_s` and `until_s`.
 
-    Raises ValueError for times that cannot be.
+    `models` are the indexes of the affected models, or None for all. Raises ValueError for invalid times.
     """
 
     worker: int
@@ -49,25 +49,25 @@ class FailingLoads:
 
 
 def kill_coordinator(at_s: float) -> tuple[Fault, ...]:
-    """Its process ends without a word."""
+    """Crash the coordinator at time `at_s`."""
     return (Fault(at_s, Kind.KILL_COORDINATOR),)
 
 
 def restart_coordinator(at_s: float) -> tuple[Fault, ...]:
-    """It comes back and knows nothing."""
+    """Restart the coordinator with empty state at time `at_s`."""
     return (Fault(at_s, Kind.RESTART_COORDINATOR),)
 
 
 def kill_worker(at_s: float, worker: int) -> tuple[Fault, ...]:
-    """The worker and the sidecar beside it end without a word."""
+    """Crash a worker and its sidecar at time `at_s`."""
     return (Fault(at_s, Kind.KILL_WORKER, (worker,)),)
 
 
 def restart_worker(at_s: float, worker: int) -> tuple[Fault, ...]:
-    """They come back with empty memory."""
+    """Restart a worker and its sidecar with empty memory at time `at_s`."""
     return (Fault(at_s, Kind.RESTART_WORKER, (worker,)),)
 
 
 def partition(at_s: float, until_s: float, workers: tuple[int, ...]) -> tuple[Fault, ...]:
-    """These workers with their sidecars reach each other and nobody else, clients included, until then."""
+    """Cut these workers and their sidecars off from the rest of the cluster and from clients, from `at_s` to `until_s`."""
     return (Fault(at_s, Kind.PART, workers), Fault(until_s, Kind.HEAL, workers))

@@ -1,7 +1,7 @@
-"""`python -m roost.sim.measure_ageing 10 25 50`: how long news takes in the protocol, for the table in `roost.sim.planes.staleness`.
+"""Measure gossip delays for the tables in `roost.sim.planes.staleness`: `python -m roost.sim.measure_ageing 10 25 50`.
 
-Every node's load changes once a second, each at its own moment; a watcher notes when each other node first has each record. Then one node
-after the other falls, and it is noted when each survivor suspects it. Prints the quantiles at SHARES.
+Each node's load changes once a second, and the time until each other node has the record is measured. Then nodes crash one by one, and the
+time until each survivor suspects them is measured. Prints the quantiles at SHARES.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FALLS = 5
 
 
 class Watch:
-    """State: when each node last wrote, and what the others took to have it."""
+    """Runs a simulated gossip cluster and records its propagation and failure detection delays."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.agenda = EventQueue()
@@ -34,7 +34,7 @@ class Watch:
         self._names = [f"node-{number}" for number in range(nodes)]
         self._numbers = {name: number for number, name in enumerate(self._names)}
         self._written_at = [0.0] * nodes
-        self._has = [[0] * nodes for _ in range(nodes)]  # listener, owner -> the load it has: loads count up
+        self._has = [[0] * nodes for _ in range(nodes)]  # [receiver][owner] -> the latest load received; loads count upwards
         self._load = [0] * nodes
         self._fallen: dict[str, float] = {}
         self.network = GossipNetwork(self.agenda, self._names, seed, self._heard)
@@ -82,7 +82,7 @@ def main(sizes: Sequence[int]) -> None:
     for nodes in sizes:
         watch = Watch(nodes, seed=1)
         watch.run()
-        for what, values in (("hears", watch.heard_after_s), ("notices", watch.noticed_after_s)):
+        for what, values in (("propagation", watch.heard_after_s), ("detection", watch.noticed_after_s)):
             told = ", ".join(f"{quantile(values, share):.4f}" for share in SHARES)
             sys.stdout.write(f"{what} {nodes}: ({told}),  # {len(values)} values\n")
 

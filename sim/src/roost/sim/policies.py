@@ -1,4 +1,4 @@
-"""Placement policies by name: every registered one, and those that are for comparison only."""
+"""Look up placement policies by name, including those that exist only for comparison."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ POWER_OF = "power-of-"
 
 
 def policy_named(name: str) -> MakePolicy:
-    """Any registered policy, and `power-of-3` and so on. Raises InvalidField with the names there are."""
+    """Return a registered policy, or `power-of-N` for any N. Raises InvalidField listing the valid names."""
     count = name.removeprefix(POWER_OF)
     if name.startswith(POWER_OF) and count.isdecimal() and int(count) >= 1:
         choices = int(count)

@@ -1,6 +1,6 @@
-"""What a run leaves behind, as immutable values: one record a request, one sample a worker and moment, and the run that holds them.
+"""The results of a run as immutable values: one record per request, and periodic samples of each worker.
 
-Runs of the simulator and runs on real processes are written down in the same words, so that one summary serves both.
+Simulated runs and runs on real processes use the same records, so that one summary serves both.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 HIT: Final = "hit"  # the model was ready when the request reached the worker
 COLD_START: Final = "cold_start"  # the request caused a load
 JOIN: Final = "join"  # it waited for a load already under way
-FAILED: Final = "failed"  # it was begun and lost, or nobody could be asked
-REFUSED: Final = "refused"  # nobody would take it
+FAILED: Final = "failed"  # the request was lost after it started, or no scheduler was reachable
+REFUSED: Final = "refused"  # the scheduler or the workers rejected the request
 RESULTS: Final = (HIT, COLD_START, JOIN, FAILED, REFUSED)
 SERVED: Final = (HIT, COLD_START, JOIN)
 
@@ -23,11 +23,11 @@ _NO_TOTALS: Mapping[str, float] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class RequestRecord:
-    """One request, as its client saw it. Times in seconds of the run.
+    """One request as its client saw it. Times are in seconds.
 
-    `wait_s` from arrival to the start of service, `ttft_s` to the first token, `sojourn_s` to the last; each 0.0 where it never came to
-    that, but a failed request's `sojourn_s` is how long it took to fail. `queue_s` and `load_s` are the parts of the wait at the worker:
-    for a slot, and for the model. `action` is what the last decision expected, "" if there was none; `worker` likewise.
+    `wait_s`, `ttft_s` and `sojourn_s` run from arrival to the start of service, the first token and the last token. Each is 0.0 if that
+    point was not reached, except that a failed request's `sojourn_s` is the time until it failed. `queue_s` and `load_s` are the time spent
+    on the worker waiting for a slot and for the model. `action` and `worker` come from the last decision, and are "" without one.
     """
 
     request_id: int
@@ -50,7 +50,7 @@ class RequestRecord:
 
 @dataclass(frozen=True, slots=True)
 class WorkerSample:
-    """One worker at one moment. `gpu_utilization` 0.0-1.0 is that of the time since the sample before."""
+    """A sample of one worker's load. `gpu_utilization` (0.0-1.0) is the average since the previous sample."""
 
     at_s: float
     worker: str
@@ -62,9 +62,9 @@ class WorkerSample:
 
 @dataclass(frozen=True, slots=True)
 class RunRecord:
-    """One run. `plane` is central, gossip or hybrid; `events` are (at_s, what) of faults and of what was noticed of them.
+    """The results of one run. `plane` is central, gossip or hybrid. `events` are (time, description) of faults and their detection.
 
-    `requests` are in order of arrival, `samples` in order of time. `totals` are counts and seconds by name.
+    `requests` are in arrival order and `samples` in time order. `totals` holds counts and durations by name.
     """
 
     plane: str

@@ -1,6 +1,6 @@
-"""Every request of a run in columns: a million of them take some 80 MB, and asking for one column costs nothing.
+"""Store a run's requests in columns, one row per request in arrival order. 1 million requests take about 80 MB.
 
-State: one row a request, in order of arrival, filled when it ends. Invariant: a row is closed at most once.
+A row is completed once, when its request ends.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from roost.placement.decision import Action
 from roost.sim.records import RESULTS, RequestRecord
 
 ACTIONS = ("", *(action.name for action in Action))
-BLOCK = 1_024  # rows that are added at once
+BLOCK = 1_024  # rows allocated at a time
 OPEN = 255
 NOWHERE = 65_535
 _ACTION_CODES = {action: ACTIONS.index(action.name) for action in Action}
@@ -20,7 +20,7 @@ RESULT_CODES = {result: code for code, result in enumerate(RESULTS)}
 
 
 class RequestLog:
-    """Mutable until the run is over. `models` and `workers` are the names behind the numbers."""
+    """Per-request results in columns. The `model` and `worker` columns hold indexes into `models` and `workers`."""
 
     def __init__(self, models: Sequence[str], workers: Sequence[str]) -> None:
         self.models = tuple(models)
@@ -40,7 +40,7 @@ class RequestLog:
         self._opened = 0
 
     def open(self, arrival_s: float, model: int) -> int:
-        """A request has arrived: its number."""
+        """Add a row for a newly arrived request, and return its number."""
         number = self._opened
         if not number % BLOCK:
             for column, blank in self._columns():
@@ -51,12 +51,12 @@ class RequestLog:
         return number
 
     def trim(self) -> None:
-        """No more will arrive: from now on the columns are as long as the ledger."""
+        """Drop the unused preallocated rows. Call this after the last arrival."""
         for column, _ in self._columns():
             del column[self._opened :]
 
     def _columns(self) -> list[tuple[array[float] | array[int], int]]:
-        """Each with what it says of a request that has only arrived."""
+        """Return each column with its initial value for a new row."""
         times = (self.arrival_s, self.wait_s, self.ttft_s, self.sojourn_s, self.queue_s, self.load_s)
         return [
             *[(each, 0) for each in times],
@@ -68,23 +68,23 @@ class RequestLog:
         ]
 
     def sent(self, number: int, worker: int, action: Action) -> None:
-        """A decision sends it to a worker; the last one counts."""
+        """Record the worker and action of a scheduling decision, replacing any earlier one."""
         self.worker[number] = worker
         self.action[number] = _ACTION_CODES[action]
 
     def close(self, number: int, result: str, sojourn_s: float, attempts: int) -> None:
-        """It has ended, one way or another."""
+        """Record a request's final result."""
         self.result[number] = RESULT_CODES[result]
         self.sojourn_s[number] = sojourn_s
         self.attempts[number] = min(attempts, 255)
         self.closed += 1
 
     def served(self) -> Iterator[int]:
-        """The numbers of those that were served."""
+        """Return the numbers of the requests that were served."""
         return (number for number, code in enumerate(self.result) if code <= 2)
 
     def records(self) -> Iterator[RequestRecord]:
-        """Every request that has ended, in order of arrival."""
+        """Yield a record for each finished request, in arrival order."""
         for number, code in enumerate(self.result):
             if code == OPEN:
                 continue
@@ -108,4 +108,4 @@ class RequestLog:
         return self._opened
 
     def __repr__(self) -> str:
-        return f"<Ledger {len(self)} requests, {len(self) - self.closed} open>"
+        return f"<RequestLog {len(self)} requests, {len(self) - self.closed} open>"

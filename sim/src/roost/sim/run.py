@@ -1,4 +1,4 @@
-"""A run that is over: its columns for those who count, its record for those who keep it."""
+"""The results of a finished simulation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from roost.sim.request_log import RequestLog
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """`waits`, `sojourns`, `ttfts` (seconds) and `hits` are of the served requests, in order of arrival."""
+    """A finished run. `waits`, `sojourns`, `ttfts` (all in seconds) and `hits` cover the served requests, in arrival order."""
 
     plane: str
     policy: str
@@ -24,33 +24,33 @@ class Run:
 
     @property
     def waits(self) -> Sequence[float]:
-        """From arrival to the start of service."""
+        """Each served request's time from arrival to the start of service."""
         return self._served(self.ledger.wait_s)
 
     @property
     def sojourns(self) -> Sequence[float]:
-        """From arrival to the end."""
+        """Each served request's time from arrival to its last token."""
         return self._served(self.ledger.sojourn_s)
 
     @property
     def ttfts(self) -> Sequence[float]:
-        """From arrival to the first token."""
+        """Each served request's time to first token (TTFT)."""
         return self._served(self.ledger.ttft_s)
 
     @property
     def hits(self) -> Sequence[bool]:
-        """Whether the model was ready when the request reached its worker."""
+        """For each served request, whether its model was ready when it reached the worker."""
         return [code == 0 for code in self.ledger.result if code <= 2]
 
     @property
     def hit_rate(self) -> float:
-        """Hits among the served; NaN of none."""
+        """The fraction of served requests that were cache hits; NaN if none was served."""
         hits = self.hits
         return sum(hits) / len(hits) if hits else float("nan")
 
     @property
     def workers(self) -> Sequence[int]:
-        """The number of the worker that served each, from 0."""
+        """For each served request, the index of its worker."""
         worker = self.ledger.worker
         return [worker[number] for number in self.ledger.served()]
 
@@ -60,7 +60,7 @@ class Run:
         return [column[number] for number in self.ledger.served()]
 
     def record(self) -> RunRecord:
-        """Everything, as values."""
+        """Convert the run to an immutable RunRecord."""
         return RunRecord(
             self.plane,
             self.policy,

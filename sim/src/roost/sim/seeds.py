@@ -1,4 +1,4 @@
-"""Chance: one source for each purpose, all from one seed, so that a change in how one is used leaves the others as they were."""
+"""Derive an independent random generator for each purpose from one seed, so that changing one use does not affect the others."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ import random
 
 
 def rng_for(seed: int, purpose: str) -> random.Random:
-    """The same numbers for the same two, on every machine and in every process."""
-    return random.Random(f"{seed}/{purpose}")  # noqa: S311  # repeatable numbers are what is wanted
+    """Return a generator that gives the same numbers for the same seed and purpose, in every process and on every machine."""
+    return random.Random(f"{seed}/{purpose}")  # noqa: S311  # must be reproducible

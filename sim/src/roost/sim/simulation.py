@@ -1,4 +1,4 @@
-"""The simulator's front door: say what a cluster and its load are like, run it, read what became of the requests."""
+"""The simulator's entry point: describe a cluster and its load, run it, and read the results."""
 
 from __future__ import annotations
 
@@ -32,23 +32,22 @@ from roost.sim.workers.models import build_of, catalogue_of, equal_models, speed
 from roost.sim.workers.worker import UNBOUNDED, SimWorker, Tier
 from roost.sim.workload import Ask, Drawn, Tokens, drawn_asks, with_service
 
-DRAIN_S = 600.0  # after the last arrival of a timed run: what has not ended by then never will
-LAST_REPORTS_S = 0.1  # by then deciders have heard of the last requests, too, and their own counts are whole
-LOOK_EVERY = 256  # events between two looks at whether it is over
+DRAIN_S = 600.0  # time allowed after a timed run's last arrival; requests still open by then are stuck
+LAST_REPORTS_S = 0.1  # lets the final reports reach the schedulers, so that their counters are complete
+LOOK_EVERY = 256  # events between checks for the end of the run
 
 Progress = Callable[[float, int], None]
-"""Called now and then with the virtual time and the number of requests so far."""
+"""A callback that periodically receives the virtual time and the number of requests so far."""
 
 
 class Simulation:
-    """One cluster, one load, one seed. `run` may be called once.
+    """A simulation of one cluster under one load, with one seed. `run` can be called once.
 
-    Rates are a second, times seconds. A plain number where a distribution is wanted stands for itself. `tiers`: how each worker differs
-    from what is said of all. See docs/simulator.md.
-    Raises ValueError or InvalidField, naming what is wrong.
+    Rates are per second and times are in seconds. A plain number in place of a distribution means a constant. `tiers` gives each worker's
+    deviation from the common settings. See docs/simulator.md. Raises ValueError or InvalidField naming the invalid argument.
     """
 
-    def __init__(  # noqa: PLR0913  # the whole of an experiment is said in one place
+    def __init__(  # noqa: PLR0913  # one call describes the whole experiment
         self,
         *,
         workers: int = 1,
@@ -110,7 +109,7 @@ class Simulation:
         check_arrivals(arrivals, trace)
         faults = tuple(faults)
         if unknown := sorted({number for fault in faults for number in fault.workers if not 0 <= number < workers}):
-            raise ValueError(f"faults name worker {unknown[0]} and there are {workers}, numbered from 0")
+            raise ValueError(f"faults name worker {unknown[0]} but there are {workers} workers, numbered from 0")
         self.plane_name, self.policy, self.seed, self.slots = plane, policy, seed, slots
         deciders = DeciderFactory(policy, seed, plans)
         known = knowing(plane, faults, reports, staleness_s, counts_own=counts_own_decisions)
@@ -163,7 +162,7 @@ class Simulation:
         self._sampler = WorkerSampler(self.agenda, self.machines, slots=slots, every_s=sample_s)
         popularity = popularity or uniform(len(specs))
         if len(popularity.shares) != len(specs):
-            raise ValueError(f"popularity is of {len(popularity.shares)} models and there are {len(specs)}")
+            raise ValueError(f"popularity covers {len(popularity.shares)} models but there are {len(specs)}")
         lengths = (tokens or Tokens()) if self.is_served_by_tokens else tokens
         drawn = Drawn(seed, popularity, lengths, drawn_service)
         parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
@@ -180,15 +179,15 @@ class Simulation:
     # --- running ----------------------------------------------------------------------------------
 
     def run(self, *, requests: int | None = None, duration_s: float | None = None, progress: Progress | None = None) -> Run:
-        """Until so many requests have arrived, or for so long, and until they have ended. A trace alone ends by itself.
+        """Generate `requests` arrivals, or arrivals for `duration_s`, and run until they finish. A trace needs neither limit.
 
-        Raises ValueError for what cannot be, a trace's requests included, and at a second call.
+        Raises ValueError for invalid arguments or trace requests, and if called twice.
         """
         check(requests=requests, duration_s=duration_s)
         if requests is None and duration_s is None and not self._is_of_trace:
-            raise ValueError("say how many requests or how long: only a trace ends by itself")
+            raise ValueError("pass requests or duration_s: only a trace ends by itself")
         if self._has_run:
-            raise ValueError("a simulation runs once; make another one")
+            raise ValueError("a simulation runs only once; create a new one")
         self._has_run = True
         last_s = math.inf if duration_s is None else duration_s
         self.plane.start()
@@ -222,7 +221,7 @@ class Simulation:
         return self._traffic.has_ended() and (last_s == math.inf or self.agenda.now >= last_s)
 
     def note(self, what: str) -> None:
-        """Something happened that a reader of the run wants to know."""
+        """Add an entry to the run's events at the current virtual time."""
         self.events.append((self.agenda.now, what))
 
     def __repr__(self) -> str:
@@ -231,7 +230,7 @@ class Simulation:
 
 @contextmanager
 def _rare_collections() -> Iterator[None]:
-    """What a run drops is free at once, because it leaves no cycles: looking for some takes a tenth of its time."""
+    """Make garbage collection rare. A run creates no reference cycles, and searching for them takes 10% of its time."""
     before = gc.get_threshold()
     gc.set_threshold(100_000, 20, 100)
     try:

@@ -1,4 +1,4 @@
-"""Numbers of a run: hit rate, quantiles, evenness, throughput. Pure."""
+"""Summary statistics of a run: hit rate, quantiles, load balance and throughput. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NAN = float("nan")
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The value below which `share` of `values` lie, interpolated between neighbours; NaN of nothing."""
+    """Return the `share` quantile (0.0-1.0) of `values`, with linear interpolation. NaN if there are no values."""
     if not 0.0 <= share <= 1.0:
         raise ValueError(f"share must be 0.0-1.0 (got {share})")
     ordered = sorted(values)
@@ -26,36 +26,39 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 
 def mean(values: Sequence[float]) -> float:
-    """NaN of nothing."""
+    """Return the mean, or NaN if there are no values."""
     return fmean(values) if values else NAN
 
 
 def jains_index(values: Sequence[float]) -> float:
-    """(Σx)² / (n Σx²): 1.0 if all are equal, 1/n if one has everything (Jain, Chiu, Hawe, 1984). 1.0 of nothing and of zeros."""
-    squares = math.fsum(value * value for value in values)  # not `sum`, which rounds otherwise since Python 3.12
+    """Return Jain's fairness index, (Σx)² / (n Σx²) (Jain, Chiu, Hawe, 1984).
+
+    It is 1.0 for equal values (also for none, or all zeros), and 1/n if only one value is nonzero.
+    """
+    squares = math.fsum(value * value for value in values)  # not `sum`, whose rounding changed in Python 3.12
     return math.fsum(values) ** 2 / (len(values) * squares) if squares else 1.0
 
 
 def hit_rate(requests: Iterable[RequestRecord]) -> float:
-    """Hits among those that were served; NaN if none was."""
+    """Return the fraction of served requests that were cache hits, or NaN if none was served."""
     served = [request.result for request in requests if request.is_served]
     return served.count(HIT) / len(served) if served else NAN
 
 
 def success_rate(requests: Sequence[RequestRecord]) -> float:
-    """Served ones among all; NaN of none."""
+    """Return the fraction of requests that were served, or NaN if there are none."""
     return sum(request.is_served for request in requests) / len(requests) if requests else NAN
 
 
 def throughput(run: RunRecord) -> float:
-    """Requests served to the end within the duration, a second."""
+    """Return the requests per second that completed within the run's duration."""
     ended = sum(request.is_served and request.arrival_s + request.sojourn_s <= run.duration_s for request in run.requests)
     return ended / run.duration_s if run.duration_s > 0 else NAN
 
 
 @dataclass(frozen=True, slots=True)
 class Evenness:
-    """How evenly the workers were used: of the mean over time of each, the spread over workers."""
+    """How evenly load was spread: statistics across workers of each worker's mean over time."""
 
     mean: float
     standard_deviation: float
@@ -68,7 +71,7 @@ def evenness(by_worker: Mapping[str, float]) -> Evenness:
 
 
 def mean_by_worker(samples: Iterable[WorkerSample], what: str) -> dict[str, float]:
-    """The mean over time of one field of the samples ("queue_depth", "busy_slots", "gpu_utilization"), by worker."""
+    """Return each worker's mean of one sample field: "queue_depth", "busy_slots" or "gpu_utilization"."""
     found: dict[str, list[float]] = {}
     for sample in samples:
         found.setdefault(sample.worker, []).append(float(getattr(sample, what)))
@@ -76,7 +79,7 @@ def mean_by_worker(samples: Iterable[WorkerSample], what: str) -> dict[str, floa
 
 
 def requests_by_worker(run: RunRecord) -> dict[str, float]:
-    """How many requests each worker served, those included that served none."""
+    """Return how many requests each worker served, including workers that served none."""
     counts = dict.fromkeys(run.workers, 0.0)
     for request in run.requests:
         if request.is_served:
@@ -86,7 +89,7 @@ def requests_by_worker(run: RunRecord) -> dict[str, float]:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The line of a table. Seconds; NaN where nothing was measured."""
+    """A run's headline statistics. Times are in seconds; NaN means that nothing was measured."""
 
     plane: str
     policy: str

@@ -39,11 +39,11 @@ def read_trace(path: Path, *, limit: int = MAX_ROWS, seed: int = 1) -> list[Trac
     return [row._replace(arrival_s=row.arrival_s - first_s) for row in rows] if first_s > 86_400.0 else rows
 
 
-# --- one model's trace for many models --------------------------------------------------------------
+# --- spreading a single-model trace over many models ---
 
 
 class Skew(NamedTuple):
-    """How unlike the models of a trace are: `top_share` of the most popular one, and the CV of their shares (0: all alike)."""
+    """How unevenly a trace's requests are spread over models: the top model's share, and the coefficient of variation (0: even)."""
 
     models: int
     top_share: float
@@ -51,7 +51,7 @@ class Skew(NamedTuple):
 
 
 def skew_of(rows: Iterable[TraceRow]) -> Skew:
-    """Of the requests of each model."""
+    """Measure how unevenly the requests are spread over models. Raises ValueError for an empty trace."""
     counts: dict[str, int] = {}
     for row in rows:
         counts[row.model] = counts.get(row.model, 0) + 1
@@ -64,14 +64,14 @@ def skew_of(rows: Iterable[TraceRow]) -> Skew:
 
 
 def round_robin(rows: Sequence[TraceRow], models: int) -> list[TraceRow]:
-    """Request i goes to model i mod `models` (AlpaServe, Li et al., OSDI 2023, section 6.2): all alike popular, each less bursty."""
+    """Assign request i to model i mod `models` (AlpaServe, Li et al., OSDI 2023, section 6.2). This evens out popularity and bursts."""
     return [row._replace(model=_named(number % models, models)) for number, row in enumerate(rows)]
 
 
 def stripe(rows: Sequence[TraceRow], models: int, period_s: float = MINUTE_S) -> list[TraceRow]:
-    """The time in pieces of `period_s`, piece i to model i mod `models`: the load moves from model to model, each bursty at its turn.
+    """Split time into periods of `period_s`, and assign all requests of period i to model i mod `models`.
 
-    Within one period one model has everything; over the whole trace the shares differ as the load of their pieces does.
+    The load moves from model to model in bursts. A model's overall share depends on the load in its periods.
     """
     if period_s <= 0:
         raise ValueError(f"period_s must be more than 0 (got {period_s})")
@@ -82,11 +82,11 @@ def _named(number: int, models: int) -> str:
     return f"model-{number:0{len(str(models - 1))}}"
 
 
-# --- into a run -------------------------------------------------------------------------------------
+# --- preparing a run ---
 
 
 def models_of(rows: Iterable[TraceRow]) -> tuple[str, ...]:
-    """Their names, most asked for first; a trace that names none is of one model, "model"."""
+    """Return the trace's model names, most requested first. Requests without a model count as "model"."""
     counts: dict[str, int] = {}
     for row in rows:
         name = row.model or "model"
@@ -95,7 +95,7 @@ def models_of(rows: Iterable[TraceRow]) -> tuple[str, ...]:
 
 
 def scaled(rows: Iterable[TraceRow], speed: float) -> list[TraceRow]:
-    """As if all arrivals came `speed` times as fast."""
+    """Return the trace with its arrivals sped up by the factor `speed`."""
     if not speed > 0:
         raise ValueError(f"speed must be more than 0 (got {speed})")
     return [row._replace(arrival_s=row.arrival_s / speed) for row in rows]

@@ -1,4 +1,4 @@
-"""What is asked for, one request after the other: arrivals, models, token counts and service times, each drawn from its own chance."""
+"""Generate a simulation's requests. Arrivals, models, token counts and service times each use their own random generator."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from roost.sim.traces import TraceRow
 
 
 class Ask(NamedTuple):
-    """One request: `model` is its place in the list of models. `service_s` is 0.0 where it follows from the tokens. `priority` is 0-9.
+    """One request to simulate. `model` is an index into the list of models, and `priority` is 0-9.
 
-    `tenant`: whose it is, where that matters. `excluded`: workers that it may not go to.
+    `service_s` is 0.0 if the service time is computed from the token counts. `excluded` names workers that must not get the request.
     """
 
     at_s: float
@@ -33,17 +33,16 @@ class Ask(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
-    """How long prompts and answers are, in tokens; at least 1 of each."""
+    """The distributions of prompt and response lengths in tokens. Samples are at least 1."""
 
     prompt: Distribution = field(default_factory=lambda: lognormal(200.0, 1.0))
     output: Distribution = field(default_factory=lambda: lognormal(100.0, 1.0))
 
 
 class Drawn:
-    """Draws all but the arrival of each request.
+    """Samples each request's model, token counts and service time.
 
-    The sources of chance are separate, so that two runs of one seed that differ in their arrivals have the same models, lengths and
-    service times in the same order.
+    The generators are independent, so runs with one seed but different arrivals get the same sequence of these values.
     """
 
     def __init__(self, seed: int, popularity: Popularity, tokens: Tokens | None, service: Distribution | None) -> None:
@@ -55,7 +54,7 @@ class Drawn:
         self._service_rng = rng_for(seed, "service")
 
     def ask(self, at_s: float, model: int | None = None) -> Ask:
-        """The next request, which comes at that time."""
+        """Sample the next request, which arrives at `at_s`."""
         chosen = self._popularity.at(self._pick(), at_s) if model is None else model
         service_s = 0.0 if self._service is None else self._service.sample(self._service_rng)
         if self._tokens is None:
@@ -66,20 +65,20 @@ class Drawn:
 
 
 def drawn_asks(arrivals: Arrivals, rng: Random, drawn: Drawn) -> Iterator[Ask]:
-    """Endless."""
+    """Yield an endless sequence of sampled requests."""
     for arrival in arrivals.times(rng):
         yield drawn.ask(arrival.at_s, arrival.model)
 
 
 def with_service(asks: Iterable[Ask], service: Distribution | None, seed: int) -> Iterator[Ask]:
-    """A trace's requests, with service times where they are drawn."""
+    """Yield a trace's requests, with service times sampled from `service` if it is given."""
     rng = rng_for(seed, "service")
     for ask in asks:
         yield ask if service is None else ask._replace(service_s=service.sample(rng))
 
 
 def trace_asks(rows: Iterable[TraceRow], models: Sequence[str]) -> Iterator[Ask]:
-    """The requests of a trace; `models` are the names in the order of the run's models."""
+    """Convert trace rows to requests. `models` lists the model names in the run's order."""
     places = {name: place for place, name in enumerate(models)}
     for row in rows:
         yield Ask(row.arrival_s, places[row.model or "model"], row.prompt_tokens, row.output_tokens, row.service_s)

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Simulated load: arrival processes, model popularity, and the clients that send the requests."""

@@ -1,4 +1,4 @@
-"""When requests come: a rate and a shape, or clients that wait for their answers."""
+"""Arrival processes: open loops with a rate and a shape, and closed loops whose clients wait for each response."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from roost.sim.load.distributions import Distribution, as_distribution, exponent
 
 @value
 class Arrival:
-    """One request comes. `model` is its place in the list of models where the arrivals decide that, else None."""
+    """One request's arrival time. `model` is a model index if the arrival process chooses the model, else None."""
 
     at_s: float
     model: int | None = None
@@ -41,10 +41,10 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class Changing:
-    """Poisson arrivals whose rate changes: `mean_per_s` (1 + `swing` sin(2π t / `period_s`)), and a crowd on top of it.
+    """Poisson arrivals at the varying rate `mean_per_s` (1 + `swing` sin(2π t / `period_s`)), plus an optional burst.
 
-    Thinned from the largest rate (Lewis and Shedler, 1979). The crowd's `crowd_per_s` come from `crowd_at_s` for `crowd_s`, all for one
-    model if `crowd_model` names its place.
+    Sampled by thinning (Lewis and Shedler, 1979). The burst adds `burst_per_s` from `burst_at_s` for `burst_s` seconds. If `burst_model` is
+    set, all of the burst goes to that model index.
     """
 
     mean_per_s: float
@@ -56,7 +56,7 @@ class Changing:
     crowd_model: int | None = None
 
     def rate(self, at_s: float) -> float:
-        """Without the crowd."""
+        """Return the arrival rate at time `at_s`, excluding the burst."""
         return self.mean_per_s * (1.0 + self.swing * math.sin(2.0 * math.pi * at_s / self.period_s))
 
     def times(self, rng: Random) -> Iterator[Arrival]:
@@ -73,7 +73,7 @@ class Changing:
 
 @dataclass(frozen=True, slots=True)
 class ClosedLoop:
-    """So many clients; each asks, waits for its answer, thinks, and asks again. They begin spread over `ramp_s`."""
+    """A fixed number of clients that each send a request, wait for the response, pause and repeat. Starts are spread over `ramp_s`."""
 
     clients: int
     think: Distribution
@@ -81,29 +81,29 @@ class ClosedLoop:
 
 
 def poisson(rate_per_s: float) -> Renewal:
-    """Independent arrivals, `rate_per_s` of them a second."""
+    """Return Poisson arrivals at `rate_per_s` requests per second."""
     return Renewal(exponential(1.0 / _positive("rate_per_s", rate_per_s)))
 
 
 def gamma(rate_per_s: float, cv: float) -> Renewal:
-    """Gamma gaps with mean 1 / `rate_per_s` and that CV: bursty above 1, regular below."""
+    """Return arrivals with gamma-distributed gaps. A coefficient of variation `cv` above 1 is bursty, and below 1 is regular."""
     return Renewal(gamma_time(1.0 / _positive("rate_per_s", rate_per_s), cv))
 
 
 def renewal(gap: Distribution | float) -> Renewal:
-    """Arrivals with independent gaps of that distribution."""
+    """Return arrivals whose gaps are sampled independently from `gap`."""
     return Renewal(as_distribution(gap))
 
 
 def diurnal(mean_per_s: float, *, swing: float = 0.8, period_s: float = 86_400.0) -> Changing:
-    """A day and a night: the rate goes up and down by `swing` (0.0-1.0) of its mean."""
+    """Return Poisson arrivals with a daily cycle: the rate varies by the fraction `swing` (0.0-1.0) around its mean."""
     if not 0.0 <= swing <= 1.0:
         raise ValueError(f"swing must be 0.0-1.0 (got {swing})")
     return Changing(_positive("mean_per_s", mean_per_s), swing, _positive("period_s", period_s))
 
 
 def flash_crowd(base_per_s: float, crowd_per_s: float, *, at_s: float, for_s: float, model: int | None = 0) -> Changing:
-    """Poisson arrivals, and from `at_s` for `for_s` seconds `crowd_per_s` more, all for one model (None: as popular as ever)."""
+    """Return Poisson arrivals plus a burst of `crowd_per_s` from `at_s` for `for_s` seconds, all for `model` (None: usual popularity)."""
     _positive("crowd_per_s", crowd_per_s)
     return Changing(
         _positive("base_per_s", base_per_s), crowd_per_s=crowd_per_s, crowd_at_s=at_s, crowd_s=_positive("for_s", for_s), crowd_model=model
@@ -111,7 +111,7 @@ def flash_crowd(base_per_s: float, crowd_per_s: float, *, at_s: float, for_s: fl
 
 
 def closed_loop(clients: int, think: Distribution | float = 0.0, *, ramp_s: float = 0.0) -> ClosedLoop:
-    """`clients` that ask one after the other, `think` seconds after each answer."""
+    """Return a closed loop of `clients` that each send their next request `think` seconds after a response."""
     if clients < 1:
         raise ValueError(f"clients must be 1 or more (got {clients})")
     return ClosedLoop(clients, as_distribution(think), ramp_s)

@@ -1,7 +1,6 @@
-"""The clients: each drives the product's own flow (`roost.flow`) through a generation. What is here is when each step takes place.
+"""Simulated clients. Each request runs the real client state machine (`roost.flow`); this module only schedules its steps in time.
 
-State: the requests whose answers lie behind a cut network, who is cut off since when, who decides, how long generations have taken, and who
-has served them: all clients are one client.
+All simulated clients share one scheduler pool, one set of observed service times and one cache of known workers.
 """
 
 from __future__ import annotations
@@ -38,11 +37,10 @@ from roost.worker.core.jobs import Job
 
 @dataclass(frozen=True, slots=True)
 class Delays:
-    """What the network and the processes on both sides take, in seconds.
+    """Network and processing delays, in seconds.
 
-    `ask_s`: to ask where to go and hear it; `send_s`: until the worker has the request; `reply_s`: until the client has what was sent.
-    The first two are drawn for each message, evenly from 1 - `spread` to 1 + `spread` times these: two runs of one trace with different
-    seeds then differ in the order of their events.
+    `ask_s` is the round trip to the scheduler, `send_s` the time from client to worker, and `reply_s` the time back. The first two vary
+    uniformly by the fraction `spread` per message, so different seeds reorder the events of one trace.
     """
 
     ask_s: float = 0.0
@@ -63,17 +61,18 @@ NO_DELAYS = Delays()
 
 USUAL_TIMEOUT_S = 300.0
 _COMPLETED = Completed(FinishReason.LENGTH, Usage(), Timings(), None)
-_RESULTS = {found: found.value for found in CacheResult}  # to ask a member for its value is slow
+_RESULTS = {found: found.value for found in CacheResult}  # `Enum.value` is slow
 _FIRST_TOKEN = Token(0, -1, "")
 _DIED = WorkerLost("the worker died")
 _HANDED_OVER = WorkerRejected(HandedOver("its worker"), failure_kind_of(HandedOver("its worker")))
-_UNREACHABLE = Unreachable(Failure("plane", "nobody who decides was reached"))
+_UNREACHABLE = Unreachable(Failure("plane", "no scheduler is reachable"))
 
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """How clients ask. `may_queue`: their requests may wait in the scheduler. `timeout_s`: what they give a request, of which schedulers
-    are told; None: USUAL_TIMEOUT_S, of which they are not.
+    """Client settings. `may_queue` lets requests wait in the scheduler's queue.
+
+    `timeout_s` is sent to schedulers as the deadline. If it is None, clients use DEFAULT_TIMEOUT_S and send no deadline.
     """
 
     max_attempts: int = MAX_ATTEMPTS
@@ -81,7 +80,7 @@ class ClientConfig:
     may_queue: bool = False
 
     def terms(self) -> FlowConfig:
-        """Of each of their requests."""
+        """Return the flow config used for every request."""
         return FlowConfig(
             self.timeout_s or USUAL_TIMEOUT_S,
             is_told=self.timeout_s is not None,
@@ -91,9 +90,9 @@ class ClientConfig:
 
 
 class Clients(SchedulerClient):
-    """`ended` is called with each request that is over."""
+    """Runs all client requests of a simulation. `ended` is called with each finished request."""
 
-    def __init__(  # noqa: PLR0913  # who talks to everybody
+    def __init__(  # noqa: PLR0913
         self,
         agenda: EventQueue,
         plane: SimPlane,
@@ -128,7 +127,7 @@ class Clients(SchedulerClient):
             machine.handed_over = self._handed_over
 
     def begin(self, flight: SimRequest) -> None:
-        """A client has this request."""
+        """Start a newly arrived request."""
         terms, served_s = self._terms, 0.0
         if terms.is_told:
             served_s = self._served_times.expected_s((flight.model, flight.output_tokens))
@@ -140,7 +139,7 @@ class Clients(SchedulerClient):
         self._do(flight, flow.begin(), FAILED)
 
     def _do(self, flight: SimRequest, effect: Effect[str, Decision], otherwise: str) -> None:
-        """What the flow wants; `otherwise` is what the request has come to if it wants nothing more."""
+        """Perform the flow's next step. If the flow gives up, close the request with `failure_result`."""
         now, delays = self._agenda.now, self._delays
         match effect:
             case CallScheduler():
@@ -169,11 +168,11 @@ class Clients(SchedulerClient):
     def _hear(self, flight: SimRequest, heard: FlowEvent[Decision], otherwise: str) -> None:
         flow = flight.flow
         assert flow is not None  # noqa: S101  # it has begun
-        if not flow.is_over:  # else its client has gone, and nobody reads the answer
+        if not flow.is_over:  # otherwise the client has already given up
             self._do(flight, flow.hear(heard, self._agenda.now), otherwise)
 
     def _recall(self, model: str, left_out: frozenset[str]) -> Decision | None:
-        """Nobody decides: nothing is reserved there, and nobody is told what became of it."""
+        """Pick a known worker when no scheduler is reachable. The decision has no ID, so nothing is reserved or reported."""
         known = self._known_workers.recall(model, left_out)
         return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=())
 
@@ -182,7 +181,7 @@ class Clients(SchedulerClient):
         self._do(flight, flight.flow.handle_timer(self._agenda.now), FAILED)
 
     def _time_out(self, flight: SimRequest) -> None:
-        """The client's time is up: it goes, and its request with it."""
+        """Handle the client's timeout: cancel the request on its worker and fail it."""
         flow = flight.flow
         if flow is None or flow.is_over:
             return
@@ -212,7 +211,7 @@ class Clients(SchedulerClient):
             self._requests[key] = request
         return request
 
-    # --- what the plane says (`SchedulerClient`) ------------------------------------------------------------
+    # --- scheduler responses (`SchedulerClient`) ---
 
     def decided(self, flight: SimRequest, decision: Decision) -> None:
         self._hear(flight, Decided(decision), FAILED)
@@ -257,22 +256,22 @@ class Clients(SchedulerClient):
             self._hear(flight, WorkerRejected(error, failure_kind_of(error)), REFUSED)
 
     def _unanswered(self, flight: SimRequest) -> None:
-        self._hear(flight, WorkerLost("it took the call and did not answer"), FAILED)
+        self._hear(flight, WorkerLost("it accepted the call but did not respond"), FAILED)
 
     def _lost_place(self, flight: SimRequest, error: RoostError) -> None:
         flight.job, flight.first_at = None, -1.0 if flight.told_share == 0 else flight.first_at
         self._hear(flight, WorkerRejected(error, failure_kind_of(error)), REFUSED)
 
     def crashed(self, lost: Sequence[SimRequest]) -> None:
-        """A worker died with these requests."""
+        """Fail over the requests that were on a crashed worker."""
         self._go_on(lost, _DIED)
 
     def _handed_over(self, flights: Sequence[SimRequest]) -> None:
-        """A worker has ended its part of these requests."""
+        """Resume the requests that a worker has released for migration."""
         self._go_on(flights, _HANDED_OVER)
 
     def _go_on(self, flights: Sequence[SimRequest], heard: FlowEvent[Decision]) -> None:
-        """Those that had a token go on elsewhere from the last one, the others begin anew."""
+        """Move requests to another worker. Those that received tokens resume after the last one, and the others restart."""
         for flight in flights:
             if flight.told_share == 0:
                 flight.first_at = -1.0
@@ -282,10 +281,10 @@ class Clients(SchedulerClient):
             flight.job = None
             self._hear(flight, heard, FAILED)
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- completion ---
 
     def served(self, flight: SimRequest) -> None:
-        """The worker has sent the last token."""
+        """Record a request whose worker has sent its last token."""
         job, ledger, number = flight.job, self._ledger, flight.number
         if job is None or job.granted_at is None:
             raise AssertionError("a request that never ran was served")
@@ -304,7 +303,7 @@ class Clients(SchedulerClient):
         self._close(flight, _RESULTS[job.cache_result], reply_s)
 
     def _note_wait(self, flight: SimRequest, job: Job) -> None:
-        """Of the worker that told its first token."""
+        """Record the request's wait times on the worker that produced its first token."""
         ledger, number = self._ledger, flight.number
         if job.granted_at is None:
             raise AssertionError("a request that never ran has no token")
@@ -324,19 +323,19 @@ class Clients(SchedulerClient):
         if self.ended is not None:
             self.ended(flight)
 
-    # --- cut networks -----------------------------------------------------------------------------
+    # --- network partitions ---
 
     def part(self, numbers: Sequence[int]) -> None:
-        """Nothing goes to these workers or comes from them."""
+        """Block all traffic to and from these workers."""
         for number in numbers:
             self._cut[number] = self._agenda.now
 
     def heal(self, numbers: Sequence[int]) -> None:
-        """What they have sent meanwhile arrives."""
+        """Reconnect these workers, and deliver the responses that they finished during the partition."""
         cut_at = {number: self._cut.pop(number) for number in numbers if number in self._cut}
         held, self._held = self._held, []
         for flight in held:
-            if flight.flow is None or flight.flow.is_over:  # its client did not wait for so long
+            if flight.flow is None or flight.flow.is_over:  # the client timed out during the partition
                 continue
             since = cut_at.get(self._ledger.worker[flight.number])
             if since is not None and flight.first_at >= since:

@@ -1,4 +1,4 @@
-"""Times by chance: service, load and think times, and the gaps between arrivals. Each has its mean in its name's first argument."""
+"""Random distributions for service, load and think times, and for gaps between arrivals."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Draw = Callable[[Random], float]
 
 @dataclass(frozen=True, slots=True)
 class Distribution:
-    """Values of 0.0 or more. `cv` is the standard deviation divided by the mean."""
+    """A distribution of non-negative values. `cv` (coefficient of variation) is the standard deviation divided by the mean."""
 
     name: str
     mean: float
@@ -30,33 +30,33 @@ def _checked(name: str, value: float, *, lowest: float = 0.0, is_open: bool = Tr
 
 
 def deterministic(value_s: float) -> Distribution:
-    """Always `value_s`, which may be 0."""
+    """Return a distribution that always gives `value_s`, which may be 0."""
     value = float(_checked("value_s", value_s, is_open=False))
     return Distribution("deterministic", value, 0.0, lambda _rng: value)
 
 
 def exponential(mean_s: float) -> Distribution:
-    """Without memory, CV 1."""
+    """Return an exponential distribution with mean `mean_s`."""
     rate = 1.0 / _checked("mean_s", mean_s)
     return Distribution("exponential", mean_s, 1.0, lambda rng: -math.log(1.0 - rng.random()) / rate)
 
 
 def gamma_time(mean_s: float, cv: float) -> Distribution:
-    """Gamma with that mean and CV: shape 1 / cv², smoother than exponential below CV 1 and burstier above."""
+    """Return a gamma distribution with this mean and coefficient of variation. It is burstier than exponential if `cv` is above 1."""
     shape = 1.0 / _checked("cv", cv) ** 2
     scale = _checked("mean_s", mean_s) / shape
     return Distribution("gamma", mean_s, cv, lambda rng: rng.gammavariate(shape, scale))
 
 
 def lognormal(mean_s: float, cv: float) -> Distribution:
-    """Log-normal with that mean and CV: token counts of chats look like it."""
+    """Return a log-normal distribution with this mean and coefficient of variation. It fits the token counts of chats well."""
     variance = math.log(1.0 + _checked("cv", cv) ** 2)
     mu, sigma = math.log(_checked("mean_s", mean_s)) - variance / 2, math.sqrt(variance)
     return Distribution("lognormal", mean_s, cv, lambda rng: rng.lognormvariate(mu, sigma))
 
 
 def uniform_between(low_s: float, high_s: float) -> Distribution:
-    """Equally likely between the two."""
+    """Return a uniform distribution from `low_s` to `high_s`."""
     _checked("low_s", low_s, is_open=False)
     _checked("high_s", high_s, lowest=low_s, is_open=False)
     mean = (low_s + high_s) / 2
@@ -65,5 +65,5 @@ def uniform_between(low_s: float, high_s: float) -> Distribution:
 
 
 def as_distribution(value: Distribution | float) -> Distribution:
-    """A number stands for itself, always."""
+    """Convert a plain number to a constant distribution. Return a distribution unchanged."""
     return value if isinstance(value, Distribution) else deterministic(value)

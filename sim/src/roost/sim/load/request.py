@@ -1,9 +1,9 @@
-"""One request on its way."""
+"""The mutable state of one simulated request."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from roost.cluster.limits import HAND_ON_ATTEMPTS
 from roost.flow.flow import Flow
@@ -11,16 +11,27 @@ from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
 from roost.worker.core.jobs import Job
 
-if TYPE_CHECKING:
-    from roost.sim.workers.worker import SimWorker
+
+class RequestHost(Protocol):
+    """The simulated worker that holds a request."""
+
+    @property
+    def number(self) -> int:
+        """The worker's index, from 0."""
+
+    def leave(self, flight: SimRequest, *, is_ok: bool) -> None:
+        """Remove the request and release its slot and its model."""
+
+    def finish(self, flight: SimRequest) -> None:
+        """Complete the request if its last token is due now."""
 
 
 @dataclass(eq=False, slots=True)
 class SimRequest:
-    """From its arrival to its end. `service_s` was drawn when it came, where service is drawn; token counts where it is computed.
+    """One request from arrival to completion. Its duration is either the sampled `service_s` or computed from its token counts.
 
-    `due_at` is when it will end on the worker that runs it now: what was put down for another time is void. `client` is the closed loop's,
-    -1 in open ones. `home` is the sidecar that its client asks first.
+    `due_at` is when it will finish on its current worker; completion events for any other time are ignored. `client` is its closed-loop
+    client, or -1 in an open loop. `home` is the sidecar that its client calls first.
     """
 
     number: int
@@ -34,31 +45,31 @@ class SimRequest:
     priority: int = 0
     tenant: Tenant | None = None
     excluded: frozenset[str] = frozenset()
-    decision: Decision | None = None  # the last one
-    waited_for_load: bool = False  # in the decider, until some worker had the model: a join, though it finds the model ready
+    decision: Decision | None = None  # the latest decision
+    waited_for_load: bool = False  # it waited in the scheduler for a model load, so it counts as a join, not a hit
     flow: Flow[str, Decision] | None = None
-    machine: SimWorker | None = None
+    machine: RequestHost | None = None
     job: Job | None = None
     due_at: float = -1.0
     first_at: float = -1.0
-    # Of a generation whose speed depends on how many run beside it: tokens still to come, as of when, and at what pace.
+    # For token-based timing: the tokens left at time `as_of`, and the current seconds per token.
     tokens_left: float = 0.0
     as_of: float = 0.0
     token_s: float = 0.0
-    told_share: float = 0.0  # of one whose worker died after its first token: how much of the whole is not to be made again
-    has_state: bool = False  # its last worker handed it over: what is known of it is copied, and not read again
+    told_share: float = 0.0  # fraction of the response already delivered before a failover or migration
+    has_state: bool = False  # migrated with its KV cache, so the next worker copies it instead of running prefill
 
     @property
     def decision_id(self) -> str:
-        """As of all requests that workers take."""
+        """The ID of the latest decision, or "" if there is none."""
         return "" if self.decision is None else self.decision.decision_id
 
     @property
     def spare_copies(self) -> tuple[str, ...]:
-        """As clients pass them on."""
+        """The spare replicas named by the latest decision, which clients forward to the worker."""
         return () if self.decision is None else self.decision.spare_copies
 
     @property
     def may_be_handed_on(self) -> bool:
-        """As of all clients of the product: a few times, while it waits."""
+        """Whether the request may be re-routed while queued. As in the real client, only its first few attempts allow that."""
         return self.flow is not None and self.flow.attempt in HAND_ON_ATTEMPTS

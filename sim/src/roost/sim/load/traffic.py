@@ -1,7 +1,4 @@
-"""Brings a run's requests to its clients: by the clock, or each when its client's last one has ended.
-
-State: what is still to be asked, and whether more will come. Invariant: by the clock, only the next arrival is on the agenda.
-"""
+"""Feed requests to the simulated clients, in an open or a closed loop. An open loop schedules only its next arrival."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from roost.sim.workload import Ask, Drawn
 
 
 class TrafficSource:
-    """`homes`: so many sidecars are asked first, by requests in turn, and by each client of a closed loop its own."""
+    """Base class of request sources. `homes` sidecars are the first contacts, assigned round-robin per request or closed-loop client."""
 
     def __init__(self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int) -> None:
         self.is_asking = True
@@ -30,12 +27,12 @@ class TrafficSource:
         self._left = 0
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
-        """So many arrive at most, and for so long."""
+        """Start generating at most `requests` requests, for at most `duration_s` seconds."""
         self._left = 1 << 60 if requests is None else requests
         self.last_s = math.inf if duration_s is None else duration_s
 
     def has_ended(self) -> bool:
-        """Whether no more will come, and all that came are over."""
+        """Return whether all requests have arrived and finished."""
         return not self.is_asking and self._ledger.closed == len(self._ledger)
 
     def _start(self, ask: Ask, client: int) -> None:
@@ -48,7 +45,7 @@ class TrafficSource:
 
 
 class OpenSource(TrafficSource):
-    """Requests come whatever became of those before."""
+    """An open loop: requests arrive on schedule, whether or not earlier ones have finished."""
 
     def __init__(self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int, asks: Iterator[Ask]) -> None:
         super().__init__(agenda, ledger, clients, homes)
@@ -71,9 +68,9 @@ class OpenSource(TrafficSource):
 
 
 class ClosedSource(TrafficSource):
-    """Each client waits for its answer, thinks for a time drawn by `rng`, and asks again."""
+    """A closed loop: each client waits for its response, pauses for a random think time, and sends its next request."""
 
-    def __init__(  # noqa: PLR0913  # as any traffic, and its own three
+    def __init__(  # noqa: PLR0913
         self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int, *, loop: ClosedLoop, drawn: Drawn, rng: Random
     ) -> None:
         super().__init__(agenda, ledger, clients, homes)

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Simulated control planes: a central coordinator, gossip sidecars, or both."""

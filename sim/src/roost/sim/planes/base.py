@@ -1,4 +1,4 @@
-"""Who decides. A plane answers requests by a callback, because some of them wait; `SchedulerClient` is who hears the answers."""
+"""The interfaces of a simulated control plane. Scheduling results arrive by callback, because requests may be queued."""
 
 from __future__ import annotations
 
@@ -11,57 +11,57 @@ from roost.sim.load.request import SimRequest
 
 
 class SchedulerClient(Protocol):
-    """Hears what became of a question."""
+    """Receives the result of a scheduling call."""
 
     def decided(self, flight: SimRequest, decision: Decision) -> None: ...
 
     def refused(self, flight: SimRequest, error: RoostError) -> None: ...
 
     def unreachable(self, flight: SimRequest) -> None:
-        """Nobody who decides was reached."""
+        """Handle a call that reached no scheduler."""
 
 
 class SchedulerEndpoint(Protocol):
-    """Where a client may ask."""
+    """A scheduler that clients can call."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def answers(self) -> bool:
-        """Whether somebody is there."""
+        """Whether the endpoint is up."""
 
     def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
-        """Answers `asker`, now or later."""
+        """Schedule a request, and pass the result to `client` now or later."""
 
 
 class SimPlane(Protocol):
-    """Where requests are placed."""
+    """A simulated control plane, with hooks for injecting faults."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def doors(self) -> tuple[SchedulerEndpoint, ...]:
-        """The preferred first."""
+        """The scheduler endpoints, in order of preference."""
 
     def start(self) -> None:
-        """Time begins; every worker is up."""
+        """Start the plane and warm it up until time 0. All workers are up."""
 
     def worker_crashed(self, number: int) -> None:
-        """A worker and what lives beside it are gone."""
+        """Handle the crash of a worker and its sidecar."""
 
     def worker_booted(self, number: int) -> None:
-        """They are back, and know nothing."""
+        """Handle the restart of a worker and its sidecar, both with empty state."""
 
     def crash_decider(self) -> None:
-        """The coordinator is gone; nothing where there is none."""
+        """Crash the coordinator, if the plane has one."""
 
     def boot_decider(self) -> None:
-        """It is back, and knows nothing."""
+        """Restart the coordinator with empty state, if the plane has one."""
 
     def part(self, numbers: frozenset[int]) -> None:
-        """These workers, and what lives beside them, do not reach the others any more."""
+        """Cut these workers and their sidecars off from the rest of the cluster."""
 
     def heal(self, numbers: frozenset[int]) -> None:
-        """They do again."""
+        """Reconnect these workers and their sidecars."""

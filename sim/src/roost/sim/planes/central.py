@@ -1,7 +1,4 @@
-"""The central plane in virtual time: one coordinator, told by every worker.
-
-State: the coordinator's decider, or none while it is down.
-"""
+"""The simulated central plane: one coordinator that receives every worker's reports."""
 
 from __future__ import annotations
 
@@ -23,15 +20,15 @@ from roost.sim.planes.scheduler import SimScheduler
 from roost.sim.seeds import rng_for
 from roost.sim.workers.worker import SimWorker
 
-WARM_S = 1.0  # before time begins: every first report is there
-TICK_S = 0.5  # how often a coordinator looks for silence
+WARM_S = 1.0  # warm-up before time 0, so that every first report has arrived
+TICK_S = 0.5  # interval of the coordinator's check for silent workers
 
 
 @dataclass(frozen=True, slots=True)
 class ViewConfig:
-    """How the coordinator comes to know. `reports` None: from a board renewed every `staleness_s`, 0 for all that is so, always.
+    """How the coordinator learns worker state: from `reports`, or if that is None from snapshots every `staleness_s` (0: always current).
 
-    `counts_own`: it counts its own decisions until a report shows them, for `reservation_bound_s` at most.
+    With `counts_own`, it counts each of its decisions as load until a report reflects it, for at most `reservation_bound_s`.
     """
 
     reports: Reports | None = None
@@ -47,12 +44,12 @@ class ViewConfig:
 
 
 MakeDecider = Callable[[ClusterView, str, float], Decider]
-"""Called with the view, the decider's name and how long reservations last."""
+"""Builds a scheduler from its view, its name and the reservation timeout in seconds."""
 _WORDS = {LivenessEffect.SUSPECTED: "suspect", LivenessEffect.DIED: "dead", LivenessEffect.FORGOTTEN: "forgotten"}
 
 
 class SimCentralPlane(ReportReceiver):
-    """One coordinator; `note` is told what happens to it."""
+    """A simulated coordinator. `note` receives descriptions of its events for the run's log."""
 
     name = "central"
 
@@ -72,7 +69,7 @@ class SimCentralPlane(ReportReceiver):
         self._by_name = {machine.node_id: machine for machine in machines}
         self._knowing = knowing
         self._make_decider = make_decider
-        self.deciders: list[Decider] = []  # of all its lives
+        self.deciders: list[Decider] = []  # one per coordinator start
         self._note = note
         self._lives = 0
         self._links: list[SimReportLink] = []
@@ -82,11 +79,11 @@ class SimCentralPlane(ReportReceiver):
             self._links = [SimReportLink(machine, self, knowing.reports, agenda, rng) for machine in machines]
 
     def start(self) -> None:
-        """Workers connect, and time begins when their first reports are there."""
+        """Start the coordinator, and run until time 0 so that the workers' first reports arrive."""
         self.boot_decider()
         self._agenda.run_until(0.0)
 
-    # --- asking -----------------------------------------------------------------------------------
+    # --- scheduling ---
 
     @property
     def doors(self) -> tuple[SchedulerEndpoint, ...]:
@@ -107,27 +104,27 @@ class SimCentralPlane(ReportReceiver):
             self._board.renew()
 
     def _have_done(self, errand: Errand) -> None:
-        """The coordinator's command to a worker, which takes as long as a report does."""
+        """Send a command to a worker, with the same delay as a report."""
         delay_s = 0.0 if self._knowing.reports is None else self._knowing.reports.delay_s
         self._agenda.at(self._agenda.now + delay_s, self._by_name[errand.node_id].obey, errand)
 
-    # --- hearing ----------------------------------------------------------------------------------
+    # --- worker reports ---
 
     @property
     def is_up(self) -> bool:
         return self._is_up
 
     def report(self, state: WorkerState, stream: int) -> None:
-        """A worker's report arrived."""
+        """Apply a worker's report."""
         self._deciding.hear(Reported(state, True, stream), self._agenda.now)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
-        """A worker's stream broke."""
+        """Handle the loss of a worker's report stream."""
         if self._is_up and self._deciding.hear(StreamLost(node_id, epoch, stream), self._agenda.now):
             self._note(f"coordinator suspects {node_id}")
 
     def _somebody_changed(self) -> None:
-        """Where all is known at once, those who wait are looked at as soon as anything changes."""
+        """Re-evaluate queued requests as soon as a worker changes. Used only when the view is always current."""
         if self._is_up and self._deciding.awaits_news:
             self._agenda.at(self._agenda.now, self._renew, None)
 
@@ -142,11 +139,11 @@ class SimCentralPlane(ReportReceiver):
         self._agenda.at(self._agenda.now + TICK_S, self._tick, life)
 
     def _befell(self, changed: ChangedEffect) -> None:
-        """What silence made the coordinator believe; broken streams are noted where they break."""
+        """Log a liveness change caused by missing reports. Broken streams are logged in `stream_lost`."""
         if changed.silent_s:
             self._note(f"coordinator: {changed.node_id} is {_WORDS[changed.life]}")
 
-    # --- falling and rising -----------------------------------------------------------------------
+    # --- crashes and restarts ---
 
     def boot_decider(self) -> None:
         if self._is_up:
@@ -203,14 +200,14 @@ class SimCentralPlane(ReportReceiver):
             link = self._links[number]
             link.is_cut = False
             if link.is_open:
-                link.lost()  # both sides have given the silent stream up, and dial anew
+                link.lost()  # both sides have timed out the old stream and reconnect
             else:
                 link.connect()
 
     @property
     def placer(self) -> Placer:
-        """The decider of this life."""
+        """The placer of the current coordinator process."""
         return self._deciding.decider.placer
 
     def __repr__(self) -> str:
-        return f"<CentralPlane {self._deciding!r}>" if self._is_up else "<CentralPlane down>"
+        return f"<SimCentralPlane {self._deciding!r}>" if self._is_up else "<SimCentralPlane down>"

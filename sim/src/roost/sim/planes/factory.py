@@ -1,4 +1,4 @@
-"""The plane that a simulation asks for, made of its parts."""
+"""Build the control plane that a simulation selects."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from roost.sim.policies import policy_named
 from roost.sim.seeds import rng_for
 from roost.sim.workers.worker import SimWorker
 
-ENTRIES = 16  # sidecars that clients ask where delays are drawn
+ENTRIES = 16  # default number of sidecars that clients call when gossip delays are sampled
 
 
 class DeciderFactory:
-    """Makes deciders; each has its own source of chance. Raises InvalidField if there is no such policy."""
+    """Creates schedulers, each with its own random generator. Raises InvalidField for an unknown policy."""
 
     def __init__(self, policy: str, seed: int, plans: tuple[str, ...] = DEFAULT_PLANS) -> None:
         self.policy = policy
@@ -45,8 +45,11 @@ class DeciderFactory:
 
 @dataclass(frozen=True, slots=True)
 class GossipSetting:
-    """`entries`: how many sidecars clients ask, 0 for all of them, or ENTRIES where delays are drawn. `model`: "protocol", "drawn", or
-    "auto", which is the protocol up to PROTOCOL_NODES workers. `interval_s`: 0 for the protocol's own. `granted`: see `roost.sim.planes.oracles`.
+    """Settings of the simulated gossip plane.
+
+    `entries` is how many sidecars clients call; 0 means all, or ENTRIES if delays are sampled. `model` is "protocol", "drawn" (sampled
+    delays) or "auto" (the protocol up to PROTOCOL_NODES workers). `interval_s` 0 uses the protocol's default. For `granted`, see
+    `roost.sim.planes.oracles`.
     """
 
     entries: int
@@ -63,7 +66,7 @@ class GossipSetting:
 
 @dataclass(frozen=True, slots=True)
 class PlaneParts:
-    """What any plane is made of; `note` is told what happens to it."""
+    """The inputs that all planes share. `note` receives event descriptions for the run's log."""
 
     agenda: EventQueue
     machines: Sequence[SimWorker]
@@ -72,7 +75,7 @@ class PlaneParts:
     note: Callable[[str], None]
 
     def plane(self, name: str, gossip: GossipSetting) -> SimPlane:
-        """Central, gossip or hybrid."""
+        """Build the central, gossip or hybrid plane."""
         if name == "central":
             return self._central()
         if name == "hybrid":
@@ -100,11 +103,11 @@ class PlaneParts:
 
 
 def knowing(plane: str, faults: Sequence[Fault], reports: Reports | None, staleness_s: float, *, counts_own: bool) -> ViewConfig:
-    """How deciders come to know: by reports wherever something can fall or news travels. Raises ValueError."""
+    """Choose how schedulers learn worker state. Faults and gossip require reports. Raises ValueError for conflicting arguments."""
     if reports is not None and staleness_s:
-        raise ValueError("give either staleness_s (a board) or reports")
+        raise ValueError("give either staleness_s (periodic snapshots) or reports")
     if reports is None and (plane != "central" or faults):
         if staleness_s:
-            raise ValueError("a board (staleness_s) belongs to the central plane without faults; give reports=Reports(...) instead")
+            raise ValueError("staleness_s works only with the central plane without faults; give reports=Reports(...) instead")
         reports = Reports()
     return ViewConfig(reports, staleness_s, counts_own)

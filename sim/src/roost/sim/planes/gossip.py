@@ -1,7 +1,7 @@
-"""The gossip plane in virtual time: a sidecar beside each worker, each deciding by its own view.
+"""The simulated gossip plane: one sidecar per worker, each scheduling from its own view.
 
-State: the sidecars of the workers that live. Clients ask their own sidecar first and then the next ones. Up to PROTOCOL_NODES the protocol
-itself runs; beyond, records travel as `roost.sim.planes.staleness` says, and of the sidecars only the `entries` that clients ask keep a view.
+Clients call their home sidecar first, then the following ones. Up to PROTOCOL_NODES workers, the real protocol runs. Larger clusters use
+sampled delays (`roost.sim.planes.staleness`), and only the `entries` sidecars that clients call keep a view.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from roost.sim.planes.staleness import Staleness
 from roost.sim.seeds import rng_for
 from roost.sim.workers.worker import SimWorker
 
-PROTOCOL_NODES: Final = 50  # of which the protocol costs a few seconds a virtual minute
-WARM_S: Final = 8.0  # before time begins: everybody has heard of everybody
+PROTOCOL_NODES: Final = 50  # at this size the protocol takes a few seconds per simulated minute
+WARM_S: Final = 8.0  # warm-up before time 0, so that every sidecar knows every worker
 PRUNE_S: Final = 1.0
 
 MakeDecider = Callable[[ClusterView, str, str], Decider]
-"""Called with the view and the decider's name."""
+"""Builds a scheduler from its view, its name and the ID of the sidecar's worker."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class _Sidecar:
 
 
 class _Ear:
-    """Where one worker's reports go: its sidecar, if that is up."""
+    """Delivers one worker's reports to its sidecar, if the sidecar is up."""
 
     def __init__(self, plane: SimGossipPlane, number: int) -> None:
         self._plane = plane
@@ -70,13 +70,15 @@ class _Ear:
 
 
 class SimGossipPlane:
-    """`entries`: how many sidecars clients ask; `is_protocol`: whether the protocol itself runs; `interval_s`: see `GossipNetwork`;
-    `granted`: see `roost.sim.planes.oracles`. Raises ValueError where anything is granted and the protocol does not run.
+    """Simulated sidecars. Clients call `entries` of them. `is_protocol` runs the real protocol instead of sampled delays.
+
+    For `interval_s`, see `GossipNetwork`; for `granted`, see `roost.sim.planes.oracles`. Raises ValueError if `granted` is set without the
+    protocol.
     """
 
     name = "gossip"
 
-    def __init__(  # noqa: PLR0913  # as the front door says it
+    def __init__(  # noqa: PLR0913  # mirrors Simulation's arguments
         self,
         agenda: EventQueue,
         machines: Sequence[SimWorker],
@@ -92,14 +94,14 @@ class SimGossipPlane:
         granted: Collection[str] = (),
     ) -> None:
         if granted and not is_protocol:
-            raise ValueError('granted: is for sidecars that run the protocol; say gossip_model="protocol"')
+            raise ValueError('granted: requires the real gossip protocol; pass gossip_model="protocol"')
         self.granted = Oracles(granted, agenda, self._living)
         self._agenda = agenda
         self._machines = machines
         self._names = [machine.node_id for machine in machines]
         self._numbers = {name: number for number, name in enumerate(self._names)}
         self._make_decider = make_decider
-        self.deciders: list[Decider] = []  # of all sidecars' lives
+        self.deciders: list[Decider] = []  # one per sidecar start
         self._delay_s = reports.delay_s
         self._note = note
         self._is_protocol = is_protocol
@@ -118,21 +120,21 @@ class SimGossipPlane:
             self._links.append(SimReportLink(machine, _Ear(self, machine.number), reports, agenda, rng, is_second=is_second))
 
     def sidecar(self, number: int) -> _Sidecar | None:
-        """None while it is down."""
+        """Return the worker's sidecar, or None while it is down."""
         return self._sidecars[number]
 
     def _living(self) -> Iterator[SimScheduler]:
         return (sidecar.deciding for sidecar in self._sidecars if sidecar is not None)
 
     def start(self) -> None:
-        """The cluster is formed, workers connect, and time begins when all have heard of each other."""
+        """Form the cluster, connect the workers, and run until time 0 so that all views are complete."""
         if self._is_protocol:
             self._network.form()
         for number in range(len(self._machines)):
             self._boot(number)
         self._agenda.run_until(0.0)
 
-    # --- asking -----------------------------------------------------------------------------------
+    # --- scheduling ---
 
     @property
     def doors(self) -> tuple[SchedulerEndpoint, ...]:
@@ -146,7 +148,7 @@ class SimGossipPlane:
         self._ask_from((flight, request, asker, 0))
 
     def _ask_from(self, question: tuple[SimRequest, PlacementRequest, SchedulerClient, int]) -> None:
-        """Asks the client's own sidecar, or the next that is there; one that lies behind a cut network costs a timeout."""
+        """Call the client's home sidecar, or the next one that is up. Each partitioned sidecar on the way costs a timeout."""
         flight, request, asker, passed = question
         count = len(self._entries)
         for step in range(passed, count):
@@ -165,7 +167,7 @@ class SimGossipPlane:
     def _cut(self) -> set[int]:
         return self._network.cut if self._is_protocol else self._rumours.cut
 
-    # --- hearing ----------------------------------------------------------------------------------
+    # --- gossip events and commands ---
 
     def _heard(self, number: int, event: Event) -> None:
         sidecar = self._sidecars[number]
@@ -178,7 +180,7 @@ class SimGossipPlane:
             sidecar.known.refresh()
 
     def _have_done(self, errand: Errand) -> None:
-        """A sidecar's command to its own worker, or to another by that worker's sidecar."""
+        """Send a command to a worker through its sidecar."""
         if isinstance(errand, LoadEffect):
             self.granted.told_to_load(errand.node_id, errand.model)
         self._agenda.at(self._agenda.now + 2 * self._delay_s, self._reach, errand)
@@ -189,7 +191,7 @@ class SimGossipPlane:
             self._machines[number].obey(errand)
 
     def _note_once(self, name: str, what: str) -> None:
-        """The first sidecar to notice is noted; the others say the same."""
+        """Log a membership change only for the first sidecar that detects it."""
         if self._agenda.now > 0 and (name, what) not in self._noted:
             self._noted.add((name, what))
             self._note(f"a sidecar finds {name} {what}")
@@ -204,7 +206,7 @@ class SimGossipPlane:
             sidecar.deciding.hear(TimePassed(), self._agenda.now)
             self._agenda.at(self._agenda.now + PRUNE_S, self._tick, told)
 
-    # --- falling and rising -----------------------------------------------------------------------
+    # --- crashes and restarts ---
 
     def _boot(self, number: int) -> None:
         self._lives += 1
@@ -226,7 +228,7 @@ class SimGossipPlane:
         self._links[number].connect()
 
     def worker_crashed(self, number: int) -> None:
-        """The sidecar shares the worker's fate."""
+        """Crash the worker's sidecar along with the worker."""
         sidecar, self._sidecars[number] = self._sidecars[number], None
         self._links[number].lost()
         if self._is_protocol:
@@ -247,10 +249,10 @@ class SimGossipPlane:
         self._boot(number)
 
     def crash_decider(self) -> None:
-        """There is no coordinator."""
+        """Do nothing: this plane has no coordinator."""
 
     def boot_decider(self) -> None:
-        """There is none."""
+        """Do nothing: this plane has no coordinator."""
 
     def part(self, numbers: frozenset[int]) -> None:
         self._network.cut = self._network.cut | numbers
@@ -267,4 +269,4 @@ class SimGossipPlane:
 
     def __repr__(self) -> str:
         up = sum(sidecar is not None for sidecar in self._sidecars)
-        return f"<GossipPlane {up} of {len(self._sidecars)} sidecars up, {'protocol' if self._is_protocol else 'drawn delays'}>"
+        return f"<SimGossipPlane {up} of {len(self._sidecars)} sidecars up, {'protocol' if self._is_protocol else 'sampled delays'}>"

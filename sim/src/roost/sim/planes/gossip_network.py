@@ -1,7 +1,6 @@
-"""The gossip protocol in virtual time: its nodes as they are (`roost.gossip.protocol`), and a network that is an object.
+"""Run real gossip nodes (`roost.gossip.protocol`) on a simulated network in virtual time.
 
-State: one node for each living sidecar, and which of them do not reach each other. Datagrams take 0.2 to 2 ms, messages of streams twice
-that. What a node says goes on the agenda; what the agenda brings is said to a node, and whatever that made it say is taken out at once.
+Datagrams take 0.2 to 2 ms, and stream messages take twice that. After each input to a node, its output is collected and scheduled.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ Heard = Callable[[int, Event], None]
 
 FASTEST_S = 0.0002
 SPREAD_S = 0.0018
-REFUSED_S = 0.001  # an address where nobody listens says so
+REFUSED_S = 0.001  # time until a connection to a dead node is refused
 
-EPOCH_STEP = 1_000  # between two lives: the protocol may raise an epoch by itself
+EPOCH_STEP = 1_000  # epoch increase per restart; leaves space for the protocol to raise an epoch itself
 
 
 def address_of(number: int) -> Address:
-    """A node's address; any distinct ones will do."""
+    """Return a unique made-up address for a node."""
     return (f"10.{number // 62_500}.{number // 250 % 250}.{number % 250 + 1}", 7946)
 
 
 def _rarer(interval_s: float) -> StateParameters:
-    """A cluster that exchanges state that rarely; loads that do not change are written as often as loads that do, if that is rarer."""
+    """Return state parameters with rounds every `interval_s`. Load records and heartbeats are no more frequent than that."""
     usual = StateParameters()
     return replace(
         usual,
@@ -49,28 +48,28 @@ def _rarer(interval_s: float) -> StateParameters:
 
 
 class GossipNetwork:
-    """Nodes by number. `heard` is called with each event of each node.
+    """Simulated gossip nodes by index. `on_event` is called with each node's events.
 
-    `interval_s`: between rounds of state exchange, and between two writings of a load at least; 0.0: as the sidecars do.
+    `interval_s` is the time between state exchange rounds, and the minimum between load records. 0.0 uses the sidecar's defaults.
     """
 
     def __init__(self, agenda: EventQueue, names: Sequence[str], seed: int, heard: Heard, *, interval_s: float = 0.0) -> None:
         self._state = _rarer(interval_s) if interval_s else StateParameters()
         self.nodes: list[SimNode | None] = [None] * len(names)
-        self.cut: set[int] = set()  # they reach each other, and nobody else
+        self.cut: set[int] = set()  # partitioned nodes, which reach only each other
         self._agenda = agenda
         self._names = names
         self._seed = seed
         self._heard = heard
         self._rng = rng_for(seed, "gossip network")
         self._lives = [0] * len(names)
-        self._wakes_at = [math.inf] * len(names)  # of each node's wakes on the agenda the one that counts
+        self._wakes_at = [math.inf] * len(names)  # each node's current wake-up time; wake-ups for other times are ignored
         self._numbers = {address_of(number): number for number in range(len(names))}
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     def form(self) -> None:
-        """Everybody lives and knows everybody: how a cluster comes together is not what is simulated."""
+        """Start all nodes with complete member tables. Cluster formation is not simulated."""
         for number in range(len(self._names)):
             self.boot(number, [])
         claims = [(number, node.identity.alive()) for number, node in enumerate(self.nodes) if node is not None]
@@ -84,7 +83,7 @@ class GossipNetwork:
             self.settle(own)
 
     def boot(self, number: int, seeds: Sequence[int]) -> SimNode:
-        """A new life that asks `seeds` for the others."""
+        """Start a node with a new epoch, and join it through `seeds`."""
         self._lives[number] += 1
         life = self._lives[number]
         config = Config(state=self._state, name=self._names[number], address=address_of(number), epoch=life * EPOCH_STEP)
@@ -100,13 +99,13 @@ class GossipNetwork:
         self._wakes_at[number] = math.inf
 
     def reaches(self, one: int, other: int) -> bool:
-        """Whether anything gets through between the two."""
+        """Return whether two nodes are on the same side of the partition."""
         return (one in self.cut) is (other in self.cut)
 
     # --- driving a node ---------------------------------------------------------------------------
 
     def settle(self, number: int) -> None:
-        """Take everything out of a node: datagrams, streams, events, its next timer."""
+        """Collect a node's datagrams, stream requests and events, and schedule its next timer."""
         node = self.nodes[number]
         if node is None:
             return
@@ -123,7 +122,7 @@ class GossipNetwork:
             self._agenda.at(due, self._wake, (number, due))
 
     def _wake(self, told: tuple[int, float]) -> None:
-        """Its timer may have been put off since: then nothing is due, and it is woken again."""
+        """Run a node's timers. If the deadline has moved later, nothing is due and another wake-up is scheduled."""
         number, due = told
         node = self.nodes[number]
         if node is None or self._wakes_at[number] != due:
@@ -156,7 +155,7 @@ class GossipNetwork:
 
 
 class _Exchange:
-    """One question over a stream: its way there, the answer's way back, or its failure. Over once."""
+    """One simulated TCP exchange, which ends exactly once with a response or a failure."""
 
     def __init__(self, network: GossipNetwork, source: int, node: SimNode, request: StreamRequest[Said]) -> None:
         self._network = network
@@ -191,6 +190,6 @@ class _Exchange:
             self._network.settle(self._source)
 
     def _is_current(self) -> bool:
-        """True once, while the asker lives."""
+        """Mark the exchange as over. Return True only the first time, and only if the requesting node is still running."""
         was_over, self._is_over = self._is_over, True
         return not was_over and self._network.nodes[self._source] is self._node

@@ -1,4 +1,4 @@
-"""Both planes at once: workers report to both, and clients have two doors, of which `roost.flow` chooses one as real clients do."""
+"""The simulated hybrid plane. Workers report to both planes, and `roost.flow` chooses between them as in a real client."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from roost.sim.planes.gossip import SimGossipPlane
 
 
 class HybridPlane:
-    """The coordinator, and behind it the sidecars."""
+    """A coordinator, with gossip sidecars as the fallback."""
 
     name = "hybrid"
 

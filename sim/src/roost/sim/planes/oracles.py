@@ -1,8 +1,9 @@
-"""Pieces of a coordinator's knowledge, given to simulated sidecars at once and for nothing: what each would be worth if it could be had.
+"""Give simulated sidecars parts of a coordinator's knowledge instantly, to measure what each part is worth. No real cluster has these.
 
-No real cluster has any of them. `demand`: each counts the requests of all. `reservations`: each knows whom the others have just sent a
-request for a model that is ready. `loads`: each knows where the others have just had a model loaded (single flight). `news`: each hears
-every worker's whole reports, as its own sidecar does.
+- `demand`: each sidecar counts the requests of all sidecars.
+- `reservations`: each knows where the others just sent requests for ready models.
+- `loads`: each knows where the others just started a model load (single flight).
+- `news`: each receives every worker's full reports.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ PIECES: Final = (DEMAND, RESERVATIONS, LOADS, NEWS)
 
 
 class Oracles:
-    """`living` lists the sidecars that are up. Raises ValueError for a piece that there is not."""
+    """Shares the selected knowledge among the schedulers that `living` returns. Raises ValueError for an unknown name in `pieces`."""
 
     def __init__(self, pieces: Collection[str], agenda: EventQueue, living: Callable[[], Iterator[SimScheduler]]) -> None:
         if unknown := sorted(set(pieces) - set(PIECES)):
@@ -34,7 +35,7 @@ class Oracles:
         self._living = living
 
     def by_gossip(self, hear: Hear) -> Hear:
-        """`hear`, deaf to what is granted: that would come a second time, and older."""
+        """Wrap `emit` to drop gossip that an oracle already provides, because it would arrive as a stale duplicate."""
 
         def hear_the_rest(fact: Fact, now: float) -> bool:
             is_granted = NEWS in self._pieces if isinstance(fact, Gossiped) else isinstance(fact, RemoteDemand) and DEMAND in self._pieces
@@ -54,11 +55,11 @@ class Oracles:
             placer = other.decider.placer
             if (candidate := placer.fleet.get(decision.worker_id)) is not None:
                 reservation = Reservation(decision.worker_id, request.model, request.priority, self._agenda.now)
-                placer._reservations.make(decision.decision_id, reservation)  # noqa: SLF001  # no real decider hears of another's
+                placer._reservations.make(decision.decision_id, reservation)  # noqa: SLF001  # real schedulers cannot share reservations
                 candidate.reserve()
 
     def told_to_load(self, node_id: str, model: str) -> None:
-        for each in self._others(LOADS, None):  # who has decided it knows already, and takes no notice
+        for each in self._others(LOADS, None):  # the deciding sidecar already knows, and ignores this
             each.decider.placer.told_to_load(node_id, model, self._agenda.now)
 
     def reported(self, to: SimScheduler, state: WorkerState) -> None:

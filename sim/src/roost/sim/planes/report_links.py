@@ -1,4 +1,4 @@
-"""How a decider comes to know of a worker: at once, from a board that is renewed now and then, or by reports as workers send them."""
+"""How a simulated scheduler learns worker state: from report streams as real workers send them, or from snapshots."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from roost.worker.core.report_schedule import ReconnectBackoff, ReportSchedule
 
 @dataclass(frozen=True, slots=True)
 class Reports:
-    """As workers report: on change, but not more often than every 50 ms, and every `interval_s` at least. Each takes `delay_s`."""
+    """Worker report timing: on change, at most every 50 ms, and at least every `interval_s`. Each report takes `delay_s` to arrive."""
 
     interval_s: float = 1.0
     delay_s: float = 0.0005
@@ -27,7 +27,7 @@ class Reports:
 
 
 class ReportReceiver(Protocol):
-    """Who takes reports."""
+    """Receives worker reports: a coordinator or a sidecar."""
 
     @property
     def is_up(self) -> bool: ...
@@ -38,10 +38,9 @@ class ReportReceiver(Protocol):
 
 
 class SimReportLink:
-    """One worker's stream to one decider. `is_second`: another one hears of its arrivals, too.
+    """One worker's report stream to one scheduler. `is_second` marks the worker's second stream, which tracks outcomes separately.
 
-    State: whether it stands, its number, when it was last heard and when its next change is. Invariant: what was put down for another time,
-    or for another stream, is void.
+    Scheduled events are ignored if their time or stream number is no longer current.
     """
 
     def __init__(
@@ -57,7 +56,7 @@ class SimReportLink:
         self._backoff = ReconnectBackoff(rng)
         self._pace = ReportSchedule(reports.interval_s)
         self._stream = 0
-        self._last = 0  # the number of the last report on this stream
+        self._last = 0  # sequence number of the last report on this stream
         self._sent_at = 0.0
         self._due_at = -1.0
         self._retry_at = -1.0
@@ -65,7 +64,7 @@ class SimReportLink:
         machine.on_arrival.append(self.changed)
 
     def connect(self) -> None:
-        """Dials now; tries again later if nobody is there."""
+        """Open the stream, or retry with backoff if the receiver is unreachable."""
         if not self._machine.is_up or self.is_open:
             return
         if not self._hears.is_up or self.is_cut:
@@ -81,7 +80,7 @@ class SimReportLink:
         self._agenda.at(self._agenda.now + self._reports.interval_s, self._beat, self._stream)
 
     def lost(self) -> None:
-        """The stream broke: by a fall of either side, or of what lies between."""
+        """Handle a broken stream, after a crash of either side or a network fault, and reconnect."""
         if not self.is_open:
             return
         self.is_open = False
@@ -93,7 +92,7 @@ class SimReportLink:
         self.connect()
 
     def changed(self) -> None:
-        """The worker changed."""
+        """Schedule a report, because the worker's state changed."""
         if self.is_open and self._pace.changed(self._machine.failing):
             now = self._agenda.now
             self._due_at = now + self._pace.due_in(now)
@@ -114,7 +113,7 @@ class SimReportLink:
             self._send()
 
     def _beat(self, stream: int) -> None:
-        """A report after a time without any."""
+        """Send a heartbeat report if none was sent for `interval_s`."""
         if stream != self._stream or not self.is_open:
             return
         now = self._agenda.now
@@ -141,10 +140,10 @@ class SimReportLink:
 
 
 class SnapshotLink:
-    """Everything known at once: `renew` shows the state of each worker that changed. `every_s` 0: before each look, else every so often.
+    """Passes snapshots of changed workers to a scheduler without delay: every `every_s` seconds, or before each read if that is 0.
 
-    State: who changed since, in the order in which they did. A decider that counts its own decisions knows of an arrival before the worker
-    does: those may stay unshown for `arrivals_later_s`, which changes no load it sees and halves what there is to show.
+    A scheduler that counts its own decisions already knows of each arrival. Changes that are only arrivals may therefore wait for
+    `arrivals_later_s`, which halves the number of snapshots without changing the load that the scheduler sees.
     """
 
     def __init__(self, agenda: EventQueue, hears: ReportReceiver, *, every_s: float, arrivals_later_s: float = 0.0) -> None:
@@ -153,9 +152,9 @@ class SnapshotLink:
         self._every_s = every_s
         self._later_s = arrivals_later_s
         self._changed: dict[int, SimWorker] = {}
-        self._arrived: dict[int, float] = {}  # since when an arrival is unshown, oldest first
+        self._arrived: dict[int, float] = {}  # worker index -> time of its first unreported arrival, oldest first
         self._machines: dict[int, SimWorker] = {}
-        self._shown: dict[int, int] = {}  # the number of each one's last report
+        self._shown: dict[int, int] = {}  # worker index -> sequence number of its last report
         if every_s > 0:
             agenda.at(every_s, self._renew_again, None)
 
@@ -164,7 +163,7 @@ class SnapshotLink:
         return self._every_s <= 0
 
     def add(self, machine: SimWorker) -> None:
-        """Shows the worker, now and later."""
+        """Send a snapshot of the worker, and track its changes from now on."""
         changed, arrived, agenda, number = self._changed, self._arrived, self._agenda, machine.number
         self._machines[number] = machine
 
@@ -180,7 +179,7 @@ class SnapshotLink:
         self.show(machine, has_catalogue=True)
 
     def renew(self) -> None:
-        """Shows what changed."""
+        """Send snapshots of the workers that changed."""
         arrived = self._arrived
         if arrived:
             until = self._agenda.now - self._later_s

@@ -1,7 +1,4 @@
-"""One life of a decider in virtual time: told, asked and woken by the agenda, which brings its answers to those who asked.
-
-State: the callers of waiting requests, and when the agenda wakes it next. All rules are the decider's own (`roost.placement.decider`).
-"""
+"""Drive one scheduler process (`roost.placement.decider`) in virtual time: pass it requests and events, and perform its effects."""
 
 from __future__ import annotations
 
@@ -21,13 +18,13 @@ from roost.sim.planes.base import SchedulerClient
 
 
 def _nobody(_effect: object) -> None:
-    """Does nothing."""
+    """Ignore the effect."""
 
 
 class SimScheduler:
-    """`load` has a worker load a model, or make way for one; `changed` is told what befell one.
+    """A scheduler in a simulation. `load` sends its commands to workers, and `changed` receives worker liveness changes.
 
-    `refresh` is called before each look at the view, `decided` with each decision.
+    `refresh` is called before the view is read, and `decided` is called with each decision.
     """
 
     def __init__(
@@ -48,7 +45,7 @@ class SimScheduler:
         return self.decider.awaits_news
 
     def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
-        """Decides, or lets the request wait."""
+        """Schedule or queue a request. The result goes to `client`."""
         flight.waited_for_load = False
         self.refresh()
         try:
@@ -67,13 +64,13 @@ class SimScheduler:
             asker.decided(flight, answer)
 
     def hear(self, fact: Fact, now: float) -> bool:
-        """Something happened. False if that changed nothing."""
+        """Pass an event to the scheduler and perform its effects. Return False if the event changed nothing."""
         is_new = self.decider.hear(fact, now)
         self._carry_out()
         return is_new
 
     def fall(self) -> list[tuple[SimRequest, SchedulerClient]]:
-        """The process is gone: those who waited."""
+        """Stop the scheduler, and return the queued requests with their clients."""
         self.is_up = False
         callers, self._callers = list(self._callers.values()), {}
         return callers
@@ -114,4 +111,4 @@ class SimScheduler:
             self._carry_out()
 
     def __repr__(self) -> str:
-        return f"<Deciding {self.decider!r}, {len(self._callers)} wait>"
+        return f"<SimScheduler {self.decider!r}, {len(self._callers)} queued>"

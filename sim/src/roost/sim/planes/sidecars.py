@@ -1,7 +1,7 @@
-"""What a sidecar knows, in two ways: by the protocol itself, or by records that reach it after a delay drawn from what the protocol takes.
+"""A simulated sidecar's view of the cluster, fed either by the real gossip protocol or by records with sampled delays.
 
-Both tell the product's decider, when somebody asks. The second way is for large clusters, where n nodes that each
-keep n records would cost n² of everything: see `Staleness` for what it leaves out.
+Both update the real scheduler lazily. Sampled delays are for large clusters, where the protocol's cost grows with n². See
+`roost.sim.planes.staleness` for what they leave out.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ PUBLISH = StateParameters()
 
 
 class SidecarView(Protocol):
-    """One sidecar's knowledge, in one life."""
+    """One sidecar process's view of the cluster."""
 
     def own_report(self, state: WorkerState, stream: int) -> None:
-        """Our own worker said something: taken in, and told to the others, unless it is old."""
+        """Apply a report from the local worker and publish it, unless it is stale."""
 
     def own_lost(self, node_id: str) -> None:
-        """Our own worker's stream broke."""
+        """Handle the loss of the local worker's stream."""
 
     def refresh(self) -> None:
-        """Tell the decider what has changed."""
+        """Pass pending changes to the scheduler."""
 
 
 class ProtocolView:
-    """By the protocol: the sidecar's own parts around one node of the network."""
+    """A view fed by the real protocol, using the sidecar's own `LocalView` and `Publisher`."""
 
     def __init__(self, number: int, deciding: SimScheduler, network: GossipNetwork, agenda: EventQueue, granted: Oracles) -> None:
         node = network.nodes[number]
         if node is None:
-            raise AssertionError("the node must live before its view")
+            raise AssertionError("the node must be started before its view")
         self._number = number
         self._node = node
         self._network = network
@@ -97,7 +97,7 @@ _What = WorkerState | RemoteDemand | int
 
 
 class DelayedRecords:
-    """Where records are put down for those who will hear them. State: each listener's inbox, ordered by when a record reaches it."""
+    """Delivers records to each listening sidecar after a sampled delay."""
 
     def __init__(self, agenda: EventQueue, ageing: Staleness, rng: Rng) -> None:
         self.cut: set[int] = set()
@@ -114,7 +114,7 @@ class DelayedRecords:
         self._listeners.pop(number, None)
 
     def tell(self, number: int, what: WorkerState | RemoteDemand) -> None:
-        """Everybody who is reached hears it, each at a time of its own."""
+        """Deliver a record to every reachable listener, each after its own delay."""
         now, draw = self._agenda.now, self._ageing.hears_after_s
         for other, known in self._listeners.items():
             if other != number and (other in self.cut) is (number in self.cut):
@@ -122,7 +122,7 @@ class DelayedRecords:
                 known.will_hear(now + draw(self._rng), self._tickets, now, what)
 
     def miss(self, numbers: Sequence[int], *, among: Sequence[int] | None = None) -> None:
-        """These went silent: each of the others (or of `among`) notices at a time of its own."""
+        """Make each other listener (or those in `among`) suspect these workers after its own detection delay."""
         now, draw = self._agenda.now, self._ageing.notices_after_s
         for other, known in self._listeners.items():
             if among is None or other in among:
@@ -133,7 +133,7 @@ class DelayedRecords:
 
 
 class DelayedView:
-    """By delayed records. `publish` of our own follows the protocol's pace: on change, and at least every 5 s."""
+    """A view fed by delayed records. It publishes at the protocol's pace: on change, and at least every 5 s."""
 
     def __init__(
         self, number: int, names: Sequence[str], deciding: SimScheduler, rumours: DelayedRecords, agenda: EventQueue, *, is_listening: bool
@@ -156,7 +156,7 @@ class DelayedView:
             rumours.listen(number, self)
 
     def will_hear(self, at: float, ticket: int, written_at: float, what: _What) -> None:
-        """A record of another worker, what its sidecar is asked for, or its number where it was missed."""
+        """Queue an update for time `at`: a worker's state, a sidecar's demand, or the index of a worker to suspect."""
         heapq.heappush(self._inbox, (at, ticket, written_at, what))
 
     def refresh(self) -> None:
@@ -197,10 +197,10 @@ class DelayedView:
             self._note(replace(self._state, is_draining=True))
 
     def _note(self, state: WorkerState) -> None:
-        """Our own worker's record is out of date."""
+        """Store the local worker's new state, and schedule its publication."""
         gap_s = PUBLISH.publish_gap_s(len(self._names))
         if self._state is not None and _held(self._state) != _held(state):
-            gap_s = 0.0  # who holds what travels in records of its own, which wait for nothing
+            gap_s = 0.0  # changes to resident models are cold records, which are sent without delay
         elif self._state is not None and _load(self._state) == _load(state):
             gap_s = PUBLISH.heartbeat_s
         if self._state is not None and state.catalogue is None and self._state.catalogue is not None and self._written_at == -math.inf:
@@ -219,7 +219,7 @@ class DelayedView:
         self._note(self._state)
 
     def fall(self) -> None:
-        """The process is gone."""
+        """Stop publishing and listening, because the sidecar crashed."""
         self._due_at = math.inf
         self._state = None
         self._rumours.leave(self._number)

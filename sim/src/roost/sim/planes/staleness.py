@@ -1,11 +1,11 @@
-"""How long news takes in the gossip plane: what the large-cluster model draws from.
+"""Measured gossip delays, from which simulations of large clusters sample.
 
-The quantiles were measured on the protocol itself in virtual time (`python -m roost.sim.measure_ageing`), from the moment in which a
-worker's record is written to the moment in which another sidecar has it: rounds every 200 ms, fan-out 2, six members told at once, as from
-67 members on; smaller clusters tell more, and hear sooner than is drawn here. Between and beyond the measured sizes they are interpolated
-in the logarithm of the size. What the model leaves out: delays of different listeners are independent here, while in the protocol those who
-hear from each other hear together; and byte budgets, which stretch rounds in clusters of many hundreds. Silence is noticed after a delay of
-the same kind.
+The tables hold quantiles of the time from writing a record until another sidecar has it, and from a crash until it is suspected. They come
+from the real protocol in virtual time (`python -m roost.sim.measure_ageing`), with rounds every 200 ms, fan-out 2 and immediate pushes to 6
+members. Clusters below 67 members push to more members, so they are faster than modelled. Other sizes are interpolated or extrapolated in
+the logarithm of the size.
+
+The model leaves out correlation between receivers' delays, and the bandwidth budget, which slows rounds at many hundreds of members.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ NOTICES_AFTER_S: dict[int, tuple[float, ...]] = {
 
 
 class Staleness:
-    """For a cluster of `nodes`."""
+    """Samples gossip delays for a cluster of `nodes` members."""
 
     def __init__(self, nodes: int) -> None:
         self._hears = between(HEARS_AFTER_S, nodes)
         self._notices = between(NOTICES_AFTER_S, nodes)
 
     def hears_after_s(self, rng: Rng) -> float:
-        """From writing to hearing."""
+        """Sample the time from writing a record until another sidecar has it."""
         return drawn(self._hears, rng)
 
     def notices_after_s(self, rng: Rng) -> float:
-        """From silence to suspicion."""
+        """Sample the time from a crash until another sidecar suspects the member."""
         return drawn(self._notices, rng)
 
 
 def between(table: dict[int, tuple[float, ...]], nodes: int) -> tuple[float, ...]:
-    """The quantiles for a size, on a straight line in its logarithm through the two nearest; below the smallest size, as there."""
+    """Return the quantiles for a cluster size, linear in log size through the two nearest rows. Smaller sizes use the first row."""
     sizes = sorted(table)
     if nodes <= sizes[0]:
         return table[sizes[0]]
@@ -62,7 +62,7 @@ def between(table: dict[int, tuple[float, ...]], nodes: int) -> tuple[float, ...
 
 
 def drawn(quantiles: Sequence[float], rng: Rng) -> float:
-    """A value with those quantiles at SHARES, on straight lines between them."""
+    """Sample a value by linear interpolation between `quantiles`, which are given at SHARES."""
     share = rng.random()
     for left in range(len(SHARES) - 1):
         if share <= SHARES[left + 1]:

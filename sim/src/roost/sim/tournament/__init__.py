@@ -1,1 +1,1 @@
-"""Every policy against every other over drawn regimes: what is drawn, how it is played, who is beaten, and by how much."""
+"""Compare placement policies across randomly generated regimes (cluster and load configurations)."""

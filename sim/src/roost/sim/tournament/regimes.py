@@ -1,6 +1,6 @@
-"""Regimes by chance: how big a cluster is, how much of it is asked for, and in which way.
+"""Generate random regimes. A regime describes a cluster and its load.
 
-A regime says what a cluster and its load are like; its requests are drawn from it and a seed, and are the same for every policy.
+Requests are sampled from the regime and a seed, so every policy gets the same ones.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ EQUAL, UNEQUAL = "equal", "unequal"
 STEADY, DRIFTING = "steady", "drifting"
 ALIKE, UNLIKE = "alike", "unlike"
 BURSTY_CV = 4.0
-BURST_S = 10.0  # of twice the rate
-SIZES = (0.5, 0.75, 1.0, 1.75)  # of unequal models, in turn; their mean is 1
-LENGTHS = (0.2, 1.0, 5.0)  # of the answers of unlike models, by chance, as ratios
-DRIFTS = 3  # times in a run that the model which was asked for least is asked for most
-QUEUE_CAPACITY = 256  # of a worker as it is shipped
-MOST_REQUESTS = 3_000  # about as many are drawn, if that is not too short a time to tell anything
+BURST_S = 10.0  # duration of a burst at twice the rate
+SIZES = (0.5, 0.75, 1.0, 1.75)  # relative sizes of unequal models, assigned in rotation; the mean is 1
+LENGTHS = (0.2, 1.0, 5.0)  # relative response lengths, assigned at random to unlike models
+DRIFTS = 3  # popularity rotations per run
+QUEUE_CAPACITY = 256  # the worker's default
+MOST_REQUESTS = 3_000  # target number of requests, unless the run would be shorter than SHORTEST_S
 SHORTEST_S, LONGEST_S = 40.0, 300.0
-HIGHEST_RATE_PER_S = 400.0  # of a regime: more take minutes to play
+HIGHEST_RATE_PER_S = 400.0  # regimes with higher rates take minutes to simulate
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
 
 
 @dataclass(frozen=True, slots=True)
 class Regime:
-    """`spaces`: models of mean size that one worker has memory for; `busy`: the share of all slots' time that is asked for;
-    `answers`: whether all models' are equally long on average. `service_s` is the mean over all requests either way.
+    """A cluster and its load.
+
+    `spaces` is how many models of mean size fit in one worker. `busy` is the offered load as a fraction of all slots. `answers` is whether
+    all models have the same mean response length. `service_s` is the mean over all requests.
     """
 
     workers: int
@@ -64,14 +66,14 @@ class Regime:
 
     @property
     def duration_s(self) -> float:
-        """Long enough for 20 loads, as far as that many requests allow it."""
+        """The run's duration: long enough for 20 model loads, if the request limit allows."""
         rate = self.rate_per_s
         wanted_s = min(max(60.0, 20.0 * self.load_s), MOST_REQUESTS / rate) if rate > 10.0 else LONGEST_S
         return max(SHORTEST_S, wanted_s)
 
     @property
     def name(self) -> str:
-        """As it stands in a table."""
+        """A short description for tables."""
         words = (self.arrivals, self.sizes, self.popularity, self.answers)
         extras = "".join(f" {word}" for word in words if word not in {POISSON, EQUAL, STEADY, ALIKE})
         return (
@@ -80,7 +82,7 @@ class Regime:
         )
 
     def asks(self, seed: int) -> Iterator[Ask]:
-        """The requests of one run, in order."""
+        """Generate the requests of one run, in arrival order."""
         if self.answers == ALIKE:
             return self._alike(seed)
         asks, lengths = list(self._alike(seed)), rng_for(seed, "lengths").choices(LENGTHS, k=self.models)
@@ -107,7 +109,7 @@ class Regime:
             yield now
 
     def specs(self) -> tuple[ModelSpec, ...]:
-        """The models; a load takes as long as its model is big."""
+        """Return the regime's models. Load time is proportional to model size."""
         sizes = SIZES if self.sizes == UNEQUAL else (1.0,)
         return tuple(
             replace(spec, size_bytes=int(spec.size_bytes * sizes[number % len(sizes)]), options={"time_scale": self._time_scale(spec)})
@@ -120,7 +122,7 @@ class Regime:
     def simulation(
         self, policy: str, seed: int, plane: str = "central", *, reports: Reports = REPORTS, entries: int = 0, granted: tuple[str, ...] = ()
     ) -> Simulation:
-        """One run of it that has not begun. `entries`: how many sidecars clients ask, 0 for all; `granted`: what they are given."""
+        """Build a simulation of this regime. Clients call `entries` sidecars (0: all). `granted` selects oracles for the sidecars."""
         specs = self.specs()
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
@@ -145,7 +147,7 @@ class Regime:
 
 
 def drawn_regimes(number: int, seed: int) -> list[Regime]:
-    """So many, by chance; those that would take too long to play are drawn again."""
+    """Return `number` random regimes, skipping those that would take too long to simulate."""
     rng = rng_for(seed, "regimes")
     playable = (regime for regime in iter(lambda: _drawn(rng), None) if regime.rate_per_s <= HIGHEST_RATE_PER_S)
     return list(islice(playable, number))

@@ -1,4 +1,4 @@
-"""One policy in one regime: what became of the requests, as numbers that can be kept."""
+"""Run one policy in one regime and summarise the result."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from roost.sim.tournament.regimes import Regime
 
 @dataclass(frozen=True, slots=True)
 class GameResult:
-    """Seconds to the first token of those that were served. `jain` is the fairness of the models' means."""
+    """One run's request counts and TTFT statistics in seconds. `jain` is Jain's fairness index of the per-model mean TTFTs."""
 
     served: int
     failed: int
@@ -28,7 +28,7 @@ class GameResult:
 
 @dataclass(frozen=True, slots=True)
 class Game:
-    """What is played: the same four are the same game."""
+    """The inputs that determine one tournament run."""
 
     regime: Regime
     policy: str
@@ -37,12 +37,12 @@ class Game:
 
     @property
     def key(self) -> str:
-        """To find a kept outcome by."""
+        """The key under which this run's result is cached."""
         return repr((asdict(self.regime), self.policy, self.seed, self.plane))
 
 
 def play(game: Game) -> GameResult:
-    """Plays it to its end."""
+    """Simulate the game and return its result."""
     run = game.regime.simulation(game.policy, game.seed, game.plane).run(duration_s=game.regime.duration_s)
     outcome = outcome_of(run)
     del run
@@ -51,7 +51,7 @@ def play(game: Game) -> GameResult:
 
 
 def outcome_of(run: Run) -> GameResult:
-    """Of a run; one without any served request waited for ever."""
+    """Summarise a run. If no request was served, all times are infinite."""
     ledger, waits_s = run.ledger, sorted(run.ttfts)
     if not waits_s:
         never = float("inf")

@@ -1,4 +1,4 @@
-"""Who is beaten, in which measure, by whom, and by how much."""
+"""Score one policy against the best of the others on each TTFT measure."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from roost.sim.tournament.regimes import Regime
 from roost.sim.tournament.runs import GameResult
 
 MEASURES = ("mean", "p50", "p95", "p99")
-MARGIN = 1.1  # less than a tenth more is as good
-NOTICEABLE_S = 0.005  # and so is less than that much more: a tenth of the time between two reports
+MARGIN = 1.1  # differences below 10% count as a tie
+NOTICEABLE_S = 0.005  # so do differences below this, a tenth of the minimum report interval
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """One measure of ours beside the best of the others. `ratio` is ours / theirs, without what nobody would notice."""
+    """One measure of the tested policy against the best other policy. `ratio` is ours / theirs, after subtracting NOTICEABLE_S."""
 
     measure: str
     ours_s: float
@@ -33,7 +33,7 @@ class Comparison:
 
     @property
     def is_win(self) -> bool:
-        """By more than a tenth, over all."""
+        """Whether the tested policy beats all others by more than the margin."""
         return self.best_s > MARGIN * self.ours_s + NOTICEABLE_S
 
     def __str__(self) -> str:
@@ -41,7 +41,7 @@ class Comparison:
 
 
 def compared(outcomes: Mapping[str, GameResult], ours: str) -> list[Comparison]:
-    """Each measure with the best of those that failed no more requests than we did; nothing where all others failed more."""
+    """Compare policy `ours` on each measure with the best policy that failed no more requests. Empty if all others failed more."""
     own = outcomes[ours]
     others = {policy: outcome for policy, outcome in outcomes.items() if policy != ours and outcome.failed <= own.failed}
     found: list[Comparison] = []
@@ -52,19 +52,19 @@ def compared(outcomes: Mapping[str, GameResult], ours: str) -> list[Comparison]:
 
 
 def lost_in_any(played: Mapping[Regime, Mapping[str, GameResult]], ours: str) -> list[Regime]:
-    """The regimes in which one of the others beats us in some measure: those that are worth playing again."""
+    """Return the regimes in which policy `ours` loses on any measure. These are worth rerunning with more seeds."""
     return [regime for regime, outcomes in played.items() if any(comparison.is_loss for comparison in compared(outcomes, ours))]
 
 
 def failed_more(outcomes: Mapping[str, GameResult], ours: str) -> str:
-    """The policy that failed the fewest requests, where we failed more than it by a hundredth of all; else ""."""
+    """Return the policy with the fewest failures if `ours` exceeds them by more than 1% of all requests, else ""."""
     own = outcomes[ours]
     fewest = min((policy for policy in outcomes if policy != ours), key=lambda policy: outcomes[policy].failed, default=ours)
     return fewest if own.failed - outcomes[fewest].failed > 0.01 * (own.served + own.failed) else ""
 
 
 def mean_of(outcomes: Sequence[GameResult]) -> GameResult:
-    """Of several seeds: means, but all failures and the worst of all."""
+    """Combine the results of several seeds: sum the request counts, keep the worst TTFT, and average the rest."""
     means = {each.name: fmean(float(getattr(outcome, each.name)) for outcome in outcomes) for each in fields(GameResult)}
     return replace(
         outcomes[0],
@@ -78,7 +78,7 @@ def mean_of(outcomes: Sequence[GameResult]) -> GameResult:
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """One measure over all regimes: how many were lost and won by more than a tenth, of how many, and the worst ratio."""
+    """One measure across all regimes: the number of losses and wins by more than the margin, and the worst ratio."""
 
     measure: str
     regimes: int
@@ -92,7 +92,7 @@ class Tally:
 
 
 def tallied(comparisons: Iterable[Comparison], regimes: int) -> list[Tally]:
-    """By measure, in the order of MEASURES."""
+    """Count wins and losses for each measure, in the order of MEASURES."""
     by_measure: dict[str, list[Comparison]] = {measure: [] for measure in MEASURES}
     for comparison in comparisons:
         by_measure[comparison.measure].append(comparison)

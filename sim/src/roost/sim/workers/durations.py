@@ -1,8 +1,8 @@
-"""How long things take on a worker: drawn from distributions, or computed as the simulated engine computes them.
+"""Model how long loads and requests take on a simulated worker.
 
-Drawn: a request holds its slot for the `service_s` that was drawn when it arrived. Computed: the prompt is read at the speed of the moment
-in which it begins, and tokens follow at a pace that changes whenever a generation of the same model begins or ends beside it. The engine
-asks for its pace anew at each token; here it changes between two tokens, which differs by less than one token's time.
+With sampled timing, a request holds its slot for the `service_s` sampled at its arrival. With token timing, prefill speed is fixed when
+prefill starts, and decode speed changes whenever another request for the same model starts or ends. The simulated engine updates its speed
+only between tokens, so the two differ by less than one token's time.
 """
 
 from __future__ import annotations
@@ -10,43 +10,40 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from random import Random
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from roost.cluster.catalogue import ModelSpec
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.distributions import Distribution
-from roost.sim.load.request import SimRequest
+from roost.sim.load.request import RequestHost, SimRequest
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.published_speeds import SimulatedSpeed
 
-if TYPE_CHECKING:
-    from roost.sim.workers.worker import SimWorker
-
 
 class Work(Protocol):
-    """What machines ask of time."""
+    """The timing model of simulated workers."""
 
     def load_s(self, spec: ModelSpec) -> float:
-        """Of a load that begins now."""
+        """Return the duration of a model load that starts now."""
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        """What a worker that never loaded it expects."""
+        """Return the load time that a worker expects before it has measured one."""
 
-    def started(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
-        """The request holds its slot from now on: put down when it will be done."""
+    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+        """Schedule the completion of a request that just got a slot."""
 
-    def stopped(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
-        """It holds it no longer."""
+    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+        """Handle a request releasing its slot."""
 
     def broke_off(self, flight: SimRequest) -> None:
-        """Its worker dies now: note how much of it was told, which is not made again elsewhere."""
+        """Record how much of an interrupted request was delivered, so that the next worker does not repeat it."""
 
-    def forget(self, machine: SimWorker) -> None:
-        """Nothing runs there."""
+    def forget(self, machine: RequestHost) -> None:
+        """Drop all running requests of a restarted worker."""
 
 
 class Loads:
-    """Load times: of one distribution for all models, or by their size and where they are read from."""
+    """Model load times: sampled from one distribution, or computed from each model's size and storage tier."""
 
     def __init__(self, drawn: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
         self._drawn = drawn
@@ -61,7 +58,7 @@ class Loads:
 
 
 class DrawnWork(Loads, Work):
-    """`first_share` of the service time lies before the first token."""
+    """Timing from sampled service times. The first token comes after the fraction `first_share` of the service time."""
 
     def __init__(
         self, agenda: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed], *, first_share: float
@@ -70,7 +67,7 @@ class DrawnWork(Loads, Work):
         self._agenda = agenda
         self._first_share = first_share
 
-    def started(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
+    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
         del residency
         now = self._agenda.now
         if flight.told_share == 0:
@@ -83,23 +80,23 @@ class DrawnWork(Loads, Work):
         if flight.due_at >= now >= flight.first_at and flight.service_s > 0:
             flight.told_share = 1.0 - (flight.due_at - now) / flight.service_s
 
-    def stopped(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
-        """Nobody beside it feels it."""
+    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+        """Do nothing: sampled service times do not depend on other requests."""
 
-    def forget(self, machine: SimWorker) -> None:
-        """Nothing is kept."""
+    def forget(self, machine: RequestHost) -> None:
+        """Do nothing: this model keeps no state per worker."""
 
 
 class TokenWork(Loads, Work):
-    """State: for each residency, the generations that run on it, in the order in which they began."""
+    """Timing from token counts. Tracks the running requests of each resident model, because they share its decode speed."""
 
     def __init__(self, agenda: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
         super().__init__(loads, rng, speeds)
         self._agenda = agenda
         self._speeds = speeds
-        self._running: dict[tuple[int, int], list[tuple[SimWorker, SimRequest]]] = {}
+        self._running: dict[tuple[int, int], list[tuple[RequestHost, SimRequest]]] = {}
 
-    def started(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
+    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
         beside = self._running.setdefault((machine.number, residency.key), [])
         beside.append((machine, flight))
         speed, now = self._speeds[residency.name], self._agenda.now
@@ -112,7 +109,7 @@ class TokenWork(Loads, Work):
             flight.first_at = -1.0
         self._pace(beside, speed)
 
-    def stopped(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
+    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
         key = (machine.number, residency.key)
         beside = [pair for pair in self._running.get(key, ()) if pair[1] is not flight]
         if beside:
@@ -128,16 +125,16 @@ class TokenWork(Loads, Work):
             left = max(0.0, flight.tokens_left - (now - flight.as_of) / flight.token_s)
             flight.told_share = math.floor(whole - left) / whole
 
-    def forget(self, machine: SimWorker) -> None:
+    def forget(self, machine: RequestHost) -> None:
         for key in [key for key in self._running if key[0] == machine.number]:
             del self._running[key]
 
-    def _pace(self, beside: list[tuple[SimWorker, SimRequest]], speed: SimulatedSpeed) -> None:
-        """Everyone's remaining tokens at the pace of as many as run now."""
+    def _pace(self, beside: list[tuple[RequestHost, SimRequest]], speed: SimulatedSpeed) -> None:
+        """Reschedule each running request's completion at the decode speed for the current batch size."""
         now, token_s = self._agenda.now, speed.decode_s(len(beside))
         for machine, flight in beside:
             whole = max(1, flight.output_tokens)
-            if flight.as_of < now:  # it has its prompt read, and some tokens
+            if flight.as_of < now:  # prefill is done and decoding has begun
                 if flight.token_s > 0:
                     flight.tokens_left = max(0.0, flight.tokens_left - (now - flight.as_of) / flight.token_s)
                 flight.as_of = now

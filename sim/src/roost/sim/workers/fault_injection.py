@@ -1,4 +1,4 @@
-"""Faults as they happen, and what is seen of the workers meanwhile."""
+"""Inject faults into a running simulation, and sample the workers' load."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from roost.sim.workers.worker import FailsAfter, SimWorker
 
 
 class FaultInjector:
-    """Carries out faults at their times: on the machines, and told to the plane and the clients."""
+    """Applies each fault at its time to the workers, the control plane and the clients."""
 
-    def __init__(  # who is struck and who is told
+    def __init__(
         self,
         agenda: EventQueue,
         machines: Sequence[SimWorker],
@@ -71,7 +71,7 @@ class FaultInjector:
 
 
 class WorkerSampler:
-    """Looks at every worker each `every_s` (0: never) until a time. State: the samples, and each worker's work at the last look."""
+    """Samples every worker's load each `every_s` seconds (0: never)."""
 
     def __init__(self, agenda: EventQueue, machines: Sequence[SimWorker], *, slots: int, every_s: float) -> None:
         self.samples: list[WorkerSample] = []
@@ -84,7 +84,7 @@ class WorkerSampler:
         self._is_over: Callable[[], bool] = lambda: False
 
     def start(self, until_s: float, is_over: Callable[[], bool]) -> None:
-        """Ends at that time, or, if that is infinite, when `is_over()`."""
+        """Sample until time `until_s`, or, if that is infinite, until `is_over()` returns True."""
         self._until_s, self._is_over = until_s, is_over
         if self._every_s > 0:
             for machine in self._machines:
@@ -105,13 +105,13 @@ class WorkerSampler:
 
 
 def let_fail(machines: Sequence[SimWorker], failing_loads: Iterable[FailingLoads], models: Sequence[str]) -> None:
-    """From now on these loads fail, whatever else befalls the machines. Raises ValueError for a worker or a model that there is not."""
+    """Configure the workers to fail these model loads, also after restarts. Raises ValueError for an unknown worker or model."""
     failing = tuple(failing_loads)
     for each in failing:
         if not 0 <= each.worker < len(machines):
-            raise ValueError(f"failing_loads name worker {each.worker} and there are {len(machines)}, numbered from 0")
+            raise ValueError(f"failing_loads name worker {each.worker} but there are {len(machines)} workers, numbered from 0")
         if unknown := [model for model in each.models or () if not 0 <= model < len(models)]:
-            raise ValueError(f"failing_loads name model {unknown[0]} and there are {len(models)}, numbered from 0")
+            raise ValueError(f"failing_loads name model {unknown[0]} but there are {len(models)} models, numbered from 0")
     numbers = {name: number for number, name in enumerate(models)}
 
     def fails_after_s(worker: int) -> FailsAfter:

@@ -1,4 +1,4 @@
-"""The models of a run and what a worker holds of them."""
+"""Build a simulation's models and worker configuration."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from roost.sim.workers.worker import WorkerBuild
 from roost.worker.core.published_speeds import SimulatedSpeed, speed_of
 from roost.worker.core.worker_core import Capacity
 
-MODEL_BYTES = 1_000_000_000  # of models of which only the number was given
-MOST_PARALLEL = 1_024  # what a catalogue allows
+MODEL_BYTES = 1_000_000_000  # default model size
+MOST_PARALLEL = 1_024  # the catalogue's limit
 
 
 def equal_models(count: int, slots: int, size_bytes: int = MODEL_BYTES) -> tuple[ModelSpec, ...]:
-    """`count` models that differ in their names alone; as many requests of one run at once as there are slots."""
+    """Return `count` identical models. Each can run as many requests in parallel as there are slots."""
     if count < 1:
         raise ValueError(f"models must be 1 or more (got {count})")
     width = len(str(count - 1))
@@ -26,22 +26,22 @@ def equal_models(count: int, slots: int, size_bytes: int = MODEL_BYTES) -> tuple
 
 
 def named_models(names: Sequence[str], slots: int, size_bytes: int = MODEL_BYTES) -> tuple[ModelSpec, ...]:
-    """As `equal_models`, with these names."""
+    """Return identical models with these names. Each can run as many requests in parallel as there are slots."""
     parallel = min(slots, MOST_PARALLEL)
     return tuple(ModelSpec(name, "simulated", "published", size_bytes=size_bytes, max_parallel=parallel) for name in names)
 
 
 def speeds_of(specs: Sequence[ModelSpec], time_scale: float) -> dict[str, SimulatedSpeed]:
-    """How fast each is, by name; every entry is taken for a simulated one."""
+    """Return each model's simulated speed by name, whatever engine its spec names."""
     return {spec.name: speed_of(spec, time_scale) for spec in specs}
 
 
 def catalogue_of(specs: Sequence[ModelSpec]) -> Catalogue:
-    """Raises InvalidField."""
+    """Build the catalogue. Raises InvalidField."""
     return Catalogue(specs)
 
 
-def build_of(  # noqa: PLR0913  # as the front door says it
+def build_of(  # noqa: PLR0913  # mirrors Simulation's arguments
     specs: Sequence[ModelSpec],
     *,
     slots: int,
@@ -51,7 +51,7 @@ def build_of(  # noqa: PLR0913  # as the front door says it
     eviction: str,
     queue_capacity: int,
 ) -> WorkerBuild:
-    """What each worker is like. Raises ValueError where two of these contradict each other."""
+    """Return the configuration shared by all workers. Raises ValueError for invalid or conflicting arguments."""
     whole = sum(spec.size_bytes for spec in specs)
     if cache_models is not None and memory_bytes is not None:
         raise ValueError("give either cache_models or memory_bytes")

@@ -1,7 +1,6 @@
-"""One worker in virtual time: the worker's own core, with events in place of tasks.
+"""Drive the real `WorkerCore` in virtual time.
 
-State: the core, the requests that are here, and the life it is in. It tells the core facts and carries out its effects, as `roost.worker`'s
-runtime does; what that awaits, the agenda brings back. A machine that is down has none of it.
+Like the runtime in `roost.worker`, this passes events to the core and performs its effects, but with scheduled events instead of tasks.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ from roost.worker.core.reports import ReportBuilder
 from roost.worker.core.slots import Slots
 from roost.worker.core.worker_core import Capacity, WorkerCore
 
-WALL_OFFSET_S = 1_000.0  # what happens before a run begins has a date too
-UNBOUNDED = 1_000_000_000  # waiting requests: more than any run has
+WALL_OFFSET_S = 1_000.0  # keeps wall-clock timestamps positive during warm-up
+UNBOUNDED = 1_000_000_000  # a queue capacity that no run reaches
 
 
 FailsAfter = Callable[[str, float], float | None]
-"""After how long a load of that model that begins then fails; None: it does not."""
+"""Given a model and a start time, returns the seconds until that load fails, or None if it succeeds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tier:
-    """How a worker differs from the others: its loads take so many times as long, and it has so many times their memory."""
+    """Multipliers for one worker's model load time and memory, relative to the common settings."""
 
     load_factor: float = 1.0
     memory_factor: float = 1.0
@@ -44,21 +43,21 @@ class Tier:
 
 @dataclass(frozen=True, slots=True)
 class WorkerBuild:
-    """What every worker of a run is like. `warm` names the models that are in memory when it begins to live."""
+    """A simulated worker's configuration. `warm` names the models that are resident at startup."""
 
     capacity: Capacity
     warm: tuple[str, ...] = ()
     load_factor: float = 1.0
 
     def of(self, tier: Tier) -> WorkerBuild:
-        """A worker of that tier."""
+        """Return this configuration scaled by `tier`."""
         memory_bytes = round(self.capacity.memory_bytes * tier.memory_factor)
         return replace(self, capacity=replace(self.capacity, memory_bytes=memory_bytes), load_factor=tier.load_factor)
 
 
 class SimWorker:
-    """Mutable. `ended` is called with each request that got all its tokens, `refused` with each that lost its place, and why, and
-    `handed_over` with those that are to go on elsewhere.
+    """A simulated worker. It calls `ended` with each completed request, `rejected` with each request dropped from its queue, and `migrated`
+    with the requests that must resume elsewhere.
     """
 
     def __init__(self, node_id: str, number: int, build: WorkerBuild, catalogue: Catalogue, work: Work, agenda: EventQueue) -> None:
@@ -66,16 +65,16 @@ class SimWorker:
         self.number = number
         self.is_up = False
         self.lives = 0
-        self.all_loads = 0  # of all its lives
+        self.all_loads = 0  # across restarts
         self.all_evictions = 0
         self.busy_s = 0.0  # slot-seconds of work so far
-        self.failed_loads = 0  # of all its lives
+        self.failed_loads = 0  # across restarts
         self.fails_after_s: FailsAfter = _never_fails
         self.ended: Callable[[SimRequest], None] = _nobody
         self.refused: Callable[[SimRequest, RoostError], None] = _nobody_cares
         self.handed_over: Callable[[Sequence[SimRequest]], None] = _nobody_goes_on
         self.on_change: list[Callable[[], None]] = []
-        self.on_arrival: list[Callable[[], None]] = []  # of a request that found its model ready: all that changed is the load
+        self.on_arrival: list[Callable[[], None]] = []  # called when a request finds its model ready, so only the load changed
         self._build = build
         self._catalogue = catalogue
         self._work = work
@@ -85,11 +84,12 @@ class SimWorker:
         self.boot()
 
     def boot(self) -> None:
-        """A new life, with nothing in memory but what is warm."""
+        """Start the worker with a new epoch and only its warm models resident."""
         self.lives += 1
         self.is_up = True
         core = self.core = WorkerCore(self.node_id, self._catalogue, self._build.capacity, unmeasured_load_s=self._unmeasured_load_s)
-        self.further = core.further_outcomes() if self._tells_further else Outcomes()  # of a second peer, which hears at its own pace
+        # outcomes for a second scheduler, which gets its own reports
+        self.further = core.further_outcomes() if self._tells_further else Outcomes()
         self.flights: dict[Holder, SimRequest] = {}
         self._reports = ReportBuilder(core, epoch=self.lives)
         self._reports.address = f"{self.node_id}:8001"
@@ -98,7 +98,7 @@ class SimWorker:
         self._warm(self._build.warm)
 
     def crash(self) -> Sequence[SimRequest]:
-        """Everything here is lost: the requests that were here, in order of arrival."""
+        """Crash the worker, and return the requests that it held, in arrival order."""
         self.count_busy()
         self.is_up = False
         lost = sorted(self.flights.values(), key=_number)
@@ -111,7 +111,7 @@ class SimWorker:
 
     @property
     def outcomes(self) -> Outcomes:
-        """Of this life, for the first peer."""
+        """The decision outcomes to report to the first scheduler in this epoch."""
         return self.core.outcomes
 
     @property
@@ -119,14 +119,14 @@ class SimWorker:
         return self.core.slots
 
     def also_tell(self) -> Outcomes:
-        """The outcomes for a second peer, kept from now on."""
+        """Start tracking decision outcomes for a second scheduler, and return them."""
         if not self._tells_further:
             self._tells_further = True
             self.further = self.core.further_outcomes()
         return self.further
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
-        """What it could load, as deciders need it."""
+        """Return the models that this worker can load, as reported to schedulers."""
         return self.core.catalogue_models()
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
@@ -138,14 +138,14 @@ class SimWorker:
         return self._reports.failing
 
     def next_report(self, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int) -> WorkerState:
-        """What it says of itself now, to a reader who had its report `follows` before (0: none)."""
+        """Build a state report for a receiver whose last report had sequence number `follows` (0: none)."""
         now = self._agenda.now
         return self._reports.next_report(now, now + WALL_OFFSET_S, None, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
 
     # --- requests ---------------------------------------------------------------------------------
 
     def arrive(self, flight: SimRequest) -> None:
-        """Takes the request in. Raises what a worker refuses with: NoCapacity, ModelTooLarge, UnknownModel."""
+        """Admit a request. Raises NoCapacity, ModelTooLarge or UnknownModel."""
         now = self._agenda.now
         self.count_busy()
         try:
@@ -158,7 +158,7 @@ class SimWorker:
         self._carry_out()
 
     def leave(self, flight: SimRequest, *, is_ok: bool) -> None:
-        """The request is done, or given up: its slot or place and its model are free."""
+        """Remove a completed or cancelled request, and release its slot or queue position and its model."""
         job = flight.job
         if job is None or self.flights.pop(job, None) is None:
             return
@@ -171,13 +171,13 @@ class SimWorker:
         self._carry_out()
 
     def finish(self, flight: SimRequest) -> None:
-        """The agenda says that the last token is due."""
+        """Complete a request if its last token is due now. Outdated completion events are ignored."""
         if flight.machine is self and flight.due_at == self._agenda.now:
             self.leave(flight, is_ok=True)
             self.ended(flight)
 
     def count_busy(self) -> None:
-        """Brings `busy_s` up to now; called before each fact that may give or take slots."""
+        """Update `busy_s` to the current time. Call this before any event that may take or release slots."""
         now = self._agenda.now
         if self.is_up:
             self.busy_s += self.core.slots.busy * (now - self._counted_at)
@@ -186,7 +186,7 @@ class SimWorker:
     # --- models -----------------------------------------------------------------------------------
 
     def obey(self, errand: Errand) -> None:
-        """What a decider has it do."""
+        """Run a command from a scheduler."""
         if isinstance(errand, LoadEffect):
             self.preload(errand.model, errand.leaving)
         elif isinstance(errand, RerouteEffect):
@@ -195,7 +195,7 @@ class SimWorker:
             self.hand_over(errand.model)
 
     def preload(self, model: str, leaving: Victims = BY_ITS_OWN_ORDER) -> None:
-        """The decider says to load it, with no request for it. Nothing where it cannot."""
+        """Load a model without a request for it. Do nothing if the worker cannot."""
         if not self.is_up:
             return
         self.count_busy()
@@ -206,13 +206,13 @@ class SimWorker:
         self._carry_out()
 
     def hand_on(self, model: str, requests: int) -> None:
-        """The decider says that so many who wait for it are to go elsewhere."""
+        """Re-route up to `requests` queued requests for the model to other workers."""
         if self.is_up:
             self.core.hand_on(model, requests, self._agenda.now)
             self._carry_out()
 
     def hand_over(self, model: str) -> None:
-        """The decider says that its requests are to go on elsewhere, and that it is to leave then."""
+        """Migrate all of the model's requests to other workers, then unload it."""
         leaving = [flight for job, flight in self.flights.items() if job.lease.residency.name == model]
         for flight in leaving:
             if flight.job is not None and flight.job.granted_at is not None:
@@ -228,7 +228,7 @@ class SimWorker:
     def _loaded(self, begun: tuple[WorkerCore, Residency]) -> None:
         core, residency = begun
         if not self.is_up or core is not self.core or residency.stage is not Stage.LOADING:
-            return  # of an earlier life, or no longer wanted
+            return  # the worker restarted, or the load was cancelled
         self.count_busy()
         self.all_loads += 1
         core.loaded(residency, self._catalogue.get(residency.name).max_parallel, self._agenda.now)
@@ -246,7 +246,7 @@ class SimWorker:
     # --- effects ----------------------------------------------------------------------------------
 
     def _carry_out(self) -> None:
-        """All that the core asks for; weights are freed at once, which may ask for more."""
+        """Perform the core's effects until none is left. Unloading is instant and may produce more effects."""
         while effects := self.core.effects():
             for effect in effects:
                 self._do(effect)
@@ -271,7 +271,7 @@ class SimWorker:
             case Reject(holder, error):
                 self._lose(holder, error)
             case Ready():
-                pass  # who ordered it reads of it in reports
+                pass  # the scheduler learns of the load from reports
 
     def _lose(self, holder: Holder, error: RoostError) -> None:
         flight = self.flights.pop(holder, None)
@@ -280,7 +280,7 @@ class SimWorker:
             self.refused(flight, error)
 
     def _warm(self, names: Sequence[str]) -> None:
-        """These are in memory, and nothing was measured or counted."""
+        """Make these models resident without recording load times or counters."""
         cache, now = self.core.cache, self._agenda.now
         for spec in map(self._catalogue.get, names):
             acquired = cache.acquire(spec.name, spec.memory_bytes, now)
@@ -290,7 +290,7 @@ class SimWorker:
             cache.release(acquired.lease, now)
 
     def __repr__(self) -> str:
-        return f"<Machine {self.node_id} life {self.lives}{'' if self.is_up else ' down'} {self.core!r}>"
+        return f"<SimWorker {self.node_id} epoch {self.lives}{'' if self.is_up else ' down'} {self.core!r}>"
 
 
 def _number(flight: SimRequest) -> int:
@@ -302,12 +302,12 @@ def _never_fails(_model: str, _now: float) -> None:
 
 
 def _nobody(_flight: SimRequest) -> None:
-    raise AssertionError("nobody hears of ended requests")
+    raise AssertionError("no listener is set for completed requests")
 
 
 def _nobody_goes_on(_flights: Sequence[SimRequest]) -> None:
-    raise AssertionError("nobody hears of requests that go on elsewhere")
+    raise AssertionError("no listener is set for migrated requests")
 
 
 def _nobody_cares(_flight: SimRequest, _error: RoostError) -> None:
-    raise AssertionError("nobody hears of refused requests")
+    raise AssertionError("no listener is set for rejected requests")
