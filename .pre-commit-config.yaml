@@ -1,4 +1,4 @@
-# `pipx run pre-commit install` has each commit formatted and checked by the tools of .venv (`make setup`), each push by `make lint`.
+# After `pipx run pre-commit install`, each commit is formatted and checked with the tools in .venv (`make setup`), and each push runs `make lint`.
 default_install_hook_types: [pre-commit, pre-push]
 repos:
   - repo: local

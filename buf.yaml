@@ -5,23 +5,23 @@ lint:
   use:
     - STANDARD
   except:
-    # The services are named Scheduler, Coordinator, Worker and Gossip: clients and
-    # tests call them by these names, and a "Service" suffix would say nothing more.
+    # Clients call the services Scheduler, Coordinator, Worker and Gossip by these
+    # names, and a "Service" suffix would add nothing.
     - SERVICE_SUFFIX
-    # The three first messages moved to messages.proto; who imports the files they were in still finds them there.
+    # Public imports keep three messages of messages.proto available from the files that once defined them.
     - IMPORT_NO_PUBLIC
   ignore:
-    - proto/roost/v1/endpoint_picking.proto # another protocol's names
-    - proto/roost/v1/etcd.proto # the same
-    - proto/roost/v1/open_inference.proto # the same
+    - proto/roost/v1/endpoint_picking.proto # names defined by an external protocol
+    - proto/roost/v1/etcd.proto # external protocol
+    - proto/roost/v1/open_inference.proto # external protocol
   ignore_only:
     DIRECTORY_SAME_PACKAGE:
-      - proto/roost/v1 # for the sake of those three
+      - proto/roost/v1 # needed by the three external protocols
 breaking:
   use:
     - PACKAGE
   except:
-    # The first release that says them; before, nobody's generator for these languages took the files.
+    # These language options were unset before, when the files could not be generated for those languages.
     - FILE_SAME_CSHARP_NAMESPACE
     - FILE_SAME_GO_PACKAGE
     - FILE_SAME_JAVA_MULTIPLE_FILES

@@ -1,9 +1,9 @@
-# The same cluster without a coordinator: a gossip sidecar beside each worker decides from its own view.
+# The cluster without a coordinator: each worker has a gossip sidecar that schedules from its own view.
 #
 #     docker compose -f docker-compose.gossip.yml up
-#     export ROOST_COORDINATOR="127.0.0.1:7846 127.0.0.1:7847 127.0.0.1:7848"     # any sidecar answers
+#     export ROOST_COORDINATOR="127.0.0.1:7846 127.0.0.1:7847 127.0.0.1:7848"     # any sidecar will do
 #
-# Everything that is not said here is docker-compose.yml's.
+# All other settings come from docker-compose.yml.
 name: roost
 
 include:

@@ -1,9 +1,9 @@
-# The same cluster with three coordinators, which agree through three etcd on the one that decides: any one of each may die.
+# The cluster with three coordinators that elect a leader through three etcd members. It survives the loss of one of each.
 #
 #     docker compose -f docker-compose.replicated.yml up
-#     export ROOST_COORDINATOR="127.0.0.1:9000 127.0.0.1:9001 127.0.0.1:9002"     # whichever decides answers
+#     export ROOST_COORDINATOR="127.0.0.1:9000 127.0.0.1:9001 127.0.0.1:9002"     # clients find the leader
 #
-# Everything that is not said here is docker-compose.yml's.
+# All other settings come from docker-compose.yml.
 name: roost
 
 include:

@@ -1,9 +1,9 @@
-# The same cluster, in which everybody has to show who they are: certificates on every port, encrypted gossip, tokens at the gateway.
+# The cluster with authentication: certificates on every port, encrypted gossip, and tokens at the gateway.
 #
 #     docker compose -f docker-compose.secure.yml up --build --detach --wait
-#     docker compose -f docker-compose.secure.yml cp certificates:/issued/user/. certs     # what you show
+#     docker compose -f docker-compose.secure.yml cp certificates:/issued/user/. certs     # your client credentials
 #
-# docs/security.md goes on from there. Everything that is not said here is docker-compose.yml's.
+# See docs/security.md for the next steps. All other settings come from docker-compose.yml.
 name: roost
 
 include:

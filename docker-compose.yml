@@ -1,10 +1,10 @@
-# A whole cluster on one machine: `docker compose up`. deploy/README.md says what each part is for and how to change it.
+# A complete cluster on one machine: `docker compose up`. See docs/deployment.md.
 #
-# Every published port is on 127.0.0.1 and can be moved by the variable beside it. Workers advertise the address that the host sees,
-# because that is where clients run; the load generator, a client too, uses the host's network for the same reason. What runs in these
-# containers reaches the others by the names of their services, which are told as peer addresses.
+# Published ports bind to 127.0.0.1, and each has a variable to change it. Workers advertise host addresses, because clients run on the
+# host; the load generator uses the host network for the same reason. Containers reach each other by service name, which they advertise
+# as their peer address.
 #
-# The coordinator decides. While it is gone, clients go on with the sidecars, of which each worker has one.
+# The coordinator schedules requests. While it is down, clients fail over to the workers' gossip sidecars.
 name: roost
 
 x-hardened: &hardened
@@ -18,28 +18,28 @@ x-hardened: &hardened
 
 x-worker-environment: &worker-environment
   ROOST_WORKER_COORDINATOR_HOST: coordinator
-  ROOST_WORKER_INSECURE: "true" # the other workers fetch what moves to them: docs/security.md
-  ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-250MB} # room for one of the four first models, which are more than workers: so evictions show
+  ROOST_WORKER_INSECURE: "true" # lets other workers fetch the KV cache of migrated requests; see docs/security.md
+  ROOST_WORKER_MEMORY: ${ROOST_WORKER_MEMORY:-250MB} # fits one of the 4 demo models; with 3 workers, evictions occur
 
 x-worker: &worker
   <<: *hardened
   image: roost-worker:${ROOST_TAG:-local}
-  pull_policy: never # worker-1 builds it for all
+  pull_policy: never # built by worker-1
   depends_on:
     prepare-models: {condition: service_completed_successfully}
     coordinator: {condition: service_healthy}
   volumes: ["models:/var/lib/roost/models:ro"]
-  init: true # reaps what a killed engine process leaves behind
+  init: true # reaps the children of killed engine processes
   restart: unless-stopped
-  stop_grace_period: 40s # 30 s to finish what runs, and some to say goodbye
-  mem_limit: 1g # 150 MB of weights, their context, and a Python for the worker and for its one loaded model
+  stop_grace_period: 40s # 30 s to drain, plus time to shut down
+  mem_limit: 1g # 150 MB of weights, the KV cache, and Python processes for the worker and one model
   cpus: 1.0
   pids_limit: 256
 
 x-sidecar: &sidecar
   <<: *hardened
   image: roost-gossip:${ROOST_TAG:-local}
-  pull_policy: never # sidecar-1 builds it for all
+  pull_policy: never # built by sidecar-1
   restart: unless-stopped
   stop_grace_period: 10s
   mem_limit: 128m
@@ -47,17 +47,17 @@ x-sidecar: &sidecar
   pids_limit: 64
 
 x-sidecar-environment: &sidecar-environment
-  ROOST_GOSSIP_INSECURE: "true" # whoever is on this private network, or on this machine, is trusted: docs/security.md
+  ROOST_GOSSIP_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
   ROOST_GOSSIP_SEEDS: sidecar-1:7946,sidecar-2:7946
 
 services:
-  # Fetches the first model from the Hugging Face hub, makes three smaller ones of it, and writes them into the volume, which workers only read.
+  # Downloads the demo model from Hugging Face, derives 3 smaller ones, and writes them to a volume that workers mount read-only.
   prepare-models:
     <<: *hardened
     image: roost-worker:${ROOST_TAG:-local}
-    pull_policy: never # worker-1 builds it for all
+    pull_policy: never # built by worker-1
     command: [prepare, smollm2-135m, smollm2-135m-q4_k_m, smollm2-135m-q4_0, smollm2-135m-q6_k]
-    environment: [HF_ENDPOINT, HF_TOKEN] # as they are where you call Compose
+    environment: [HF_ENDPOINT, HF_TOKEN] # passed through from your shell
     volumes: ["models:/var/lib/roost/models"]
     healthcheck: {disable: true}
     restart: "no"
@@ -73,7 +73,7 @@ services:
       args: {SERVICE: coordinator, REVISION: "${ROOST_REVISION:-}"}
     ports: ["127.0.0.1:${ROOST_PORT:-9000}:9000"]
     environment:
-      ROOST_COORDINATOR_INSECURE: "true" # whoever is on this private network, or on this machine, is trusted: docs/security.md
+      ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
     restart: unless-stopped
     stop_grace_period: 10s
     mem_limit: 256m
@@ -122,8 +122,8 @@ services:
     ports: ["127.0.0.1:${ROOST_WORKER_3_PORT:-8003}:8003"]
     healthcheck: {test: [CMD, python, -m, roost.service.healthcheck, "127.0.0.1:8003"]}
 
-  # More of them, as many as you like: docker compose up --scale worker=5. They are called at their addresses in this network, which the host
-  # reaches, too, and have no sidecar: while the coordinator is gone, clients go on with the three above.
+  # Extra workers: docker compose up --scale worker=5. They advertise container addresses, which the host can also reach. They have no
+  # sidecar, so while the coordinator is down, clients use only the 3 workers above.
   worker:
     <<: *worker
     deploy: {replicas: 0}
@@ -159,7 +159,7 @@ services:
       ROOST_GOSSIP_GRPC_PEER_ADDRESS: sidecar-3:7846
     ports: ["127.0.0.1:${ROOST_SIDECAR_3_PORT:-7848}:7846"]
 
-  # Two of them behind one port, each of which may die. They call the workers at their advertised addresses, which are the host's.
+  # Two gateways share one port, so either can fail. They use the host network to reach the workers' advertised addresses.
   gateway:
     <<: *hardened
     image: roost-gateway:${ROOST_TAG:-local}
@@ -179,12 +179,12 @@ services:
     depends_on:
       coordinator: {condition: service_healthy}
     restart: unless-stopped
-    stop_grace_period: 35s # 30 s for the streams that run
+    stop_grace_period: 35s # 30 s for running streams to finish
     mem_limit: 512m
     cpus: 1.0
     pids_limit: 128
 
-  # `docker compose --profile observe up`: images from elsewhere, without which the cluster runs.
+  # Optional monitoring, with third-party images: `docker compose --profile observe up`.
   prometheus:
     <<: *hardened
     profiles: [observe]
@@ -194,8 +194,8 @@ services:
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
-      - --enable-feature=exemplar-storage # the traces behind what gateways measure
-      - --web.enable-remote-write-receiver # which it gets from gateway-metrics
+      - --enable-feature=exemplar-storage # links gateway metrics to traces
+      - --web.enable-remote-write-receiver # receives metrics from gateway-metrics
     ports: ["127.0.0.1:${ROOST_PROMETHEUS_PORT:-9090}:9090"]
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
@@ -214,7 +214,7 @@ services:
     cpus: 0.5
     pids_limit: 128
 
-  # Gateways are on the host's network, where no container of another one reaches their metrics: an agent beside them hands these on.
+  # Other containers cannot scrape the gateways on the host network, so this agent scrapes them and forwards the metrics.
   gateway-metrics:
     <<: *hardened
     profiles: [observe]
@@ -244,7 +244,7 @@ services:
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
       GF_ANALYTICS_REPORTING_ENABLED: "false"
-      GF_AUTH_ANONYMOUS_ENABLED: "true" # everyone on this machine may look; only the administrator may change
+      GF_AUTH_ANONYMOUS_ENABLED: "true" # anyone on this machine can view; only the administrator can edit
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
       GF_LOG_MODE: console
@@ -269,7 +269,7 @@ services:
     cpus: 0.5
     pids_limit: 256
 
-  # `docker compose --profile observe --profile alert up`: groups what fires, and tells whom deploy/alertmanager/alertmanager.yml names.
+  # `docker compose --profile observe --profile alert up` groups alerts and sends them as deploy/alertmanager/alertmanager.yml specifies.
   alertmanager:
     <<: *hardened
     profiles: [alert]
@@ -277,7 +277,7 @@ services:
     command:
       - --config.file=/etc/alertmanager/alertmanager.yml
       - --storage.path=/alertmanager
-      - --cluster.listen-address= # it is alone
+      - --cluster.listen-address= # disables clustering
     ports: ["127.0.0.1:${ROOST_ALERTMANAGER_PORT:-9093}:9093"]
     volumes:
       - ./deploy/alertmanager:/etc/alertmanager:ro
@@ -294,8 +294,8 @@ services:
     cpus: 0.2
     pids_limit: 64
 
-  # `docker compose --profile load up load`: requests for more models than one worker has room for, so that the dashboards move. Bounded
-  # in rate, in concurrency and in time. It calls the advertised addresses, which are the host's.
+  # `docker compose --profile load up load` generates traffic for more models than fit on one worker, to populate the dashboards. Rate,
+  # concurrency and duration are limited. It uses the host network to reach the advertised addresses.
   load:
     <<: *hardened
     profiles: [load]

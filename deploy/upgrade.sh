@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Brings a running Compose cluster to the images that `docker compose build` (or pull) has made since, without a pause: what can be there twice
-# serves before the old ones end, and workers with a port of their own are replaced one after the other. Each finishes what it runs.
+# Upgrade a running Compose cluster to newly built or pulled images without downtime. Scalable services start new containers before the
+# old ones stop. Workers with a fixed port are replaced one at a time. Each container finishes its running requests first.
 set -euo pipefail
 
 renew() {
@@ -11,7 +11,7 @@ replace() {
   local service=$1 old
   old=$(docker compose ps --quiet "$service")
   [ -n "$old" ] || return 0
-  # shellcheck disable=SC2086  # one word for each container
+  # shellcheck disable=SC2086  # split into one argument per container
   set -- $old
   docker compose up --detach --wait --no-deps --no-build --no-recreate --scale "$service=$(($# * 2))" "$service"
   docker stop "$@" >/dev/null

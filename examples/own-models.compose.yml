@@ -1,10 +1,10 @@
-# Your own models in containers, in place of the first ones:
+# Run the Compose cluster with your own models instead of the demo models:
 #
 #     roost models add chat --source path:/my-models/chat.gguf --models my-models/models.toml
 #     docker compose -f docker-compose.yml -f examples/own-models.compose.yml up
 #
-# The folder (ROOST_MODELS_FOLDER) holds models.toml and, where it says path:/my-models/..., the files. What its sources fetch is kept in the
-# volume `models`. Changes of models.toml are taken over while the cluster runs.
+# The folder (ROOST_MODELS_FOLDER) holds models.toml and any files that it references as path:/my-models/... Downloads are kept in the
+# `models` volume. Changes to models.toml are reloaded while the cluster runs.
 x-models: &models
   type: bind
   source: ${ROOST_MODELS_FOLDER:-./my-models}
@@ -19,7 +19,7 @@ x-worker: &worker
   volumes: [*models, "models:/var/lib/roost/models"]
   depends_on: !override
     coordinator: {condition: service_healthy}
-  mem_limit: ${ROOST_WORKER_LIMIT:-5g} # the models' memory, and 300 MB and more for processes and requests
+  mem_limit: ${ROOST_WORKER_LIMIT:-5g} # the model memory budget, plus at least 300 MB for processes and requests
 
 services:
   prepare-models:

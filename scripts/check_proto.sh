@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Lints the contract, compares it with what was promised before, and holds that the generated code is what it generates.
+# Lint the proto files, check them for breaking changes, and verify that the generated code is up to date.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 buf lint
 buf format --diff --exit-code
-# What was promised: the last tag, else the commit before this one.
+# The baseline is the last tag, or else the previous commit.
 if base=$(git describe --tags --abbrev=0 2>/dev/null) || base=$(git rev-parse --verify --quiet 'HEAD~1'); then
   if git cat-file -e "$base:buf.yaml" 2>/dev/null; then
     promised=$(mktemp -d)
@@ -18,7 +18,7 @@ trap 'rm -rf "${promised:-}" "$fresh"' EXIT
 scripts/generate_proto.sh "$fresh"
 cp libs/base/src/roost/v1/__init__.py libs/base/src/roost/v1/py.typed "$fresh/roost/v1/" 2>/dev/null || true
 if ! diff -r --exclude=__pycache__ "$fresh/roost/v1" libs/base/src/roost/v1; then
-  echo "libs/base/src/roost/v1 is not what proto/ generates: run make proto and commit the result" >&2
+  echo "libs/base/src/roost/v1 is out of date with proto/: run make proto and commit the result" >&2
   exit 1
 fi
-echo "proto: lint, format, breaking and generated code are in order"
+echo "proto: lint, format, breaking and generated code are OK"

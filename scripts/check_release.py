@@ -1,4 +1,4 @@
-"""Whether this commit is what a release needs: its version's changelog cut, a clean tree, and the tag's name free."""
+"""Check that this commit can be released: the changelog has its version, the working tree is clean, and the tag is unused."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DATED = re.compile(r"(?P<version>\S+) \(\d{4}-\d{2}-\d{2}\)")
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """What a release would be made of. `changes` is git's list of files that differ from the commit; `tags` are those there are."""
+    """The state of a checkout to release. `changes` lists uncommitted files, and `tags` the existing git tags."""
 
     version: str
     changelog: str
@@ -31,37 +31,37 @@ class Candidate:
 
 
 def faults(candidate: Candidate) -> Iterator[str]:
-    """What stands in the way, each with its fix."""
+    """Yield each problem that blocks the release, with its fix."""
     if _VERSION.fullmatch(candidate.version) is None:
         yield f"pyproject.toml: version {candidate.version!r} is not like 1.2.3 or 1.2.3rc1"
     if candidate.tag in candidate.tags:
-        yield f"the tag {candidate.tag} is there already: raise the version in pyproject.toml"
+        yield f"the tag {candidate.tag} already exists: raise the version in pyproject.toml"
     yield from _changelog_faults(candidate)
     if candidate.changes:
-        yield f"the tree differs from the commit, first in {candidate.changes[0]!r}: commit or put away {len(candidate.changes)} file(s)"
+        yield f"the working tree has changes, such as {candidate.changes[0]!r}: commit or stash {len(candidate.changes)} file(s)"
 
 
 def _changelog_faults(candidate: Candidate) -> Iterator[str]:
     sections = [(match[1], match.end()) for match in _SECTION.finditer(candidate.changelog)]
     if not sections or sections[0][0] != "Unreleased":
-        yield 'CHANGELOG.md: the first section is not "## Unreleased": put an empty one there for what comes next'
+        yield 'CHANGELOG.md: the first section is not "## Unreleased": add an empty one for future changes'
         return
     starts = [*(start for _, start in sections[1:]), len(candidate.changelog)]
     if "\n- " in candidate.changelog[sections[0][1] : starts[0]]:
-        yield f'CHANGELOG.md: entries stand under "## Unreleased": cut them into "## {candidate.version} (YYYY-MM-DD)"'
+        yield f'CHANGELOG.md: "## Unreleased" still has entries: move them to "## {candidate.version} (YYYY-MM-DD)"'
     elif len(sections) < 2 or not ((found := _DATED.fullmatch(sections[1][0])) and found["version"] == candidate.version):
         yield f'CHANGELOG.md: the second section is not "## {candidate.version} (YYYY-MM-DD)"'
 
 
 def read_candidate(root: Path) -> Candidate:
-    """This checkout as it is."""
+    """Read the version, changelog and git state of the checkout at `root`."""
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
     changelog = (root / "CHANGELOG.md").read_text("utf-8")
     return Candidate(project["version"], changelog, _git(root, "status", "--porcelain"), frozenset(_git(root, "tag", "--list")))
 
 
 def main() -> int:
-    """Exit 0 and the tag to set, or 1 and each fault on stderr."""
+    """Print the tag command and return 0, or print each problem to stderr and return 1."""
     candidate = read_candidate(ROOT)
     found = list(faults(candidate))
     for fault in found:
@@ -72,7 +72,7 @@ def main() -> int:
 
 
 def _git(root: Path, *arguments: str) -> tuple[str, ...]:
-    told = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)  # noqa: S607 - git as the shell finds it
+    told = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)  # noqa: S607 - use git from PATH
     return tuple(told.stdout.splitlines())
 
 

@@ -1,4 +1,4 @@
-"""The `roost` command as its --help tells it: one page of Markdown, and one for `man`."""
+"""Render the `roost` command's --help as a Markdown page and as a man page."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from typer.main import get_command
 from roost.cli.app import build_app
 from roost.cli.exits import exit_codes_help
 
-AFTER = re.compile(r"^(Examples|Start here|Exit codes):\n((?:.+\n)+)", re.MULTILINE)  # what commands say after their options
+AFTER = re.compile(r"^(Examples|Start here|Exit codes):\n((?:.+\n)+)", re.MULTILINE)  # help sections that follow the options
 TRAILING = re.compile(r"[ \t]+$", re.MULTILINE)
 
 
 def commands_markdown() -> str:
-    """Every verb with its options, each under a heading of its own."""
+    """Return Markdown with a section for each subcommand and its options."""
     root = _root()
     for command in root.commands.values():
-        command.short_help = (command.help or "").split(". ")[0].split("\n\n")[0].rstrip(".")  # or else it is cut after 45 characters
+        command.short_help = (command.help or "").split(". ")[0].split("\n\n")[0].rstrip(".")  # the default is truncated at 45 characters
     text = typer.cli.get_docs_for_click(obj=root, ctx=typer.Context(root, info_name="roost"), name="roost")
     text = AFTER.sub(lambda found: f"{found[1]}:\n\n```text\n{found[2]}```\n", f"{text}\n").replace("\n`roost`\n", "\n")
-    text = text.replace("```console", "```text")  # these are shown, not to be run as they stand
+    text = text.replace("```console", "```text")  # usage lines, not runnable examples
     return TRAILING.sub("", text).strip().removeprefix("# `roost`").strip()
 
 
 def manual_page() -> str:
-    """roost(1), in the language of `man`."""
+    """Return the roost(1) man page in roff."""
     root = _root()
     lines = ['.TH ROOST 1 "" "" "Roost"', ".SH NAME", "roost \\- " + _escaped(root.get_short_help_str(200)), ".SH SYNOPSIS"]
     lines += [".B roost", ".I COMMAND", "[OPTIONS] [ARGUMENTS]", ".SH COMMANDS", *_verbs(root, typer.Context(root, info_name="roost"))]

@@ -1,8 +1,8 @@
-"""Compiles the pure cores to C with mypyc, for a wheel that was asked for with HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 (`make compiled`).
+"""Compile the pure modules with mypyc when a wheel is built with HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 (`make compiled`).
 
-The build backend loads this file as its hook, and the hook runs it once more as a program, in a folder where all source roots are one. Each
-compiled module lies in the wheel beside its source, before which Python prefers it. MYPYC_OPT_LEVEL is the C compiler's level: 0 takes a
-fifth of the time, for code that is to be tried and not measured.
+Hatch loads this file as a build hook. The hook then runs it as a script in a folder that merges all source roots. Each compiled module is
+placed next to its source in the wheel, and Python imports it in preference. MYPYC_OPT_LEVEL sets the C optimisation level; 0 builds 5 times
+faster but is unsuitable for benchmarks.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from mypyc.build import mypycify
 from setuptools import setup
 
-GROUP = "roost"  # all modules are one library, within which calls are direct; it is named after this
-# Nobody reads warnings of generated code, and to look for them takes two thirds of the time. Calls go straight to what they call.
+GROUP = "roost"  # name of the single shared library; calls within it are direct
+# Warnings in generated code are useless and take two thirds of the build time. The other flags make calls direct.
 FLAGS = ("-w", "-Wno-all", "-fvisibility=hidden", "-fno-plt")
-SKIPPED = shutil.ignore_patterns("__pycache__", "v1")  # no core knows the wire, and its types need packages that are not here
+SKIPPED = shutil.ignore_patterns("__pycache__", "v1")  # compiled modules do not use the protobuf code, whose type stubs are not installed
 
 
-class CompiledCores(BuildHookInterface):  # type: ignore[type-arg]  # the backend's own configuration
-    """State: the folder in which it compiles, until the wheel is written."""
+class CompiledCores(BuildHookInterface):  # type: ignore[type-arg]  # the type argument is Hatch's own config class
+    """The Hatch build hook. It compiles in a temporary folder that lasts until the wheel is written."""
 
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, object]) -> None:
-        """Adds to the wheel what the modules listed in pyproject.toml become. An editable installation stays as it is."""
+        """Compile the modules selected in pyproject.toml and add them to the wheel. Editable installs are skipped."""
         if version == "editable":
             return
         self._folder = tempfile.TemporaryDirectory(prefix="roost-cores-")
@@ -58,8 +58,8 @@ def matching_modules(folder: Path, globs: list[str], exceptions: list[str]) -> l
 
 
 def compile_here(modules: list[str]) -> None:
-    """Puts a library beside each module, named by its path from here."""
-    from spell_out import spelled_out  # noqa: PLC0415  # beside this program, where the backend would not look
+    """Compile the modules, given as paths relative to the current directory, in place."""
+    from spell_out import spelled_out  # noqa: PLC0415  # importable only when this file runs as a script
 
     for path in map(Path, modules):
         path.write_text(spelled_out(path.read_text(encoding="utf-8")), encoding="utf-8")

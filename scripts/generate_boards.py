@@ -1,4 +1,4 @@
-"""Writes Grafana's dashboards from `scripts/boards`. With `--check`, exits 1 if a file is not what it would be."""
+"""Write the Grafana dashboards defined in `scripts/boards`. With `--check`, exit 1 if a file is out of date."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BOARDS = (overview.BOARD, cache.BOARD, queues.BOARD, control.BOARD)
 
 
 def files() -> dict[Path, str]:
-    """What each file should hold."""
+    """Return the expected content of each dashboard file."""
     return {FOLDER / f"{board.name}.json": json.dumps(board.json(), indent=2, ensure_ascii=False) + "\n" for board in BOARDS}
 
 
@@ -24,7 +24,7 @@ def main() -> None:
             path.name for path in {*wanted, *FOLDER.glob("*.json")} if not path.exists() or path.read_text("utf-8") != wanted.get(path)
         ]
         if others:
-            sys.exit(f"not as scripts/boards has them: {', '.join(sorted(others))}; run: make docs")
+            sys.exit(f"dashboards are out of date: {', '.join(sorted(others))}; run: make docs")
         return
     for path, text in wanted.items():
         path.write_text(text, "utf-8")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Generates roost.v1 from proto/ into the folder given (libs/base/src). Only `make proto` and the check call it.
+# Generate roost.v1 from proto/ into the given folder (libs/base/src). Called by `make proto` and check_proto.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 out=$1

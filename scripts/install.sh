@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# install.sh ENVIRONMENT ARGUMENT...: what `pip install ARGUMENT...` does, in a virtual environment, by uv in a tenth of the time.
-# pip does it where uv cannot, behind a mirror that only pip's settings name for example; it also has the better words for what is wrong.
-# Both are the checkout's own where it has been set up: an environment needs neither.
+# install.sh ENVIRONMENT ARGUMENT...: run `pip install ARGUMENT...` in a virtual environment, using uv because it is 10 times faster.
+# Falls back to pip if uv fails, for example behind a mirror that only pip is configured for. pip also gives clearer errors.
+# Both tools come from the checkout's .venv if it exists, so the target environment needs neither.
 set -euo pipefail
 python=$1/bin/python
 own=$(dirname "$0")/../.venv/bin

@@ -1,8 +1,8 @@
-"""Writes out for mypyc what Python works out by itself, in the copy of a module that is about to be compiled.
+"""Rewrite a copy of a module so that mypyc compiles it to faster code.
 
-mypyc looks a constant up by its name each time unless it is `Final`, and leaves the methods that `dataclass` generates to the interpreter.
-So constants become `Final`, and dataclasses that are not frozen, as those of `roost.cluster.values`, get their methods in writing.
-That adds a few lines behind each: by so many a traceback is off from the source that lies beside the library.
+mypyc looks up a constant by name on every use unless it is `Final`, and it leaves generated dataclass methods to the interpreter. So
+constants are marked `Final`, and non-frozen dataclasses (such as those of `roost.cluster.values`) get explicit methods. The added lines
+shift traceback line numbers relative to the shipped source.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 _FUTURE = "from __future__ import annotations"
 _NEEDED = """; from dataclasses import dataclass; from typing import TYPE_CHECKING, ClassVar, Final
 if TYPE_CHECKING: from mypy_extensions import mypyc_attr"""
-# What refers to nothing that could refer back. The garbage collector need not know of a value that has nothing else.
+# Types that cannot form reference cycles. A class with only such fields needs no garbage collector tracking.
 _DATA = {
     *("bool", "bytes", "float", "int", "str", "None", "tuple", "frozenset", "Mapping"),
     *("CacheCounters", "CacheResult", "CatalogueModel", "Changes", "Cost", "DecisionOutcome", "Failing", "GpuSource", "Liveness"),
@@ -25,7 +25,7 @@ _DATA = {
 
 
 class _Field(NamedTuple):
-    """As source, "" for none. `factory` makes a new default for each instance."""
+    """A dataclass field as source text, with "" for absent parts. `factory` is an expression that builds each instance's default."""
 
     name: str
     annotation: str
@@ -45,7 +45,7 @@ class _Field(NamedTuple):
 
 
 def spelled_out(source: str) -> str:
-    """A module that does the same. Raises ValueError where a dataclass uses what is not known here."""
+    """Return equivalent source that mypyc compiles better. Raises ValueError if a dataclass uses an unsupported feature."""
     lines = source.split("\n")
     for statement in ast.parse(source).body:
         if isinstance(statement, ast.ClassDef):
@@ -56,7 +56,7 @@ def spelled_out(source: str) -> str:
 
 
 def _as_final(statement: ast.Assign | ast.AnnAssign, line: str) -> str:
-    """`line` is its first one."""
+    """Return `line`, the statement's first line, with `Final` added if the statement assigns constants."""
     target, given = statement.targets[0] if isinstance(statement, ast.Assign) else statement.target, statement.value
     if isinstance(target, ast.Tuple) and isinstance(given, ast.Tuple) and statement.lineno == statement.end_lineno:
         pairs = [(ast.unparse(name), ast.unparse(each)) for name, each in zip(target.elts, given.elts, strict=True)]
@@ -68,7 +68,7 @@ def _as_final(statement: ast.Assign | ast.AnnAssign, line: str) -> str:
 
 
 def _is_constant(name: str) -> bool:
-    """Single letters name types."""
+    """Return whether `name` is a constant. Single capital letters are type variables."""
     return name == "_new_tuple" or (name.isupper() and len(name.lstrip("_")) > 1)
 
 
@@ -77,11 +77,11 @@ def _write_methods(cls: ast.ClassDef, lines: list[str]) -> None:
     if not decorator.startswith(("value", "dataclass")) or "frozen=True" in decorator:
         return
     if decorator not in ("value", "dataclass(slots=True)", "dataclass(eq=False, slots=True)"):
-        raise ValueError(f"{cls.name}: @{decorator} cannot be spelled out; leave its module out of those that are compiled")
+        raise ValueError(f"{cls.name}: @{decorator} is not supported; exclude its module from compilation")
     lines[cls.decorator_list[0].lineno - 1] = f"@mypyc_attr(free_list_len=1, acyclic={_is_data(cls)})" + (
         "" if cls.bases else "\n@dataclass(init=False, eq=False)"
     )
-    for each in cls.body if cls.bases else ():  # a generic dataclass fails at import: it becomes a plain class
+    for each in cls.body if cls.bases else ():  # a generic dataclass fails at import, so it becomes a plain class
         if isinstance(each, ast.AnnAssign):
             lines[each.lineno - 1] = lines[each.lineno - 1].partition(" = ")[0]
     lines[(cls.end_lineno or 0) - 1] += "".join(f"\n    {method}" for method in _methods(cls, decorator))
@@ -116,7 +116,7 @@ def _field(statement: ast.AnnAssign) -> _Field:
         return _Field(name, annotation, "" if given is None else ast.unparse(given))
     said = {each.arg: ast.unparse(each.value) for each in given.keywords}
     if unknown := said.keys() - {"default", "default_factory", "compare", "repr"}:
-        raise ValueError(f"{name}: field({unknown.pop()}=...) cannot be spelled out; leave its module out of those that are compiled")
+        raise ValueError(f"{name}: field({unknown.pop()}=...) is not supported; exclude its module from compilation")
     factory = said.get("default_factory", "")
     made = factory.removeprefix("lambda: ") if factory.startswith("lambda") else factory and f"{factory}()"
     return _Field(name, annotation, said.get("default", ""), made, said.get("compare") != "False")

@@ -1,13 +1,13 @@
-# Who is told what fires. As it is nobody: <http://127.0.0.1:9093> shows it, grouped. Name yours under `receivers`, such as
+# Alert routing. By default alerts only appear at <http://127.0.0.1:9093>. To get notifications, add an entry under `receivers`, such as
 #
 #   - name: people
 #     webhook_configs: [{url: "https://example.com/alerts"}]
 #
-# and `people` as the route's receiver; https://prometheus.io/docs/alerting/latest/configuration/ has mail, Slack, PagerDuty and others.
+# and set it as the route's receiver. See https://prometheus.io/docs/alerting/latest/configuration/ for email, Slack, PagerDuty and others.
 route:
   receiver: page-only
   group_by: [alertname]
-  group_wait: 10s # what falls over together is told together
+  group_wait: 10s # batch alerts that start together
   group_interval: 1m
   repeat_interval: 4h
 
@@ -15,9 +15,9 @@ receivers:
   - name: page-only
 
 inhibit_rules:
-  # Where nothing is scheduled, that is the news, and not what comes of it.
+  # When nothing can be scheduled, suppress the alerts that follow from that.
   - source_matchers: ['alertname=~"RoostCoordinatorDown|RoostNoLiveWorkers"']
     target_matchers: ['severity="warning"']
-  # The same errors, told by the more urgent of both.
+  # Both alerts cover the same errors, so send only the more urgent one.
   - source_matchers: ["alertname=RoostErrorBudgetBurning"]
     target_matchers: ["alertname=RoostErrorBudgetLeaking"]

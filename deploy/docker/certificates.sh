@@ -1,14 +1,14 @@
 #!/bin/sh
-# Gives each service of docker-compose.secure.yml a volume with its own certificate and key, so that none reads another's, and /issued/user what
-# people show. The first run makes the authority, the key of the gossip and the tokens; each one renews the certificates, which
-# running services read without a restart.
+# Writes each service's certificate and key to its own volume for docker-compose.secure.yml, and user credentials to /issued/user.
+# The first run creates the CA, the gossip key and the tokens. Every run renews the certificates, which running services reload
+# without a restart.
 set -eu
 umask 077
 authority=/issued/authority
 
-hand_over() { # VOLUME FILE AS; a whole file at once, for somebody may be reading it
+hand_over() { # VOLUME FILE AS; replaces the file atomically, because a service may be reading it
   cp "$authority/$2" "/issued/$1/.$3"
-  [ "$1" != prometheus ] || chmod 0644 "/issued/$1/.$3" # its image has a user of its own; nobody else has its volume
+  [ "$1" != prometheus ] || chmod 0644 "/issued/$1/.$3" # its image runs as another user; no other service mounts this volume
   mv "/issued/$1/.$3" "/issued/$1/$3"
 }
 
@@ -20,7 +20,7 @@ sign() { # VOLUME ROLE NAME [HOST]
   hand_over "$1" "$name.pem" own.pem
 }
 
-once() { # FILE COMMAND...: its output, unless it is there
+once() { # FILE COMMAND...: write the command's output to FILE unless it exists
   file=$authority/$1
   shift
   if [ ! -s "$file" ]; then

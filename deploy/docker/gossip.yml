@@ -1,7 +1,7 @@
-# What docker-compose.gossip.yml changes in docker-compose.yml.
+# The overrides that docker-compose.gossip.yml applies to docker-compose.yml.
 #
-# A worker and its sidecar share one network namespace, as they share a machine elsewhere. A third container, pod-N, holds it: if the worker
-# or the sidecar held it, the other would lose its network whenever that one was started again.
+# A worker and its sidecar share a network namespace, owned by a third container, pod-N. If either of the two owned it, restarting that
+# one would disconnect the other.
 
 x-hardened: &hardened
   read_only: true
@@ -15,10 +15,10 @@ x-hardened: &hardened
 x-pod: &pod
   <<: *hardened
   image: roost-gossip:${ROOST_TAG:-local}
-  pull_policy: never # sidecar-1 builds it for all
+  pull_policy: never # built by sidecar-1
   entrypoint: [sleep, infinity]
   init: true
-  healthcheck: {test: ["CMD", "true"], interval: 5s} # `up --wait` asks everybody
+  healthcheck: {test: ["CMD", "true"], interval: 5s} # `up --wait` checks every service
   restart: unless-stopped
   stop_grace_period: 5s
   mem_limit: 16m
@@ -30,10 +30,10 @@ x-sidecar-environment: &sidecar-environment
 
 services:
   coordinator:
-    profiles: [central] # not in this cluster
+    profiles: [central] # disabled in this cluster
 
   worker:
-    profiles: [central] # it has no sidecar
+    profiles: [central] # disabled, because it has no sidecar
 
   pod-1:
     <<: *pod
@@ -55,7 +55,7 @@ services:
     ports: !reset []
     environment:
       <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-1:7846 # as the pod is called
+      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-1:7846 # the pod's hostname
     depends_on:
       pod-1: {condition: service_started}
 
@@ -64,7 +64,7 @@ services:
     ports: !reset []
     environment:
       <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-2:7846 # as the pod is called
+      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-2:7846 # the pod's hostname
     depends_on:
       pod-2: {condition: service_started}
 
@@ -73,7 +73,7 @@ services:
     ports: !reset []
     environment:
       <<: *sidecar-environment
-      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-3:7846 # as the pod is called
+      ROOST_GOSSIP_GRPC_PEER_ADDRESS: worker-3:7846 # the pod's hostname
     depends_on:
       pod-3: {condition: service_started}
 

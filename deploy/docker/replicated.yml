@@ -1,6 +1,6 @@
-# What docker-compose.replicated.yml changes in docker-compose.yml.
+# The overrides that docker-compose.replicated.yml applies to docker-compose.yml.
 #
-# On one machine this shows what happens when a coordinator dies; it takes three machines to outlive one.
+# On one machine this only demonstrates coordinator failover. Surviving a machine failure takes three machines.
 
 x-hardened: &hardened
   read_only: true
@@ -37,9 +37,9 @@ x-etcd-environment: &etcd-environment
 x-coordinator: &coordinator
   <<: *hardened
   image: roost-coordinator:${ROOST_TAG:-local}
-  pull_policy: never # coordinator builds it for all
+  pull_policy: never # built by coordinator
   environment: &coordinator-environment
-    ROOST_COORDINATOR_INSECURE: "true" # whoever is on this private network, or on this machine, is trusted: docs/security.md
+    ROOST_COORDINATOR_INSECURE: "true" # trusts this private network and this machine; see docs/security.md
     ROOST_COORDINATOR_ETCD: etcd-1:2379,etcd-2:2379,etcd-3:2379
   depends_on: &etcd-first
     etcd-1: {condition: service_healthy}

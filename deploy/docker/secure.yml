@@ -1,8 +1,8 @@
-# What docker-compose.secure.yml changes in docker-compose.yml.
+# The overrides that docker-compose.secure.yml applies to docker-compose.yml.
 #
-# `certificates` puts what a service shows into a volume of its own, which that service has at /certs; they start when it is done.
+# `certificates` writes each service's credentials to its own volume, mounted at /certs. The services start after it finishes.
 
-x-health-check: &shown # by clients, and so by the health checks
+x-health-check: &shown # client credentials, also used by the health checks
   ROOST_TLS_AUTHORITY: /certs/authority.pem
   ROOST_TLS_CERTIFICATE: /certs/own.pem
   ROOST_TLS_KEY: /certs/own.key
@@ -90,7 +90,7 @@ services:
     depends_on: *when-certified
 
   worker:
-    profiles: [open] # a certificate says a worker's name, and those of --scale are called as it happens
+    profiles: [open] # disabled: a certificate names its worker, and --scale generates unpredictable names
 
   sidecar-1:
     environment: *sidecar-environment
@@ -107,7 +107,7 @@ services:
     volumes: ["sidecar-3-certs:/certs:ro"]
     depends_on: *when-certified
 
-  gateway: # its clients show tokens
+  gateway: # clients authenticate with tokens
     environment:
       <<: *shown
       ROOST_GATEWAY_CLUSTER_AUTHORITY: /certs/authority.pem

@@ -1,4 +1,4 @@
-# For an agent on the network of the gateways. Those that share their ports have the first free ports from 9180 on for metrics.
+# For an agent on the gateways' network. Gateways that share a port serve metrics on the first free ports from 9180.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -27,7 +27,7 @@ remote_write:
   - url: http://127.0.0.1:9090/api/v1/write
     send_exemplars: true
     queue_config: {batch_send_deadline: 1s}
-    write_relabel_configs: # a port that no gateway has is no news
+    write_relabel_configs: # do not report unused ports as down
       - source_labels: [__name__]
         regex: up|scrape_.*
         action: drop

@@ -1,4 +1,4 @@
-# A cluster without a coordinator: a sidecar beside each worker, in its network namespace and so under its name.
+# For a cluster without a coordinator. Each sidecar shares its worker's network namespace and hostname.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -7,7 +7,7 @@ global:
 rule_files:
   - rules/*.rules.yml
 
-alerting: # with the profile `alert`; without it nobody is told
+alerting: # used only with the `alert` profile
   alertmanagers:
     - static_configs:
         - targets: [alertmanager:9093]

@@ -1,4 +1,4 @@
-# As prometheus.gateways.yml, for gateways that ask who reads. Those that share their ports have the first free ports from 9180 on for metrics.
+# Like prometheus.gateways.yml, for gateways that require authentication.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -7,7 +7,7 @@ scrape_configs:
   - job_name: roost-gateway
     scheme: https
     tls_config: {ca_file: /certs/authority.pem}
-    authorization: {credentials_file: /certs/token} # gateways know their callers by tokens
+    authorization: {credentials_file: /certs/token} # gateways authenticate callers by token
     static_configs:
       - targets:
           - 127.0.0.1:9180
@@ -30,7 +30,7 @@ remote_write:
   - url: http://127.0.0.1:9090/api/v1/write
     send_exemplars: true
     queue_config: {batch_send_deadline: 1s}
-    write_relabel_configs: # a port that no gateway has is no news
+    write_relabel_configs: # do not report unused ports as down
       - source_labels: [__name__]
         regex: up|scrape_.*
         action: drop

@@ -1,4 +1,4 @@
-# What docker-compose.secure.yml's Prometheus reads: as prometheus.yml, with the certificate that it shows.
+# Like prometheus.yml, with a client certificate, for docker-compose.secure.yml.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -7,7 +7,7 @@ global:
 rule_files:
   - rules/*.rules.yml
 
-alerting: # with the profile `alert`; without it nobody is told
+alerting: # used only with the `alert` profile
   alertmanagers:
     - static_configs:
         - targets: [alertmanager:9093]

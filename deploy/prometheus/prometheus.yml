@@ -6,7 +6,7 @@ global:
 rule_files:
   - rules/*.rules.yml
 
-alerting: # with the profile `alert`; without it nobody is told
+alerting: # used only with the `alert` profile
   alertmanagers:
     - static_configs:
         - targets: [alertmanager:9093]
@@ -23,7 +23,7 @@ scrape_configs:
   - job_name: roost-worker
     static_configs:
       - targets: [worker-1:9101, worker-2:9102, worker-3:9103]
-    dns_sd_configs: # those of --scale worker=N
+    dns_sd_configs: # workers added by --scale worker=N
       - names: [worker]
         type: A
         port: 9101

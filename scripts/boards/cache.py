@@ -1,4 +1,4 @@
-"""Cache and placement: who has what, what it costs to change that, and where requests are sent."""
+"""The cache and placement dashboard: resident models, loads, evictions and scheduling decisions."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ MODELS: Final = Row(
     (
         Panel(
             "Cache hit rate",
-            "Share of requests that found their model ready, over all models. Near 1 is what Roost is for.",
+            "Share of requests whose model was ready, across all models. Near 1 is good.",
             "percentunit",
             (Query(HIT_RATE, "hit rate"),),
             most=1,
         ),
         Panel(
             "Cache hit rate by model",
-            "One model far below the others is asked for too seldom to be kept, or too often for the copies that there are.",
+            "A model far below the others is requested too rarely to stay resident, or has too few replicas.",
             "percentunit",
             (
                 Query(
@@ -35,14 +35,14 @@ MODELS: Final = Row(
         ),
         Panel(
             "Requests by model",
-            "How often each model is asked for, a second. The order of these lines is the order in which memory should go to them.",
+            "Requests per second by model. The most requested models should get memory first.",
             "ops",
             (Query(rate_of_seen("roost_cache_lookups_total", "model", chosen=CHOSEN_MODEL), "{{model}}"),),
             is_stacked=True,
         ),
         Panel(
             "Cold starts by model",
-            "Requests that had to wait for their model, a second: miss (it was not there), join (it was being loaded).",
+            "Requests per second that waited for a model load. miss: the request started the load; join: it was already running.",
             "ops",
             (
                 Query(
@@ -54,7 +54,7 @@ MODELS: Final = Row(
         ),
         Panel(
             "Model load time",
-            "Loads that ended in the last hour. Half took less than the solid line, one in twenty more than the dashed one.",
+            "Duration of the loads that finished in the last hour: p50 (solid) and p95 (dashed).",
             "s",
             (
                 Query(
@@ -70,7 +70,7 @@ MODELS: Final = Row(
         ),
         Panel(
             "Loads by result",
-            "Models loaded, a second. A failed one is not tried again on that worker for a while; its log says why.",
+            "Model loads per second. After a failure the model is in backoff on that worker; the worker's log has the cause.",
             "ops",
             (Query(rate_of_seen("roost_model_loads_total", "result", chosen=CHOSEN_MODEL), "{{result}}"),),
             is_stacked=True,
@@ -82,7 +82,7 @@ MEMORY: Final = Row(
     (
         Panel(
             "Cache bytes by worker",
-            "What resident models hold, and (dashed) the budget.",
+            "Memory used by resident models, and each worker's budget (dashed).",
             "decbytes",
             (
                 Query(total("roost_cache_bytes", "instance"), "{{instance}}"),
@@ -92,14 +92,14 @@ MEMORY: Final = Row(
         ),
         Panel(
             "Resident models by phase",
-            "Loading ones hold memory too. Many that load at once: popularity has moved, or memory is too small for what is asked for.",
+            "Loading models use memory too. Many simultaneous loads mean that popularity shifted or memory is too small.",
             "short",
             (Query(total("roost_resident_models", "phase"), "{{phase}}"),),
             is_stacked=True,
         ),
         Panel(
             "Evictions by model",
-            "Models put out to make room, a second. The same model again and again: it is missed.",
+            "Evictions per second. Repeated evictions of one model mean that it is still in demand.",
             "ops",
             (Query(rate_of_seen("roost_evictions_total", "model", chosen=CHOSEN_MODEL), "{{model}}"),),
             is_stacked=True,
@@ -111,48 +111,48 @@ PLACEMENT: Final = Row(
     (
         Panel(
             "Decisions by policy and action",
-            "Requests that were given a worker, a second, by what it will do: serve, cold_start, or migrate (something makes way first).",
+            "Scheduling decisions per second by action: serve, cold_start, or migrate (another model is moved out first).",
             "ops",
             (Query(rate_of_seen("roost_decisions_total", "policy", "action"), "{{policy}} {{action}}"),),
             is_stacked=True,
         ),
         Panel(
-            "Refusals by reason",
-            "Requests that were given no worker, a second. NO_WORKERS and NO_CAPACITY are ours to mend, UNKNOWN_MODEL is the caller's.",
+            "Rejections by reason",
+            "Rejected requests per second. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.",
             "ops",
             (Query(rate_of_seen("roost_refusals_total", "reason"), "{{reason}}"),),
             is_stacked=True,
         ),
         Panel(
             "Reservations",
-            "Decisions that no report has shown yet. They keep a burst from piling up; where they only grow, reports are missing.",
+            "Decisions not yet reflected in a worker report. They spread bursts; steady growth means that reports are missing.",
             "short",
             (Query(total("roost_reservations", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Decision time",
-            "What one decision takes, without the call around it. Microseconds are right; milliseconds say that the processor is full.",
+            "Time per scheduling decision, excluding RPC overhead. Microseconds are normal; milliseconds mean a saturated CPU.",
             "s",
             (Query(quantile(0.5, "roost_decision_seconds"), "p50"), Query(quantile(0.99, "roost_decision_seconds"), "p99")),
             dashed="p99",
         ),
         Panel(
             "Commands to workers",
-            "Loads, unloads and drains that deciders or operators asked for, a second, by what became of them.",
+            "Load, unload and drain commands per second from schedulers and operators, by result.",
             "ops",
             (Query(rate_of_seen("roost_commands_total", "command", "result"), "{{command}} {{result}}"),),
             is_stacked=True,
         ),
         Panel(
-            "How long requests wait for their model",
-            "From a worker's yes to the first token, of requests whose model was not ready there: how many waited how long.",
+            "Cold start TTFT distribution",
+            "Time from admission on the worker to the first token, for requests whose model was not ready.",
             "s",
             (Query(rate("roost_time_to_first_token_seconds_bucket", "le", where='cache!="hit"'), "{{le}}"),),
             Kind.HEATMAP,
         ),
         Panel(
-            "Models loaded ahead",
-            "Before anybody asked for them, in the last hour: used when somebody did in time, wasted when they left memory before.",
+            "Prewarmed models",
+            "Models loaded ahead of demand in the last hour. used: requested in time; wasted: evicted before any request.",
             "short",
             (Query(f"sum by (result) (increase({of('roost_prewarm_total')}[1h]))", "{{result}}"),),
         ),
@@ -162,7 +162,7 @@ PLACEMENT: Final = Row(
 BOARD: Final = Board(
     "cache",
     "Roost cache and placement",
-    "Which models are in memory, what it costs to change that, and where requests are sent.",
+    "Resident models, loads, evictions and scheduling decisions.",
     (MODELS, MEMORY, PLACEMENT),
     (*PROCESSES, MODEL),
     MARKS,

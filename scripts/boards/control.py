@@ -1,4 +1,4 @@
-"""Gossip and control plane: do deciders know what is true, and does what runs them keep up."""
+"""The gossip and control plane dashboard: freshness of scheduler views, and process health."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW: Final = Row(
     (
         Panel(
             "Oldest report",
-            "Age of the oldest last report of a live worker, at the coordinator. Workers report each second; 3 s are too many.",
+            "Longest time since a live worker reported to the coordinator. Workers report every second; 3 s is too long.",
             "s",
             (Query(most("roost_report_age_seconds"), "oldest"),),
             Kind.NUMBER,
@@ -26,7 +26,7 @@ NOW: Final = Row(
         ),
         Panel(
             "Members alive",
-            "Sidecars that are alive, as one of them sees it.",
+            "The highest count of live members that any sidecar reports.",
             "short",
             (Query(most("roost_gossip_members", where='status="alive"'), "alive"),),
             Kind.NUMBER,
@@ -35,8 +35,8 @@ NOW: Final = Row(
             height=4,
         ),
         Panel(
-            "Sidecars that disagree",
-            "By how many members they differ. It should be back at 0 within seconds of a change.",
+            "Membership disagreement",
+            "Difference between the sidecars' highest and lowest live member counts. Should return to 0 within seconds.",
             "short",
             (Query(f"max({_ALIVE}) - min({_ALIVE})", "difference"),),
             Kind.NUMBER,
@@ -46,8 +46,8 @@ NOW: Final = Row(
             height=4,
         ),
         Panel(
-            "Age of views",
-            "How old what sidecars know of the others' load is, for 99 of 100 workers. Below 5 s is usual; at 15 s decisions are guesses.",
+            "View age",
+            "p99 age of the load records that sidecars hold. Below 5 s is normal; at 15 s decisions are unreliable.",
             "s",
             (Query(most("roost_gossip_view_age_seconds", where='stat="p99"'), "p99"),),
             Kind.NUMBER,
@@ -63,38 +63,38 @@ PROCESSES_ROW: Final = Row(
     (
         Panel(
             "Event-loop lag",
-            "How late timers wake up, 99 of 100. Above 0.1 s reports, heartbeats and tokens are late by as much.",
+            "p99 delay of event loop timers. Reports, heartbeats and tokens are delayed as much; above 0.1 s is a problem.",
             "s",
             (Query(quantile(0.99, "roost_event_loop_lag_seconds", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Calls by code",
-            "gRPC calls that ended, a second. OK and CANCELLED (a caller hung up) are fine.",
+            "Completed gRPC calls per second. OK and CANCELLED (the client disconnected) are normal.",
             "reqps",
             (Query(rate_of_seen("roost_grpc_handled_total", "code"), "{{code}}"),),
             is_stacked=True,
         ),
         Panel(
             "Handling time by method",
-            "95 of 100 calls took less; of streams, their whole life.",
+            "p95 duration of gRPC calls. For streams this is their whole lifetime.",
             "s",
             (Query(quantile(0.95, "roost_grpc_handling_seconds", "method"), "{{method}}"),),
         ),
         Panel(
-            "Workers and what decides",
-            "1 while the coordinator or the sidecar takes a worker's reports. At 0 it gets nothing new from there.",
+            "Worker connections to schedulers",
+            "1 while the worker is connected to that coordinator or sidecar. At 0 it gets no new requests from it.",
             "short",
             (Query(most("roost_decider_connected", "instance", "decider"), "{{instance}} {{decider}}"),),
         ),
         Panel(
-            "Workers that drain",
-            "1 while a worker takes nothing new, because an operator asked for it or it is being stopped.",
+            "Draining workers",
+            "1 while a worker accepts no new requests, because an operator drained it or it is shutting down.",
             "short",
             (Query(most("roost_draining", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Processes by version",
-            "During an upgrade there are two; afterwards one.",
+            "Two versions are normal only during an upgrade.",
             "short",
             (Query(f"count by (service, version) ({of('roost_build_info')})", "{{service}} {{version}}"),),
         ),
@@ -105,41 +105,41 @@ REPORTS: Final = Row(
     (
         Panel(
             "Reports by result",
-            "Workers' reports, a second. Stale ones come late and change nothing; invalid ones come from another version, or a stranger.",
+            "Worker reports per second. Stale reports are ignored; invalid ones come from another version or another program.",
             "ops",
             (Query(rate_of_seen("roost_reports_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
             "Report age",
-            "Of the live worker that was heard of longest ago.",
+            "Longest time since a live worker reported.",
             "s",
             (Query(most("roost_report_age_seconds", "instance"), "{{instance}}"),),
         ),
         Panel(
-            "Decisions by decider",
-            "A second: by the coordinator, and by each sidecar that clients ask.",
+            "Decisions by scheduler",
+            "Scheduling decisions per second by the coordinator and by each sidecar.",
             "reqps",
             (Query(rate_of_seen("roost_decisions_total", "instance"), "{{instance}}"),),
             is_stacked=True,
         ),
         Panel(
             "Regret of the gossip plane",
-            "What sidecars would choose is expected to cost so much more than what the coordinator does, in a sample of requests. Far "
-            "below the time of a load: clients lose little while the coordinator is away.",
+            "Extra expected cost of a sidecar's choice over the coordinator's, for sampled requests. If it is far below a model's load "
+            "time, clients lose little during a coordinator outage.",
             "s",
             (
                 Query(mean("roost_decision_regret_seconds"), "mean"),
                 Query(quantile(0.95, "roost_decision_regret_seconds"), "p95"),
             ),
             dashed="p95",
-            if_nothing="no sidecars, or none that answers",
+            if_nothing="no sidecars, or none responding",
             width=12,
         ),
         Panel(
-            "Sidecars asked for a second opinion",
-            "A second, by what came of it. unusable: it named a worker that gets nothing new; unanswered: it named none, or is away. Both "
-            "should be rare: the regret beside this leaves them out.",
+            "Decisions compared with a sidecar",
+            "Comparisons per second. unusable: the sidecar chose an unavailable worker; unanswered: it chose none or is down. Both "
+            "should be rare, because the regret panel excludes them.",
             "ops",
             (Query(rate_of_seen("roost_decisions_compared_total", "result"), "{{result}}"),),
             is_stacked=True,
@@ -153,31 +153,31 @@ GOSSIP: Final = Row(
     (
         Panel(
             "Members by state",
-            "As the sidecar sees it that counts most of each. Suspect ones get nothing new.",
+            "The highest count of each status across sidecars. Suspect members get no new requests.",
             "short",
             (Query(most("roost_gossip_members", "status"), "{{status}}"),),
         ),
         Panel(
-            "Age of views by sidecar",
-            "How old what it knows of the others' load is, for 99 of 100 workers.",
+            "View age by sidecar",
+            "p99 age of the load records that each sidecar holds.",
             "s",
             (Query(most("roost_gossip_view_age_seconds", "instance", where='stat="p99"'), "{{instance}}"),),
         ),
         Panel(
             "Local health",
-            "0 is well. A sidecar that misses its own deadlines counts up to 7 and suspects others more slowly.",
+            "Lifeguard score: 0 is healthy. It rises up to 7 when a sidecar misses its own deadlines, which slows its probes.",
             "short",
             (Query(most("roost_gossip_health_score", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Bytes",
-            "Sent and received, by UDP and by TCP.",
+            "Gossip bytes per second, sent and received over UDP and TCP.",
             "Bps",
             (Query(rate("roost_gossip_bytes_total", "direction", "transport"), "{{direction}} {{transport}}"),),
         ),
         Panel(
             "Drops by reason",
-            "What was not taken, a second. wrong_key and wrong_cluster are strangers; skewed says that a clock is off.",
+            "Drops per second. wrong_key and wrong_cluster mean a misconfigured or foreign sender; skewed means clock skew.",
             "ops",
             (Query(rate_of_seen("roost_gossip_drops_total", "reason"), "{{reason}}"),),
             is_stacked=True,
@@ -185,7 +185,7 @@ GOSSIP: Final = Row(
         ),
         Panel(
             "Exchange interval",
-            "Between rounds of state exchange; it grows where the byte budget is short for the cluster.",
+            "Time between state exchange rounds. It grows when the cluster is too large for the bandwidth budget.",
             "s",
             (Query(most("roost_gossip_state_interval_seconds", "instance"), "{{instance}}"),),
         ),
@@ -195,7 +195,7 @@ GOSSIP: Final = Row(
 BOARD: Final = Board(
     "control",
     "Roost gossip and control plane",
-    "Do deciders know what is true, and does what runs them keep up.",
+    "Freshness of the schedulers' views, and the health of Roost's processes.",
     (NOW, PROCESSES_ROW, REPORTS, GOSSIP),
     PROCESSES,
     MARKS,

@@ -1,4 +1,4 @@
-"""The first board: is it healthy, is the cache working, who is slow."""
+"""The overview dashboard: cluster health, cache effectiveness and slow workers."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from boards.expressions import WINDOW, mean, most, of, quantile, rate, rate_of_s
 from boards.panels import Board, Kind, Mark, Panel, Query, Row, Variable
 
 PROCESSES: Final = (
-    Variable("cluster", "cluster", "roost_build_info", "Clusters, where the Prometheus that scrapes them labels them."),
-    Variable("job", "job", "roost_build_info", "Kinds of processes, as Prometheus names its jobs."),
+    Variable("cluster", "cluster", "roost_build_info", "Clusters to show, if Prometheus adds a cluster label."),
+    Variable("job", "job", "roost_build_info", "Prometheus jobs to show."),
     Variable("instance", "instance", "roost_build_info", "Processes to show."),
 )
-MODEL: Final = Variable("model", "model", "roost_cache_lookups_total", "Models to show in the panels that tell of models.")
+MODEL: Final = Variable("model", "model", "roost_cache_lookups_total", "Models to show in per-model panels.")
 _DEAD: Final = of("roost_workers", 'liveness="dead"')
 _DECIDES: Final = f"{rate('roost_decisions_total', 'instance')} > 0"
 _DECIDED: Final = f"sum by (instance) (increase({of('roost_decisions_total')}[5m] offset {WINDOW}))"
 MARKS: Final = (
     Mark("A worker died", f"max(delta({_DEAD}[{WINDOW}])) > 0", "red", "a worker is dead"),
-    Mark("A worker drains", f"max by (instance) ({of('roost_draining')}) == 1", "orange", "{{instance}} takes nothing new"),
-    Mark("Requests move", f"{rate('roost_migrations_total', 'reason')} > 0", "purple", "to other workers: {{reason}}"),
-    Mark("Another one decides", f"{_DECIDES} unless {_DECIDED} > 0", "blue", "{{instance}} places requests, and did not for 5 minutes"),
+    Mark("A worker drains", f"max by (instance) ({of('roost_draining')}) == 1", "orange", "{{instance}} is draining"),
+    Mark("Requests migrate", f"{rate('roost_migrations_total', 'reason')} > 0", "purple", "to other workers: {{reason}}"),
+    Mark("Scheduler changed", f"{_DECIDES} unless {_DECIDED} > 0", "blue", "{{instance}} started scheduling after 5 idle minutes"),
 )
 HIT_RATE: Final = share(rate("roost_cache_lookups_total", where='result="hit"'), rate("roost_cache_lookups_total"))
 FELT: Final = share(
@@ -33,18 +33,18 @@ NOW: Final = Row(
     (
         Panel(
             "Live workers",
-            "Workers that may get new requests, as a decider sees them. None: every request is refused.",
+            "Workers that can take new requests, according to a scheduler. At 0, every request is rejected.",
             "short",
             (Query(most("roost_workers", where='liveness="live"'), "live"),),
             Kind.NUMBER,
             steps=((None, "red"), (1, "green")),
-            if_nothing="no decider is scraped",
+            if_nothing="no scheduler is scraped",
             width=4,
             height=4,
         ),
         Panel(
-            "Requests that fail",
-            "Share of the generations that ended because an engine broke. Above 1 % somebody should look; callers are served elsewhere.",
+            "Failed requests",
+            "Share of generations ended by an engine failure. Clients fail over, but investigate anything above 1%.",
             "percentunit",
             (Query(share(rate("roost_requests_total", where='result="failed"'), rate("roost_requests_total")), "failed"),),
             Kind.NUMBER,
@@ -56,8 +56,8 @@ NOW: Final = Row(
         ),
         Panel(
             "Cache hit rate",
-            "Share of requests that found their model ready on the chosen worker. Joins (already loading there) and misses are not hits. "
-            "Near 1 is what Roost is for.",
+            "Share of requests whose model was ready on the chosen worker. Joins (already loading) and misses are not hits. "
+            "Near 1 is good.",
             "percentunit",
             (Query(HIT_RATE, "hit rate"),),
             Kind.NUMBER,
@@ -69,8 +69,8 @@ NOW: Final = Row(
             height=4,
         ),
         Panel(
-            "Wait for the first token",
-            "What a caller feels, on average: the wait in the decider, then from the worker's yes to the first token.",
+            "Mean TTFT",
+            "Mean time to first token as clients see it: the wait in the scheduler plus the time on the worker.",
             "s",
             (Query(FELT, "mean"),),
             Kind.NUMBER,
@@ -81,7 +81,7 @@ NOW: Final = Row(
         ),
         Panel(
             "Queued requests",
-            "Accepted by workers and not yet running. A number that stays above zero says that slots are short.",
+            "Requests admitted by workers but not yet running. If this stays above 0, there are too few slots.",
             "short",
             (Query(total("roost_queue_depth"), "queued"),),
             Kind.NUMBER,
@@ -91,7 +91,7 @@ NOW: Final = Row(
         ),
         Panel(
             "Requests",
-            "Generations that ended, a second.",
+            "Finished generations per second.",
             "reqps",
             (Query(rate("roost_requests_total"), "requests"),),
             Kind.NUMBER,
@@ -105,25 +105,25 @@ REQUESTS: Final = Row(
     (
         Panel(
             "Requests by result",
-            "Generations that ended, a second. failed: the engine broke. refused: no room or draining. cancelled: the caller hung up, "
-            "or another worker went on.",
+            "Finished generations per second. failed: engine failure. refused: worker full or draining. cancelled: the client "
+            "disconnected, or the request moved to another worker.",
             "reqps",
             (Query(rate_of_seen("roost_requests_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
             "Workers by liveness",
-            "Known workers by what deciders believe of their life. All should be live; suspect ones get nothing new.",
+            "Known workers by liveness, according to the schedulers. All should be live; suspect workers get no new requests.",
             "short",
             (Query(most("roost_workers", "liveness"), "{{liveness}}"),),
         ),
         Panel(
-            "What fires",
-            "Alerts of Roost's rules that fire now. Empty is good; docs/operations.md says what to do about each.",
+            "Firing alerts",
+            "Roost alerts that are firing now. docs/operations.md has a runbook for each.",
             "short",
             (Query('max by (alertname, instance, severity) (ALERTS{alertname=~"Roost.*", alertstate="firing"})', "{{alertname}}"),),
             Kind.TABLE,
-            if_nothing="nothing fires",
+            if_nothing="no alerts",
         ),
     ),
 )
@@ -132,13 +132,13 @@ CACHE: Final = Row(
     (
         Panel(
             "Cache lookups by result",
-            "What requests found when they reached the worker: hit (ready), join (loading already), miss (a cold start).",
+            "Model state when a request reached its worker: hit (ready), join (already loading) or miss (cold start).",
             "ops",
             (Query(rate_of_seen("roost_cache_lookups_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
-            "Memory that models hold",
+            "Model memory usage",
             "Share of each worker's budget. Full is normal; full with a low hit rate means more models are hot than memory holds.",
             "percentunit",
             (Query(share(total("roost_cache_bytes", "instance"), total("roost_cache_capacity_bytes", "instance")), "{{instance}}"),),
@@ -146,7 +146,7 @@ CACHE: Final = Row(
         ),
         Panel(
             "Loads and evictions",
-            "Models loaded and put out, a second. As many as there are requests: memory is churned, and most requests wait for a load.",
+            "Model loads and evictions per second. A rate close to the request rate means that the cache is thrashing.",
             "ops",
             (
                 Query(rate("roost_model_loads_total", "result"), "loads {{result}}"),
@@ -156,44 +156,44 @@ CACHE: Final = Row(
     ),
 )
 SLOW: Final = Row(
-    "Who is slow?",
+    "Which worker is slow?",
     (
         Panel(
             "Time to first token by worker, p95",
-            "From a worker's yes to the first token; loads and queues are in it. One line above the others is one to look at.",
+            "Time from admission on the worker to the first token, including queueing and model loads. Look for outliers.",
             "s",
             (Query(quantile(0.95, "roost_time_to_first_token_seconds", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Busy slots by worker",
-            "Share of each worker's slots that run something. All near 1: more workers; only one: a model that is on one worker alone.",
+            "Share of each worker's slots in use. All near 1: add workers. Only one near 1: a hot model has a single replica.",
             "percentunit",
             (Query(share(total("roost_busy_slots", "instance"), total("roost_slots", "instance")), "{{instance}}"),),
             most=1,
         ),
         Panel(
             "GPU utilisation by worker",
-            "Share of the accelerator in use; where there is none, the share of busy slots stands for it, as the legend says.",
+            "GPU utilisation. Workers without a GPU report their share of busy slots; the legend shows the source.",
             "percentunit",
             (Query(most("roost_gpu_utilization_ratio", "instance", "source"), "{{instance}} ({{source}})"),),
             most=1,
         ),
         Panel(
             "Tokens by worker",
-            "Generated, a second.",
+            "Generated tokens per second.",
             "suffix: tok/s",
             (Query(rate_of_seen("roost_tokens_generated_total", "instance"), "{{instance}}"),),
             is_stacked=True,
         ),
         Panel(
             "Time per token by worker",
-            "Between one token and the next, on average. It grows with the number of requests that run beside each other.",
+            "Mean inter-token latency. It grows with the number of concurrent requests.",
             "s",
             (Query(mean("roost_time_per_output_token_seconds", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Queue depth by worker",
-            "Accepted and not yet running. Even lines: requests are spread well.",
+            "Requests admitted but not yet running. Similar lines mean that load is balanced.",
             "short",
             (Query(total("roost_queue_depth", "instance"), "{{instance}}"),),
         ),
@@ -203,7 +203,7 @@ SLOW: Final = Row(
 BOARD: Final = Board(
     "overview",
     "Roost overview",
-    "One Roost cluster in five seconds: is it healthy, is the cache working, who is slow.",
+    "One Roost cluster at a glance: health, cache effectiveness and slow workers.",
     (NOW, REQUESTS, CACHE, SLOW),
     PROCESSES,
     MARKS,

@@ -1,4 +1,4 @@
-"""Boards, rows and panels as values, and the JSON that Grafana provisions: the classic model, whose last version is SCHEMA_VERSION."""
+"""Describe dashboards as dataclasses, and render them as Grafana JSON (the classic model, at its last version, SCHEMA_VERSION)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Json = dict[str, Any]
 
 
 class Kind(enum.Enum):
-    """How a panel shows what it asks."""
+    """A panel's Grafana visualisation type."""
 
     GRAPH = "timeseries"
     NUMBER = "stat"
@@ -24,7 +24,7 @@ class Kind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """`legend` may name labels: "{{instance}} busy"."""
+    """A PromQL query. `legend` may refer to labels, as in "{{instance}} busy"."""
 
     expression: str
     legend: str
@@ -32,10 +32,10 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """`says` tells what is shown and what good and bad look like; `unit` is one of Grafana's.
+    """One dashboard panel. `description` explains what it shows and which values are healthy. `unit` is a Grafana unit ID.
 
-    `is_stacked` only where the series are the parts of one whole. `dashed` is a regular expression for legends of limits and high
-    quantiles. `steps` are the colours from each value on, where a value means something by itself; the first holds below the second.
+    Set `is_stacked` only if the series add up to a whole. `dashed` is a regular expression for the legends to draw dashed, such as limits
+    and high quantiles. `steps` are colour thresholds as (lower bound, colour).
     """
 
     title: str
@@ -59,7 +59,7 @@ class Panel:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Panels side by side, as many as fit, then below."""
+    """A titled group of panels, laid out left to right and wrapped."""
 
     title: str
     panels: tuple[Panel, ...]
@@ -67,7 +67,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A line through all graphs at the moments at which `expression` has a value."""
+    """A Grafana annotation: a vertical line on all graphs wherever `expression` has a value."""
 
     name: str
     expression: str
@@ -77,7 +77,7 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A choice of the reader's: all values that `metric` has for `label`."""
+    """A dashboard variable whose options are the values of `label` on `metric`."""
 
     name: str
     label: str
@@ -87,7 +87,7 @@ class Variable:
 
 @dataclass(frozen=True, slots=True)
 class Board:
-    """`name` is its file's, and part of its address."""
+    """A Grafana dashboard. `name` sets its file name and its UID."""
 
     name: str
     title: str
@@ -97,7 +97,7 @@ class Board:
     marks: tuple[Mark, ...] = field(default=())
 
     def json(self) -> Json:
-        """What Grafana provisions."""
+        """Return the dashboard's Grafana JSON."""
         return {
             "annotations": {"list": [_mark(mark) for mark in self.marks]},
             "description": self.says,
@@ -188,7 +188,7 @@ def _mark(mark: Mark) -> Json:
 
 
 def _placed(rows: Sequence[Row]) -> Iterator[Json]:
-    """Each row's heading and its panels, with ids and places."""
+    """Yield the JSON of each row heading and panel, with IDs and grid positions."""
     number, top = 0, 0
     for row in rows:
         number += 1
@@ -227,7 +227,7 @@ def _target(query: Query, letter: str, kind: Kind) -> Json:
     target: Json = {
         "datasource": DATASOURCE,
         "editorMode": "code",
-        "exemplar": kind is Kind.GRAPH and "_bucket" in query.expression,  # the traces of what was measured, where there are any
+        "exemplar": kind is Kind.GRAPH and "_bucket" in query.expression,  # link to traces, if there are any
         "expr": query.expression,
         "legendFormat": query.legend,
         "range": kind is not Kind.TABLE,

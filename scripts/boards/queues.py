@@ -1,4 +1,4 @@
-"""Queues and latency: where the time of a request goes, from the question to the last token."""
+"""The queues and latency dashboard: where a request spends its time."""
 
 from __future__ import annotations
 
@@ -19,60 +19,60 @@ def _of_gateways(histogram: str) -> tuple[Query, ...]:
 
 
 def _by_priority(histogram: str) -> Query:
-    """At 0 where a priority had requests that did not wait."""
+    """Return the p95 by priority, showing 0 for priorities whose requests did not wait."""
     nothing = rate_of_seen(f"{histogram}_count", "priority")
     return Query(f"{quantile(0.95, histogram, 'priority')} or 0 * ({nothing})", "priority {{priority}}")
 
 
 FELT: Final = Row(
-    "What callers feel",
+    "Client latency",
     (
         Panel(
             "Time to first token",
-            "From a worker's yes to the first token: the queue there, the load if there was one, and reading the prompt.",
+            "Time from admission on the worker to the first token: queueing, any model load, and prefill.",
             "s",
             _quantiles("roost_time_to_first_token_seconds"),
             dashed="p9.*",
         ),
         Panel(
-            "Time to first token by what the cache said",
-            "95 of 100 were faster. hit: the model was ready; join: it was loading; miss: it had to be loaded.",
+            "Time to first token by cache result",
+            "p95 TTFT. hit: the model was ready; join: it was loading; miss: it had to be loaded.",
             "s",
             (Query(quantile(0.95, "roost_time_to_first_token_seconds", "cache", chosen=CHOSEN_MODEL), "{{cache}}"),),
         ),
         Panel(
             "Request duration",
-            "From a worker's yes to the last token.",
+            "Time from admission on the worker to the last token.",
             "s",
             _quantiles("roost_request_duration_seconds"),
             dashed="p9.*",
         ),
         Panel(
-            "First token through the gateway",
-            "From a request's arrival there to its first token, waiting for a worker and other workers' failures included.",
+            "Gateway TTFT",
+            "Time from arrival at the gateway to the first token, including scheduling and retries on other workers.",
             "s",
             _quantiles("roost_gateway_first_token_seconds", chosen=CHOSEN),
             dashed="p9.*",
             if_nothing="no requests, or no gateway",
         ),
         Panel(
-            "Requests through the gateway",
-            "That ended, a second, by what their clients got: ok, cancelled (the client left), or the reason of the refusal.",
+            "Gateway requests",
+            "Finished requests per second by result: ok, cancelled (the client disconnected), or the rejection reason.",
             "reqps",
             (Query(rate_of_seen("roost_gateway_requests_total", "result"), "{{result}}"),),
             is_stacked=True,
             if_nothing="no requests, or no gateway",
         ),
         Panel(
-            "Answers that another worker went on with",
-            "A second, unseen by the clients of the gateway. Each is a worker that was lost, or drained, in the middle of an answer.",
+            "Gateway stream failovers",
+            "Streams per second that the gateway resumed on another worker after a worker was lost or drained.",
             "ops",
             (Query(rate("roost_gateway_resumes_total"), "resumed"),),
             if_nothing="no gateway",
         ),
         Panel(
-            "First tokens",
-            "How many requests waited how long for their first token. Two bands: hits below, cold starts above.",
+            "TTFT distribution",
+            "Heatmap of time to first token. Expect two bands: cache hits below, cold starts above.",
             "s",
             (Query(rate("roost_time_to_first_token_seconds_bucket", "le", chosen=CHOSEN_MODEL), "{{le}}"),),
             Kind.HEATMAP,
@@ -80,7 +80,7 @@ FELT: Final = Row(
         ),
         Panel(
             "Time per token",
-            "Between one token and the next. It grows where many requests run beside each other.",
+            "Inter-token latency. It grows with the number of concurrent requests.",
             "s",
             _quantiles("roost_time_per_output_token_seconds"),
             dashed="p9.*",
@@ -88,30 +88,30 @@ FELT: Final = Row(
     ),
 )
 QUEUES: Final = Row(
-    "Where they wait",
+    "Queues",
     (
         Panel(
-            "Wait in the decider by priority",
-            "Requests that no worker could take at once, 95 of 100 of them. Higher priorities should wait less.",
+            "Scheduler wait by priority",
+            "p95 wait of requests that were queued in the scheduler. Higher priorities should wait less.",
             "s",
             (_by_priority("roost_decider_wait_seconds"),),
         ),
         Panel(
-            "Queue wait by priority",
-            "From a worker's yes to a slot, 95 of 100 requests.",
+            "Worker queue wait by priority",
+            "p95 time from admission on the worker to getting a slot.",
             "s",
             (_by_priority("roost_queue_wait_seconds"),),
         ),
         Panel(
-            "Requests that waited in the decider",
-            "A second. None: there is always room somewhere.",
+            "Requests queued in the scheduler",
+            "Requests per second that waited in the scheduler. 0 means that a worker was always available.",
             "reqps",
             (Query(rate_of_seen("roost_decider_wait_seconds_count", "priority"), "priority {{priority}}"),),
             is_stacked=True,
         ),
         Panel(
             "Queue depth by priority",
-            "Accepted by workers and not yet running.",
+            "Requests admitted by workers but not yet running.",
             "short",
             (
                 Query(
@@ -123,7 +123,7 @@ QUEUES: Final = Row(
         ),
         Panel(
             "Slots",
-            "In use, and (dashed) there, by worker.",
+            "Busy slots and total slots (dashed), by worker.",
             "short",
             (
                 Query(total("roost_busy_slots", "instance"), "{{instance}} busy"),
@@ -132,8 +132,8 @@ QUEUES: Final = Row(
             dashed="slots$",
         ),
         Panel(
-            "Reading prompts",
-            "From holding a slot to the first token. Long prompts make it grow, and kept beginnings of prompts make it shrink.",
+            "Prefill time",
+            "Time from getting a slot to the first token. Long prompts increase it, and prefix cache hits reduce it.",
             "s",
             _quantiles("roost_prefill_seconds"),
             dashed="p9.*",
@@ -141,27 +141,27 @@ QUEUES: Final = Row(
     ),
 )
 TOKENS: Final = Row(
-    "What is asked for",
+    "Workload",
     (
         Panel(
             "Tokens generated by model",
-            "A second.",
+            "Generated tokens per second.",
             "suffix: tok/s",
             (Query(rate_of_seen("roost_tokens_generated_total", "model", chosen=CHOSEN_MODEL), "{{model}}"),),
             is_stacked=True,
         ),
         Panel(
-            "Lengths",
-            "Mean tokens of prompts and of whole answers.",
+            "Prompt and completion length",
+            "Mean number of tokens per prompt and per completion.",
             "short",
             (
                 Query(mean("roost_prompt_tokens", chosen=CHOSEN_MODEL), "prompt"),
-                Query(mean("roost_completion_tokens", chosen=CHOSEN_MODEL), "answer"),
+                Query(mean("roost_completion_tokens", chosen=CHOSEN_MODEL), "completion"),
             ),
         ),
         Panel(
-            "Why answers ended",
-            "A second. stop: the model was done; length: the caller's limit, or the model's.",
+            "Finish reasons",
+            "Finished generations per second. stop: the model ended it; length: it hit the client's or the model's token limit.",
             "ops",
             (Query(rate_of_seen("roost_generations_finished_total", "reason", chosen=CHOSEN_MODEL), "{{reason}}"),),
             is_stacked=True,
@@ -169,19 +169,19 @@ TOKENS: Final = Row(
     ),
 )
 MOVES: Final = Row(
-    "What goes on elsewhere",
+    "Migration and failover",
     (
         Panel(
-            "Moves by result",
-            "Generations that another worker was to go on with, a second: because their worker drains, or something makes way.",
+            "Migrations by result",
+            "Generations migrated to another worker per second, because their worker is draining or their model is being moved.",
             "ops",
             (Query(rate_of_seen("roost_migrations_total", "reason", "result"), "{{reason}} {{result}}"),),
             is_stacked=True,
-            if_nothing="nothing has moved",
+            if_nothing="no migrations",
         ),
         Panel(
-            "Pauses of moves",
-            "From one worker's last token to the next one's first, 95 of 100 since the workers began. replay: the prompt was read again.",
+            "Migration pause",
+            "p95 gap between tokens during a migration, since the workers started. replay: the new worker repeated the prefill.",
             "s",
             (
                 Query(
@@ -189,15 +189,15 @@ MOVES: Final = Row(
                     "{{by}}",
                 ),
             ),
-            if_nothing="nothing has moved",
+            if_nothing="no migrations",
         ),
         Panel(
             "Resumes by exactness",
-            "Generations that were continued, a second. exact: as if nothing had happened; approximate: in other words, perhaps.",
+            "Resumed generations per second. exact: the output is unchanged; approximate: the rest of the output may differ.",
             "ops",
             (Query(rate_of_seen("roost_resumes_total", "exactness", chosen=CHOSEN_MODEL), "{{exactness}}"),),
             is_stacked=True,
-            if_nothing="nothing was continued",
+            if_nothing="no resumes",
         ),
     ),
 )
@@ -205,7 +205,7 @@ MOVES: Final = Row(
 BOARD: Final = Board(
     "queues",
     "Roost queues and latency",
-    "Where the time of a request goes, from the question to the last token.",
+    "Where a request spends its time, from arrival to the last token.",
     (FELT, QUEUES, TOKENS, MOVES),
     (*PROCESSES, MODEL),
     MARKS,

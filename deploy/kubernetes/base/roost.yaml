@@ -1,4 +1,4 @@
-# Made from ../chart by `make kubernetes`: do not edit. Change it by an overlay, or use the chart.
+# Generated from ../chart by `make kubernetes`: do not edit. Customise it with an overlay, or use the chart.
 ---
 # Source: roost/templates/network.yaml
 apiVersion: networking.k8s.io/v1
@@ -102,7 +102,7 @@ metadata:
     app.kubernetes.io/instance: roost
     app.kubernetes.io/component: coordinator
 spec:
-  clusterIP: None # each is called by itself
+  clusterIP: None # headless: clients call each pod directly
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: roost
@@ -140,7 +140,7 @@ metadata:
     app.kubernetes.io/component: worker
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # sidecars find each other before anybody is ready
+  publishNotReadyAddresses: true # sidecars must find each other before any pod is ready
   selector:
     app.kubernetes.io/name: roost
     app.kubernetes.io/instance: roost
@@ -201,7 +201,7 @@ spec:
             - name: ROOST_GATEWAY_CLUSTER
               value: "roost://roost-coordinator-0.roost-coordinator.roost.svc.cluster.local:9000/roost-worker-0.roost-worker.roost.svc.cluster.local:7846,roost-worker-1.roost-worker.roost.svc.cluster.local:7846,roost-worker-2.roost-worker.roost.svc.cluster.local:7846"
             - {name: ROOST_GATEWAY_LOG_FORMAT, value: json}
-            - {name: ROOST_GATEWAY_INSECURE, value: "true"} # the network policy keeps others out
+            - {name: ROOST_GATEWAY_INSECURE, value: "true"} # the network policy restricts access
           ports: [{name: http, containerPort: 8080}, {name: grpc, containerPort: 9080}, {name: metrics, containerPort: 9180}]
           startupProbe:
             tcpSocket: {port: 9080}
@@ -270,7 +270,7 @@ spec:
           env:
             - {name: ROOST_COORDINATOR_MODELS, value: /etc/roost/models.toml}
             - {name: ROOST_COORDINATOR_LOG_FORMAT, value: json}
-            - {name: ROOST_COORDINATOR_INSECURE, value: "true"} # the network policy keeps others out
+            - {name: ROOST_COORDINATOR_INSECURE, value: "true"} # the network policy restricts access
           ports: [{name: grpc, containerPort: 9000}, {name: metrics, containerPort: 9100}]
           startupProbe:
             tcpSocket: {port: 9000}
@@ -333,7 +333,7 @@ spec:
       terminationGracePeriodSeconds: 45
       initContainers:
         - name: sidecar
-          restartPolicy: Always # it starts before the worker and ends after it
+          restartPolicy: Always # native sidecar: starts before the worker and stops after it
           image: roost-gossip:local
           imagePullPolicy: IfNotPresent
           securityContext:
@@ -350,7 +350,7 @@ spec:
             - {name: ROOST_GOSSIP_CLUSTER, value: "roost"}
             - {name: ROOST_GOSSIP_MODELS, value: /etc/roost/models.toml}
             - {name: ROOST_GOSSIP_LOG_FORMAT, value: json}
-            - {name: ROOST_GOSSIP_INSECURE, value: "true"} # the network policy keeps others out
+            - {name: ROOST_GOSSIP_INSECURE, value: "true"} # the network policy restricts access
           ports:
             - {name: scheduler, containerPort: 7846}
             - {name: gossip, containerPort: 7946, protocol: UDP}
@@ -394,7 +394,7 @@ spec:
             - {name: ROOST_WORKER_THREADS, value: "2"}
             - {name: ROOST_WORKER_DRAIN_TIMEOUT_S, value: "30"}
             - {name: ROOST_WORKER_LOG_FORMAT, value: json}
-            - {name: ROOST_WORKER_INSECURE, value: "true"} # the network policy keeps others out
+            - {name: ROOST_WORKER_INSECURE, value: "true"} # the network policy restricts access
           ports: [{name: grpc, containerPort: 8001}, {name: metrics, containerPort: 9101}]
           startupProbe:
             tcpSocket: {port: 8001}

@@ -1,11 +1,11 @@
-# What `helm install roost deploy/kubernetes/chart` makes where nothing else is said. docs/kubernetes.md says how to use it.
+# Default values for `helm install roost deploy/kubernetes/chart`. See docs/deployment.md.
 
 images:
-  registry: "" # with a slash at its end: registry.example.com/team/
+  registry: "" # with a trailing slash, such as registry.example.com/team/
   tag: local
   pullPolicy: IfNotPresent
 
-# The catalogue (models.toml) of every process: docs/engines.md has its keys. A change of it restarts the workers one after the other.
+# The model catalogue (models.toml) for all processes; see docs/models.md. Changing it causes a rolling restart of the workers.
 models: |
   [models.qwen-small]
   source = "hf:Qwen/Qwen2.5-0.5B-Instruct-GGUF/qwen2.5-0.5b-instruct-q4_k_m.gguf"
@@ -13,8 +13,8 @@ models: |
   limits = { context_tokens = 8192, max_tokens = 2048, parallel = 4 }
 
 coordinator:
-  enabled: true # without it, the sidecars decide
-  replicas: 1 # while it is away, the sidecars decide; of several, which agree through a Lease, one decides
+  enabled: true # if false, the sidecars schedule requests
+  replicas: 1 # several replicas elect a leader through a Lease; without a leader, the sidecars schedule requests
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}
@@ -22,16 +22,16 @@ coordinator:
 workers:
   count: 3
   slots: 4
-  threads: 2 # of each llama.cpp model
-  memory: "" # for models, like "6GB"; empty: 60 % of the container's limit
+  threads: 2 # per llama.cpp model
+  memory: "" # memory budget for models, such as "6GB"; empty for 60% of the container's limit
   resources:
     requests: {cpu: "2", memory: 4Gi}
-    limits: {memory: 4Gi} # `nvidia.com/gpu: 1` where there is one, and an image whose llama.cpp was built for it (docs/engines.md)
-  storage: 50Gi # of each worker, for model files that were fetched
+    limits: {memory: 4Gi} # for a GPU, add `nvidia.com/gpu: 1` and use an image with a GPU build of llama.cpp (docs/models.md)
+  storage: 50Gi # per worker, for downloaded model files
   storageClass: "" # empty: the cluster's default
   nodeSelector: {}
   tolerations: []
-  drainSeconds: 30 # for requests that run when a worker is stopped; then they go on elsewhere
+  drainSeconds: 30 # time for running requests to finish on shutdown; the rest migrate to other workers
 
 sidecars:
   resources:
@@ -40,18 +40,18 @@ sidecars:
 
 gateway:
   replicas: 2
-  mostReplicas: 2 # more: as many as 70 % of their processors ask for
+  mostReplicas: 2 # if above replicas, autoscale up to this many at a 70% CPU target
   service: ClusterIP # or LoadBalancer
-  tokens: "" # a Secret whose key `tokens` is a file that `roost token` wrote: the clients' API keys; `prometheus` is the token that podMonitors show
+  tokens: "" # Secret with the clients' API keys: key `tokens` is a file written by `roost token`, and key `prometheus` is the podMonitors' token
   resources:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 512Mi}
 
 tls:
-  enabled: false # certificates for every process by cert-manager and its CSI driver, roles and all (docs/security.md); without gateway.tokens, clients need a certificate from the same issuer
+  enabled: false # mutual TLS with roles, through cert-manager and its CSI driver (docs/security.md); without gateway.tokens, clients need a certificate from the same issuer
   issuer: {name: roost, kind: Issuer, group: cert-manager.io}
   trustDomain: roost
 
-networkPolicy: true # only Roost's own pods reach coordinator, workers and sidecars; metrics are open to the cluster
-podMonitors: false # for the Prometheus operator; with tls they show a certificate
+networkPolicy: true # only Roost pods can reach the coordinator, workers and sidecars; metrics stay open to the cluster
+podMonitors: false # for the Prometheus operator; with tls, scrapes use a client certificate
 clusterDomain: cluster.local

@@ -1,4 +1,4 @@
-# One accelerator for each worker. The image of the workers needs a llama.cpp that was built for it: docs/engines.md.
+# One GPU per worker. The worker image needs a GPU build of llama.cpp; see docs/models.md.
 models: |
   [models.chat-large]
   source = "hf:Qwen/Qwen2.5-7B-Instruct-GGUF/qwen2.5-7b-instruct-q4_k_m.gguf"
@@ -7,6 +7,6 @@ models: |
   options = { n_gpu_layers = 99, flash_attn = "on" }
 workers:
   slots: 8
-  memory: 20GB # of the accelerator
+  memory: 20GB # GPU memory
   resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi, nvidia.com/gpu: 1}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]

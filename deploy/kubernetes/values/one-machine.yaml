@@ -1,4 +1,4 @@
-# To try it where there is little room: one worker, one gateway.
+# A minimal setup for trying Roost: one worker and one gateway.
 workers:
   count: 1
   resources: {requests: {cpu: 500m, memory: 2Gi}, limits: {memory: 2Gi}}

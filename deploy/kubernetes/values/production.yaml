@@ -1,5 +1,5 @@
-# Certificates and roles for every process, API keys for clients, gateways as they are needed, metrics for the Prometheus operator.
-# Needs cert-manager with its CSI driver, an Issuer named roost, and a Secret with the tokens' file and the one that Prometheus shows:
+# Mutual TLS with roles, API keys for clients, autoscaled gateways, and PodMonitors for the Prometheus operator.
+# Requires cert-manager with its CSI driver, an Issuer named roost, and a Secret with the tokens file and Prometheus's token:
 #     roost token client prometheus --file tokens > prometheus
 #     kubectl create secret generic roost-tokens --from-file=tokens --from-file=prometheus
 coordinator: {replicas: 3}

@@ -1,2 +1,2 @@
-# The sidecars decide, each by what it knows: docs/gossip.md.
+# No coordinator: each sidecar schedules from its own view. See docs/gossip.md.
 coordinator: {enabled: false}

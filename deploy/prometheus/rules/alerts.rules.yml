@@ -1,5 +1,5 @@
-# What an operator should be told. critical: requests are failing or about to; warning: look at it today.
-# What a target is, it has said itself (roost_build_info, on the last day): jobs may have any name.
+# Roost alerts. critical: requests are failing or about to fail. warning: investigate today.
+# Targets are identified by their roost_build_info over the last day, so jobs may have any name.
 groups:
   - name: roost-availability
     rules:
@@ -8,23 +8,23 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: Coordinator {{ $labels.instance }} does not answer.
-          description: Its metrics port has been silent for 15 s. Nothing can be scheduled through it; requests that already run go on.
+          summary: Coordinator {{ $labels.instance }} is down.
+          description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
           runbook_url: docs/operations.md#when-things-die
       - alert: RoostNoLiveWorkers
         expr: sum by (instance) (roost_workers{liveness="live"}) == 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no live worker."
-          description: Every Schedule call is refused with UNAVAILABLE. See that workers run and reach its gRPC port.
+          summary: "{{ $labels.instance }} has no live workers."
+          description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
           runbook_url: docs/operations.md#when-things-die
       - alert: RoostWorkerDead
         expr: sum by (instance) (roost_workers{liveness="dead"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} worker(s) are dead as {{ $labels.instance }} sees them."
-          description: Nothing was heard of them for the dead-after time. `roost state` names them. A worker that left for good is forgotten after an hour.
+          summary: "{{ $value }} worker(s) are dead according to {{ $labels.instance }}."
+          description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
           runbook_url: docs/operations.md#when-things-die
       - alert: RoostWorkerUnreachable
         expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d])
@@ -32,15 +32,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Worker {{ $labels.instance }} cannot be scraped.
-          description: Its metrics port has been silent for 30 s; the process is gone or its network is.
+          description: Scrapes have failed for 30 s. The process or its network is down.
           runbook_url: docs/operations.md#when-things-die
       - alert: RoostWorkerDisconnected
         expr: roost_decider_connected == 0
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: Worker {{ $labels.instance }} runs without its {{ $labels.decider }}.
-          description: Its report stream has been down for 15 s (it reconnects by itself within 2 s where it can), so it gets no new work.
+          summary: Worker {{ $labels.instance }} is disconnected from its {{ $labels.decider }}.
+          description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
           runbook_url: docs/operations.md#when-things-die
 
   - name: roost-requests
@@ -50,8 +50,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of Schedule calls are refused."
-          description: roost_refusals_total by reason says why; NO_WORKERS and NO_CAPACITY are ours, UNKNOWN_MODEL is the caller's.
+          summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
+          description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostRequestsFailing
         expr: cluster:roost_requests_failed:ratio_rate1m > 0.01
@@ -59,7 +59,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of generations fail."
-          description: The engine broke or lost its model while generating. The workers' logs name the model and the cause.
+          description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostQueueGrowing
         expr: instance:roost_queue_depth:sum > 10 and deriv(instance:roost_queue_depth:sum[2m]) > 0
@@ -67,11 +67,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The queue of {{ $labels.instance }} is {{ $value }} long and growing.
-          description: Requests arrive faster than its slots serve them. Add workers, or slots where the hardware has room.
+          description: Requests arrive faster than its slots serve them. Add workers, or slots if the hardware allows.
           runbook_url: docs/operations.md#when-a-request-is-slow
 
-  # The share of requests that may go wrong is the budget; `cluster:roost_objective:ratio` in recording.rules.yml sets it. At 14.4 times the
-  # rate that it is for, a month's budget lasts two days, at 6 times five. The short window has an alert end soon after its cause.
+  # Error budget burn rates; `cluster:roost_objective:ratio` in recording.rules.yml sets the SLO. At a burn rate of 14.4 the monthly budget
+  # lasts 2 days, and at 6 it lasts 5 days. The short window resolves an alert soon after the errors stop.
   - name: roost-objective
     rules:
       - alert: RoostErrorBudgetBurning
@@ -80,8 +80,8 @@ groups:
             and cluster:roost_errors:ratio_rate1h > 14.4 * (1 - scalar(cluster:roost_objective:ratio))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests went wrong in five minutes, and too many in an hour."
-          description: They fail on a worker, or find none. At this rate the errors that a month may have are used up in two days.
+          summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
+          description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostErrorBudgetLeaking
         expr: |
@@ -89,14 +89,14 @@ groups:
             and cluster:roost_errors:ratio_rate6h > 6 * (1 - scalar(cluster:roost_objective:ratio))
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests went wrong in half an hour, and too many in six."
-          description: They fail on a worker, or find none. At this rate the errors that a month may have are used up in five days.
+          summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
+          description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
 
   - name: roost-models
     rules:
       - alert: RoostModelLoadsFailing
-        # A counter's first sample is no increase, so a series that is younger than the window counts whole.
+        # increase() ignores a counter's first sample, so a series younger than the window counts in full.
         expr: |
           sum by (instance, model) (
             increase(roost_model_loads_total{result="failed"}[5m]) > 0
@@ -105,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} failed to load {{ $labels.model }}."
-          description: The file is missing, corrupt or larger than it says, or the engine refused it. The worker's log has the engine's words.
+          description: The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostCacheThrashing
         expr: cluster:roost_evictions_per_lookup:ratio_rate5m > 0.5
@@ -119,13 +119,13 @@ groups:
   - name: roost-control-plane
     rules:
       - alert: RoostEventLoopLag
-        # Of few samples the slowest one is the percentile: it matters where it also adds up.
+        # With few samples the percentile is just the slowest one, so also require significant total lag.
         expr: instance:roost_event_loop_lag_seconds:p99_rate1m > 0.1 and instance:roost_event_loop_lag_seconds:rate1m > 0.02
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: The event loop of {{ $labels.instance }} is late by {{ $value | humanizeDuration }}.
-          description: Something blocks it or the processor is not enough; reports, heartbeats and tokens are late by as much.
+          description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - alert: RoostDecisionsSlow
         expr: instance:roost_decision_seconds:p99_rate1m > 0.005 and instance:roost_decision_seconds:rate1m > 0.01
@@ -133,15 +133,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} for a decision (p99)."
-          description: A decision is microseconds of work; this is a full processor or a view far larger than usual.
+          description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - alert: RoostReportsStale
         expr: roost_report_age_seconds > 3
         for: 10s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} decides with reports that are {{ $value | humanizeDuration }} old."
-          description: A live worker reports each second. The oldest report of a live worker is older than three.
+          summary: "{{ $labels.instance }} schedules with reports that are {{ $value | humanizeDuration }} old."
+          description: Workers report every second, but a live worker's latest report is more than 3 s old.
           runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - alert: RoostReportsInvalid
         expr: |
@@ -151,8 +151,8 @@ groups:
           )
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} receives reports it cannot use."
-          description: A worker of another version, or something else that speaks to ReportLoad. The coordinator's log names the field.
+          summary: "{{ $labels.instance }} receives invalid worker reports."
+          description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
           runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - alert: RoostConfigFileBroken
         expr: max by (instance, file) (roost_config_file_broken) > 0

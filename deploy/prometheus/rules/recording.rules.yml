@@ -1,5 +1,5 @@
-# Ratios and quantiles that more than one reader needs. Names are level:metric:operation, the level being the labels that remain;
-# "cluster" is none. Over one minute: with a scrape every 5 s that is twelve samples.
+# Shared ratios and quantiles. Names are level:metric:operation, where level lists the remaining labels ("cluster" for none).
+# The 1-minute window holds 12 samples at a 5 s scrape interval.
 groups:
   - name: roost-cache
     rules:
@@ -14,7 +14,7 @@ groups:
             / (sum by (model) (rate(roost_cache_lookups_total[1m])) > 0)
       - record: instance:roost_cache_used:ratio
         expr: sum by (instance) (roost_cache_bytes) / (sum by (instance) (roost_cache_capacity_bytes) > 0)
-      # Models thrown out for each lookup. Near the miss ratio, every miss costs somebody else a load.
+      # Evictions per lookup. If this is close to the miss ratio, every miss evicts another model.
       - record: cluster:roost_evictions_per_lookup:ratio_rate5m
         expr: |
           (sum(rate(roost_evictions_total[5m])) or vector(0))
@@ -26,7 +26,7 @@ groups:
         expr: |
           (sum(rate(roost_requests_total{result="failed"}[1m])) or vector(0))
             / (sum(rate(roost_requests_total[1m])) > 0)
-      # Refused by the coordinator, of all it was asked.
+      # Share of scheduling requests that were rejected.
       - record: cluster:roost_refusals:ratio_rate1m
         expr: |
           (sum(rate(roost_refusals_total[1m])) or vector(0))
@@ -34,10 +34,10 @@ groups:
       - record: cache:roost_time_to_first_token_seconds:p95_rate1m
         expr: histogram_quantile(0.95, sum by (cache, le) (rate(roost_time_to_first_token_seconds_bucket[1m])))
 
-  # What is promised, and what is not kept of it: generations that fail, and requests that find no worker. Unknown models are the callers'.
+  # The SLO and its errors: failed generations, and requests that find no worker. Unknown models are client errors and do not count.
   - name: roost-objective
     rules:
-      # The setting: the share of requests that is to go well. Change it here.
+      # The SLO target: the share of requests that must succeed. Change it here.
       - record: cluster:roost_objective:ratio
         expr: vector(0.99)
       - record: cluster:roost_errors:ratio_rate5m
@@ -70,7 +70,7 @@ groups:
     rules:
       - record: instance:roost_decision_seconds:p99_rate1m
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(roost_decision_seconds_bucket[1m])))
-      # Seconds of each second that a process spends on decisions, and by which its event loop is late.
+      # Seconds per second spent on decisions, and seconds per second of event loop lag.
       - record: instance:roost_decision_seconds:rate1m
         expr: sum by (instance) (rate(roost_decision_seconds_sum[1m]))
       - record: instance:roost_event_loop_lag_seconds:rate1m

@@ -59,7 +59,7 @@ tests:
               description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
 
-  - name: a coordinator that stops answering is told after 15 s, not before, whatever its job is called; others' targets are not
+  - name: a coordinator that is down fires after 15 s, whatever its job is called; unrelated targets do not
     interval: 5s
     input_series:
       - {series: 'up{job="deciders",instance="coordinator"}', values: 1x11 0x20}
@@ -72,8 +72,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: deciders, instance: coordinator}
             exp_annotations:
-              summary: Coordinator coordinator does not answer.
-              description: Its metrics port has been silent for 15 s. Nothing can be scheduled through it; requests that already run go on.
+              summary: Coordinator coordinator is down.
+              description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
               runbook_url: docs/operations.md#when-things-die
 
   - name: one dead worker of three, then none alive
@@ -88,8 +88,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: coordinator}
             exp_annotations:
-              summary: 1 worker(s) are dead as coordinator sees them.
-              description: Nothing was heard of them for the dead-after time. `roost state` names them. A worker that left for good is forgotten after an hour.
+              summary: 1 worker(s) are dead according to coordinator.
+              description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
               runbook_url: docs/operations.md#when-things-die
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
@@ -97,8 +97,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: coordinator}
             exp_annotations:
-              summary: coordinator knows no live worker.
-              description: Every Schedule call is refused with UNAVAILABLE. See that workers run and reach its gRPC port.
+              summary: coordinator has no live workers.
+              description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
               runbook_url: docs/operations.md#when-things-die
 
   - name: a worker that is gone, and one that lost its coordinator
@@ -115,18 +115,18 @@ tests:
           - exp_labels: {severity: warning, job: roost-worker, instance: worker-1}
             exp_annotations:
               summary: Worker worker-1 cannot be scraped.
-              description: Its metrics port has been silent for 30 s; the process is gone or its network is.
+              description: Scrapes have failed for 30 s. The process or its network is down.
               runbook_url: docs/operations.md#when-things-die
       - eval_time: 60s
         alertname: RoostWorkerDisconnected
         exp_alerts:
           - exp_labels: {severity: warning, job: roost-worker, instance: worker-2, decider: coordinator}
             exp_annotations:
-              summary: Worker worker-2 runs without its coordinator.
-              description: Its report stream has been down for 15 s (it reconnects by itself within 2 s where it can), so it gets no new work.
+              summary: Worker worker-2 is disconnected from its coordinator.
+              description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
               runbook_url: docs/operations.md#when-things-die
 
-  - name: refusals and failures over their bounds
+  - name: rejections and failures over their bounds
     interval: 5s
     input_series:
       - {series: 'roost_decisions_total{instance="coordinator",policy="weighted-score",action="SERVE"}', values: 0+15x60}
@@ -140,8 +140,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 25% of Schedule calls are refused.
-              description: roost_refusals_total by reason says why; NO_WORKERS and NO_CAPACITY are ours, UNKNOWN_MODEL is the caller's.
+              summary: 25% of Schedule calls are rejected.
+              description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - eval_time: 4m
         alertname: RoostRequestsFailing
@@ -149,11 +149,11 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 5% of generations fail.
-              description: The engine broke or lost its model while generating. The workers' logs name the model and the cause.
+              description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
 
   # The alert reads a recorded series, and Prometheus evaluates groups in no fixed order: two evaluations see one sample here.
-  - name: a queue that grows is told; one that is long but shrinks is not
+  - name: a growing queue fires; a long but shrinking one does not
     interval: 10s
     input_series:
       - {series: 'roost_queue_depth{instance="worker-1",priority="0"}', values: 0+1x60}
@@ -166,7 +166,7 @@ tests:
           - exp_labels: {severity: warning, instance: worker-1}
             exp_annotations:
               summary: The queue of worker-1 is 30 long and growing.
-              description: Requests arrive faster than its slots serve them. Add workers, or slots where the hardware has room.
+              description: Requests arrive faster than its slots serve them. Add workers, or slots if the hardware allows.
               runbook_url: docs/operations.md#when-a-request-is-slow
 
   - name: failed loads, and more hot models than memory
@@ -184,7 +184,7 @@ tests:
           - exp_labels: {severity: warning, instance: worker-1, model: a}
             exp_annotations:
               summary: worker-1 failed to load a.
-              description: &failed-load The file is missing, corrupt or larger than it says, or the engine refused it. The worker's log has the engine's words.
+              description: &failed-load The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
           - exp_labels: {severity: warning, instance: worker-2, model: new}
             exp_annotations: {summary: worker-2 failed to load new., description: *failed-load, runbook_url: 'docs/operations.md#when-requests-are-refused-or-fail'}
@@ -221,7 +221,7 @@ tests:
           - exp_labels: {severity: warning, instance: coordinator}
             exp_annotations:
               summary: The event loop of coordinator is late by 1.09s.
-              description: Something blocks it or the processor is not enough; reports, heartbeats and tokens are late by as much.
+              description: The loop is blocked or short of CPU. Reports, heartbeats and tokens are delayed by the same amount.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - eval_time: 4m
         alertname: RoostDecisionsSlow
@@ -229,23 +229,23 @@ tests:
           - exp_labels: {severity: warning, instance: coordinator}
             exp_annotations:
               summary: coordinator takes 9.95ms for a decision (p99).
-              description: A decision is microseconds of work; this is a full processor or a view far larger than usual.
+              description: A decision normally takes microseconds. The CPU is saturated, or the cluster is unusually large.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - eval_time: 30s
         alertname: RoostReportsStale
         exp_alerts:
           - exp_labels: {severity: warning, job: roost-coordinator, instance: coordinator}
             exp_annotations:
-              summary: coordinator decides with reports that are 4s old.
-              description: A live worker reports each second. The oldest report of a live worker is older than three.
+              summary: coordinator schedules with reports that are 4s old.
+              description: Workers report every second, but a live worker's latest report is more than 3 s old.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - eval_time: 90s
         alertname: RoostReportsInvalid
         exp_alerts:
           - exp_labels: {severity: warning, instance: coordinator}
             exp_annotations:
-              summary: coordinator receives reports it cannot use.
-              description: A worker of another version, or something else that speaks to ReportLoad. The coordinator's log names the field.
+              summary: coordinator receives invalid worker reports.
+              description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - eval_time: 90s
         alertname: RoostLogsLost
@@ -257,7 +257,7 @@ tests:
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
 
   # One request a second, one of sixty decisions slow; the event loop late by 0.15 s four times a minute.
-  - name: a slow decision now and then, and a short halt, wake nobody
+  - name: occasional slow decisions and short stalls do not fire
     interval: 5s
     input_series:
       - {series: 'roost_decision_seconds_bucket{instance="coordinator",le="0.005"}', values: 0+4.9x120}

@@ -41,10 +41,10 @@ tests:
           - exp_labels: {severity: warning, job: roost-gossip, instance: sidecar-2}
             exp_annotations:
               summary: Sidecar sidecar-2 cannot be scraped.
-              description: Its metrics port has been silent for 30 s. Its worker finishes what it has and gets no new work; the other sidecars decide without it.
+              description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
               runbook_url: docs/operations.md#when-things-die
 
-  - name: a split network, told after two minutes and not before
+  - name: a network partition fires after 2 minutes and not before
     interval: 5s
     input_series:
       - {series: 'roost_gossip_members{instance="sidecar-1",status="alive"}', values: 3x60}
@@ -57,10 +57,10 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Sidecars disagree about 2 member(s).
-              description: News reaches everybody within seconds, so the network between them is split or drops what they send. It heals without an operator.
+              description: Membership normally converges within seconds, so the network is partitioned or dropping packets. Gossip recovers when the network does.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
 
-  - name: a sidecar that is slow, decides by old loads, and hears strangers
+  - name: a sidecar that is slow, has stale load records, and receives foreign packets
     interval: 5s
     input_series:
       - {series: 'roost_gossip_health_score{instance="sidecar-3"}', values: 6x60}
@@ -73,21 +73,21 @@ tests:
           - exp_labels: {severity: warning, instance: sidecar-3}
             exp_annotations:
               summary: Sidecar sidecar-3 is slow or loses packets (health 6 of 7).
-              description: It cannot keep its own deadlines. See whether its machine is short of processor or memory.
+              description: It misses its own deadlines. Check whether its machine is short of CPU or memory.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - eval_time: 3m
         alertname: RoostViewStale
         exp_alerts:
           - exp_labels: {severity: warning, instance: sidecar-3, stat: p99}
             exp_annotations:
-              summary: Sidecar sidecar-3 decides by loads that are 40s old.
-              description: A load is written every 5 s at least. Its exchange with others is failing, or the cluster is larger than its byte budget carries.
+              summary: Sidecar sidecar-3 schedules with load records that are 40s old.
+              description: Load is published at least every 5 s. State exchange is failing, or the cluster is too large for the gossip bandwidth budget.
               runbook_url: docs/operations.md#when-a-process-cannot-keep-up
       - eval_time: 3m
         alertname: RoostSidecarStrangers
         exp_alerts:
           - exp_labels: {severity: warning, instance: sidecar-3}
             exp_annotations:
-              summary: Sidecar sidecar-3 refuses 10 packets a second.
-              description: They are sealed with another key, of another cluster, replayed, or from a clock that is off by more than 30 s. docs/gossip.md says which is which.
+              summary: Sidecar sidecar-3 rejects 10 packets per second.
+              description: The packets have the wrong key or cluster name, are replayed, or come from a clock more than 30 s off. See docs/gossip.md.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail

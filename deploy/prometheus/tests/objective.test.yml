@@ -1,4 +1,4 @@
-# promtool test rules objective.test.yml: hours, and so a file with longer steps
+# promtool test rules objective.test.yml (a separate file, because these tests span hours and use longer steps)
 rule_files: [../rules/recording.rules.yml, ../rules/alerts.rules.yml]
 evaluation_interval: 1m
 fuzzy_compare: true
@@ -28,7 +28,7 @@ tests:
         eval_time: 6h
         exp_samples: [{labels: "cluster:roost_errors:ratio_rate6h", value: 0.04}]
 
-  - name: errors that would use a month's budget up in two days are told after an hour of them, and no more once they have ended
+  - name: errors that would use the monthly budget in 2 days fire after 1 hour, and resolve when they stop
     interval: 1m
     input_series:
       - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+80x180}
@@ -40,12 +40,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 20% of requests went wrong in five minutes, and too many in an hour.
-              description: They fail on a worker, or find none. At this rate the errors that a month may have are used up in two days.
+              summary: 20% of requests failed in the last 5 minutes, and the 1-hour error rate is too high.
+              description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail
       - {eval_time: 130m, alertname: RoostErrorBudgetBurning}
 
-  - name: a slower leak is told within hours
+  - name: a slower leak fires within hours
     interval: 1m
     input_series:
       - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+90x360}
@@ -57,6 +57,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 10% of requests went wrong in half an hour, and too many in six.
-              description: They fail on a worker, or find none. At this rate the errors that a month may have are used up in five days.
+              summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
+              description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
               runbook_url: docs/operations.md#when-requests-are-refused-or-fail

@@ -36,7 +36,7 @@ tests:
       - {expr: "cluster:roost_requests_failed:ratio_rate1m", eval_time: 2m, exp_samples: []}
       - {expr: "cluster:roost_refusals:ratio_rate1m", eval_time: 2m, exp_samples: []}
 
-  - name: failures and refusals as shares
+  - name: failures and rejections as shares
     interval: 5s
     input_series:
       - {series: 'roost_requests_total{instance="worker-1",model="a",result="ok"}', values: 0+9x24}
@@ -51,7 +51,7 @@ tests:
         eval_time: 2m
         exp_samples: [{labels: "cluster:roost_refusals:ratio_rate1m", value: 0.25}]
 
-  - name: a cluster that refuses everything refuses all of it
+  - name: a cluster that rejects every request has a rejection ratio of 1
     interval: 5s
     input_series:
       - {series: 'roost_refusals_total{instance="coordinator",reason="NO_WORKERS"}', values: 0+5x24}

@@ -5,7 +5,7 @@ providers:
     folder: Roost
     type: file
     disableDeletion: true
-    allowUiUpdates: false # the files are the source, and scripts/boards is theirs
+    allowUiUpdates: false # the files are generated from scripts/boards
     updateIntervalSeconds: 10
     options:
       path: /etc/grafana/dashboards

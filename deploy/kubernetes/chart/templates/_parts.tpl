@@ -4,7 +4,7 @@ app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
 {{- end }}
 
-{{- /* Of a whole pod: no rights, no writable root, and no variables of Services, whose names would be taken for settings of ours. */}}
+{{- /* Pod defaults: no privileges, a read-only root, and no Service environment variables, which could be mistaken for Roost settings. */}}
 {{- define "roost.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -25,7 +25,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{- /* A process is ready when it says so, and started or alive while its port takes connections: one that drains is not to be killed. */}}
+{{- /* Readiness uses the health check. Startup and liveness only check the port, so that a draining process is not killed. */}}
 {{- define "roost.probes" -}}
 startupProbe:
   tcpSocket: {port: {{ .port }}}
@@ -52,7 +52,7 @@ readinessProbe:
   periodSeconds: 5
 {{- end }}
 
-{{- /* The settings by which a process shows who it is and asks others; `as` is the part of its variables' names. */}}
+{{- /* TLS and authentication settings for a process. `as` is the service part of its environment variable names. */}}
 {{- define "roost.trust" -}}
 {{- if .root.Values.tls.enabled -}}
 - {name: ROOST_{{ .as }}_TLS_CERTIFICATE, value: /certificates/tls.crt}
@@ -63,10 +63,10 @@ readinessProbe:
 {{- end }}
 - {name: ROOST_{{ .as }}_TRUST_DOMAIN, value: {{ .root.Values.tls.trustDomain | quote }}}
 {{- if eq .as "GOSSIP" }}
-- {name: ROOST_GOSSIP_INSECURE, value: "true"} # its datagrams have no keys: the network policy keeps others out
+- {name: ROOST_GOSSIP_INSECURE, value: "true"} # gossip is not encrypted; the network policy restricts access
 {{- end }}
 {{- else -}}
-- {name: ROOST_{{ .as }}_INSECURE, value: "true"} # the network policy keeps others out
+- {name: ROOST_{{ .as }}_INSECURE, value: "true"} # the network policy restricts access
 {{- end }}
 {{- end }}
 
@@ -86,12 +86,12 @@ readinessProbe:
       csi.cert-manager.io/fs-group: "10001"
 {{- end }}
 
-{{- /* By which name the pods of a Service are called: the same for clients, certificates and each other. */}}
+{{- /* The DNS name of a Service's pods, used by clients, certificates and peers. */}}
 {{- define "roost.domain" -}}
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{- /* Those with the numbers from `from` until `to`, with commas between them. */}}
+{{- /* Comma-separated addresses of the pods with ordinals from `from` up to `to`. */}}
 {{- define "roost.coordinators" -}}
 {{- $root := .root -}}
 {{- $name := printf "%s-coordinator" $root.Release.Name -}}

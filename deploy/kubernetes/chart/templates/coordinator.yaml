@@ -9,7 +9,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 spec:
-  clusterIP: None # each is called by itself
+  clusterIP: None # headless: clients call each pod directly
   publishNotReadyAddresses: true
   selector: {{- include "roost.labels" $labels | nindent 4 }}
   ports: [{name: grpc, port: 9000}]
@@ -47,7 +47,7 @@ spec:
             - {name: ROOST_COORDINATOR_MODELS, value: /etc/roost/models.toml}
             - {name: ROOST_COORDINATOR_LOG_FORMAT, value: json}
             {{- if $several }}
-            - {name: ROOST_COORDINATOR_KUBERNETES_LEASE, value: {{ $name }}} # by which they agree on the one that decides
+            - {name: ROOST_COORDINATOR_KUBERNETES_LEASE, value: {{ $name }}} # for leader election
             {{- end }}
             {{- include "roost.trust" (dict "root" . "as" "COORDINATOR") | nindent 12 }}
           ports: [{name: grpc, containerPort: 9000}, {name: metrics, containerPort: 9100}]

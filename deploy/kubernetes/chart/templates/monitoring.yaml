@@ -16,7 +16,7 @@ spec:
       {{- if $.Values.tls.enabled }}
       scheme: https
       tlsConfig:
-        serverName: localhost # which every certificate has beside its own names; pods are called at their addresses
+        serverName: localhost # pods are scraped by IP address, and every certificate also includes this name
         ca: {secret: {name: {{ $shown }}, key: ca.crt}}
         cert: {secret: {name: {{ $shown }}, key: tls.crt}}
         keySecret: {name: {{ $shown }}, key: tls.key}

@@ -8,7 +8,7 @@ metadata:
   labels: {{- include "roost.labels" $labels | nindent 4 }}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # sidecars find each other before anybody is ready
+  publishNotReadyAddresses: true # sidecars must find each other before any pod is ready
   selector: {{- include "roost.labels" $labels | nindent 4 }}
   ports: [{name: grpc, port: 8001}, {name: scheduler, port: 7846}, {name: gossip, port: 7946, protocol: UDP}]
 ---
@@ -38,7 +38,7 @@ spec:
       {{- end }}
       initContainers:
         - name: sidecar
-          restartPolicy: Always # it starts before the worker and ends after it
+          restartPolicy: Always # native sidecar: starts before the worker and stops after it
           {{- include "roost.container" (dict "root" . "image" "gossip") | nindent 10 }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

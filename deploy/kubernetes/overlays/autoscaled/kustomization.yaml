@@ -1,4 +1,4 @@
-# As many workers as the demand is worth. KEDA and Prometheus are there already, and Prometheus hears of the coordinator.
+# Autoscale workers with demand. Requires KEDA, and a Prometheus that scrapes the coordinator.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base, workers.yaml]

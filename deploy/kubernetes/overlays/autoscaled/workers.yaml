@@ -8,11 +8,11 @@ spec:
   pollingInterval: 15
   advanced:
     horizontalPodAutoscalerConfig:
-      behavior: # one at a time: its texts go on elsewhere, where the models of the next one may be missed
+      behavior: # remove one worker at a time, because its streams migrate to the remaining workers
         scaleDown: {stabilizationWindowSeconds: 120, policies: [{type: Pods, value: 1, periodSeconds: 120}]}
   triggers:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
         query: max(roost_workers_wanted)
-        threshold: "1" # a worker each
+        threshold: "1" # the metric is a number of workers

@@ -1,5 +1,5 @@
-# A model server in each worker's pod, to which a proxy sends requests by itself: Roost's gateway says to which one, as the endpoint picker of an
-# InferencePool. The proxy is one that knows the Gateway API Inference Extension; its Gateway is called inference-gateway here.
+# Run a model server in each worker pod. A proxy sends requests to the servers directly, with Roost's gateway as the InferencePool's
+# endpoint picker. The proxy must support the Gateway API Inference Extension; its Gateway is named inference-gateway here.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base, pool.yaml]
@@ -19,13 +19,13 @@ patches:
       - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: ROOST_WORKER_HTTP_ADDRESS, value: "$(POD_IP):8000"}}
       - op: add
         path: /spec/template/spec/containers/-
-        value: # or any other that speaks OpenAI's API
+        value: # or any other OpenAI-compatible server
           name: server
           image: ghcr.io/ggml-org/llama.cpp:server
           args: [--hf-repo, "Qwen/Qwen3-0.6B-GGUF:Q8_0", --alias, chat, --host, 0.0.0.0, --port, "8000", --parallel, "4"]
           env: [{name: LLAMA_CACHE, value: /var/lib/roost/models}]
           ports: [{name: http, containerPort: 8000}]
-          startupProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 5, failureThreshold: 360} # the first start fetches the model
+          startupProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 5, failureThreshold: 360} # the first start downloads the model
           livenessProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 5, timeoutSeconds: 5}
           resources: {requests: {cpu: "2", memory: 3Gi}, limits: {memory: 3Gi}}

@@ -4,7 +4,7 @@ metadata: {name: roost, namespace: roost}
 spec:
   selector: {matchLabels: {app.kubernetes.io/name: roost, app.kubernetes.io/instance: roost, app.kubernetes.io/component: worker}}
   targetPorts: [{number: 8000}]
-  endpointPickerRef: {name: roost-gateway, port: {number: 9080}, failureMode: FailOpen} # without a picker any server is better than none
+  endpointPickerRef: {name: roost-gateway, port: {number: 9080}, failureMode: FailOpen} # if the picker is down, use any server
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute

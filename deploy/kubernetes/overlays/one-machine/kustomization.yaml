@@ -1,4 +1,4 @@
-# To try it where there is little room: one worker, one gateway.
+# A minimal setup for trying Roost: one worker and one gateway.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]
