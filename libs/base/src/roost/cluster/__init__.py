@@ -1,1 +1,1 @@
-"""What a cluster is made of: workers, models, the view of them, and the errors all parts share. Pure."""
+"""The shared domain model: worker reports, the model catalogue, the cluster view and errors. Pure."""

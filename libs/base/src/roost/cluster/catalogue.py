@@ -1,6 +1,6 @@
-"""The model catalogue: which models exist, which engine serves each, from where, how large it is and what it allows.
+"""The model catalogue: each model's engine, source, size and limits.
 
-`parse_catalogue` reads the text of a `models.toml`; every complaint names the origin and the line. Reading files is the caller's job.
+`parse_catalogue` parses the text of a `models.toml`. Every error names the file and line.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from roost.cluster.worker_state import CatalogueModel
 
 __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "ModelSpec", "default_catalogue_text", "parse_catalogue"]
 
-MAX_MODELS: Final = 10_000  # a listing of more would not fit one message
-MAX_CATALOGUE_CHARACTERS: Final = 4 * 1024 * 1024  # some 400 characters for each of them
+MAX_MODELS: Final = 10_000  # a longer listing would not fit in one gRPC message
+MAX_CATALOGUE_CHARACTERS: Final = 4 * 1024 * 1024  # about 400 characters per model
 
 _COPIES_KEYS: Final = ("min_copies", "max_copies", "keep_warm")
 _HELD_KEYS: Final = ("idle_unload_s", "cold_start_worth_s")
@@ -51,7 +51,7 @@ Table = Mapping[str, object]
 
 
 class CatalogueError(ValueError):
-    """A models.toml says something it cannot mean. The text is "ORIGIN line N: KEY: PROBLEM"."""
+    """A models.toml is invalid. The message has the form "ORIGIN line N: KEY: PROBLEM"."""
 
     def __init__(self, origin: str, line: int, problem: str) -> None:
         super().__init__(f"{origin} line {line}: {problem}")
@@ -61,10 +61,10 @@ class CatalogueError(ValueError):
 
 
 class Catalogue:
-    """Immutable; names and aliases are unique and every "quantize:" source names an entry that has a GGUF file of its own."""
+    """An immutable set of model specs. Names and aliases are unique, and every "quantize:" source names an unquantized GGUF entry."""
 
     def __init__(self, specs: Iterable[ModelSpec] = ()) -> None:
-        """Raises InvalidField, with the field "NAME.KEY"."""
+        """Validate the entries. Raises InvalidField with the field "NAME.KEY"."""
         self._specs: dict[str, ModelSpec] = {}
         for spec in specs:
             if spec.name in self._specs:
@@ -95,17 +95,17 @@ class Catalogue:
             if alias in self._specs:
                 raise InvalidField(f"{spec.name}.aliases", f"has {alias!r}, which is the name of a model")
             if other != spec.name or spec.aliases.count(alias) > 1:
-                raise InvalidField(f"{spec.name}.aliases", f"has {alias!r}, which is an alias of {other} already")
+                raise InvalidField(f"{spec.name}.aliases", f"has {alias!r}, which is already an alias of {other}")
 
     def get(self, name: str) -> ModelSpec:
-        """By its own name or an alias. Raises UnknownModel with the nearest names."""
+        """Return the spec for a model name or alias. Raises UnknownModel, with similar names."""
         spec = self._specs.get(name) or self._specs.get(self.meant(name))
         if spec is None:
             raise UnknownModel(name, nearest_names(name, (*self._specs, *self._aliases)))
         return spec
 
     def meant(self, name: str) -> str:
-        """The own name of the model that is asked for by that name; the name itself where it means none."""
+        """Return the canonical name for an alias. Any other name is returned unchanged."""
         return meant(name, self._specs, self._aliases)
 
     @property
@@ -122,16 +122,16 @@ class Catalogue:
         return name in self._specs
 
     def catalogue_models(self, wall_s: float = 0.0) -> tuple[CatalogueModel, ...]:
-        """Every entry as deciders need it at that time, ordered by name.
+        """Return the entries in the form that schedulers use, sorted by name, with `keep_warm` evaluated at Unix time `wall_s`.
 
-        Where only the file says how large a model is, whoever has it must tell: it is listed here only for the copies it should have.
+        A GGUF entry without a size is omitted unless it has replica bounds, because only a worker that has the file knows its size.
         """
         return tuple(spec.to_catalogue_model(wall_s) for spec in self if spec.size_bytes or not spec.has_file or spec.copies != ANY_NUMBER)
 
     def as_told(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
-        """Every entry as a worker tells it, with the seconds that a load of the model takes there, ordered by name.
+        """Return the entries as a worker reports them, sorted by name, with load times from `load_s`.
 
-        A thousand simulated workers share a catalogue, and then what they tell alike: two million entries took half a minute and gigabytes.
+        Entries are cached, so that 1,000 simulated workers share them; 2 million separate entries took 30 s and gigabytes.
         """
         return tuple(self._as_told(spec, load_s(spec.name)) for spec in self)
 
@@ -147,20 +147,18 @@ class Catalogue:
 
 
 class LiveCatalogue(Catalogue):
-    """A catalogue that becomes another one when its file was changed. State: the entries, always those of one whole catalogue, and of
-    the one before where they were still in use; what their files say of memory is added once it is known.
-    """
+    """A catalogue that can be replaced when its file changes. Memory use is filled in from the model files once they are available."""
 
     def __init__(self, catalogue: Catalogue) -> None:
         super().__init__(catalogue)
         self._complete: Callable[[ModelSpec], ModelSpec] = lambda spec: spec
 
     def complete_with(self, complete: Callable[[ModelSpec], ModelSpec]) -> None:
-        """Each entry of which it is not known what its contexts take is completed when it is next looked at."""
+        """Set the function that fills in a GGUF entry's missing `context_bytes` on lookup."""
         self._complete = complete
 
     def get(self, name: str) -> ModelSpec:
-        """See `Catalogue.get`."""
+        """Return the spec like `Catalogue.get`, filling in its memory use if that is still unknown."""
         spec = super().get(name)
         if spec.has_file and not spec.context_bytes:
             spec = self._specs[spec.name] = self._complete(spec)
@@ -170,14 +168,14 @@ class LiveCatalogue(Catalogue):
         return (self.get(name) for name in self.names)
 
     def become(self, catalogue: Catalogue, *, keep: Iterable[str] = ()) -> None:
-        """From now on `catalogue`; entries named in `keep` stay although it does not list them, by their own names alone."""
+        """Replace the entries with those of `catalogue`. Entries named in `keep` stay available, without their aliases."""
         kept = {name: self._specs[name] for name in keep if name in self._specs}
         self._specs = {**kept, **{spec.name: spec for spec in catalogue}}
         self._aliases = names_by_alias(catalogue)
 
 
 def parse_catalogue(text: str, origin: str) -> Catalogue:
-    """The catalogue that `text` describes; `origin` is its name in complaints. Raises CatalogueError for the first mistake."""
+    """Parse the text of a models.toml. `origin` names the file in errors. Raises CatalogueError for the first mistake."""
     document = _parse_toml(text, origin)
     lines = TomlLines(text)
     specs: list[ModelSpec] = []
@@ -197,7 +195,7 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
 
 
 def _key_path(key: str, names: Iterable[str]) -> Path:
-    """The path of "limits.parallel", or of "NAME.source" where the name itself may hold dots."""
+    """Split a key such as "limits.parallel" or "NAME.source" into its path. A model name may itself contain dots."""
     for name in names:
         if key.startswith(f"{name}."):
             return (name, *key.removeprefix(f"{name}.").split("."))
@@ -206,7 +204,7 @@ def _key_path(key: str, names: Iterable[str]) -> Path:
 
 def _parse_toml(text: str, origin: str) -> Table:
     if len(text) > MAX_CATALOGUE_CHARACTERS:
-        raise CatalogueError(origin, 1, f"has {len(text)} characters; at most {MAX_CATALOGUE_CHARACTERS} are read")
+        raise CatalogueError(origin, 1, f"has {len(text)} characters; at most {MAX_CATALOGUE_CHARACTERS} are allowed")
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -214,12 +212,12 @@ def _parse_toml(text: str, origin: str) -> Table:
         line = int(found[1]) if found else max(1, len(text.splitlines()))
         what_to_do = hint(text.split("\n")[line - 1])
         raise CatalogueError(
-            origin, line, f"is not TOML: {'; '.join(filter(None, (_TOML_LINE.sub('', str(error)), what_to_do)))}"
+            origin, line, f"is not valid TOML: {'; '.join(filter(None, (_TOML_LINE.sub('', str(error)), what_to_do)))}"
         ) from error
 
 
 def _read_entry(name: str, entry: Table) -> ModelSpec:
-    """Raises InvalidField whose field is the key within the entry."""
+    """Parse one model's table. Raises InvalidField, whose field is the key within that table."""
     for key in _LIMIT_KEYS:
         if key in entry:
             raise InvalidField(key, f"belongs in limits: write limits.{key} = ... or limits = {{ {key} = ... }}")
@@ -233,7 +231,7 @@ def _read_entry(name: str, entry: Table) -> ModelSpec:
     context_tokens = _whole(limits, "context_tokens", 0 if engine == OPENAI else DEFAULT_CONTEXT_TOKENS)
     max_tokens = _whole(limits, "max_tokens", context_tokens or MAX_CONTEXT_TOKENS)
     if context_tokens and max_tokens > context_tokens:
-        raise InvalidField("limits.max_tokens", f"is {max_tokens}, more than the context of {context_tokens} tokens holds")
+        raise InvalidField("limits.max_tokens", f"is {max_tokens}, which exceeds the context of {context_tokens} tokens")
     return ModelSpec(
         name=name,
         engine=engine,
@@ -255,7 +253,7 @@ def _read_entry(name: str, entry: Table) -> ModelSpec:
 
 
 def _engine(entry: Table) -> str:
-    """As the entry says; a GGUF file is run by llama.cpp's server, or exactly where that is wanted, and a server elsewhere is asked."""
+    """Return the entry's engine, or infer it: llama-server for a GGUF file (llamacpp if `exact`), and openai for a server URL."""
     is_exact = entry.get("exact", False)
     if not isinstance(is_exact, bool):
         raise InvalidField("exact", f"must be true or false (got {is_exact!r:.80})")
@@ -265,14 +263,14 @@ def _engine(entry: Table) -> str:
         return OPENAI
     engine = _text(entry, "engine")
     if engine not in ENGINES:
-        raise InvalidField("engine", f"{engine[:80]!r} is not an engine; one of {', '.join(ENGINES)}")
+        raise InvalidField("engine", f"{engine[:80]!r} is not an engine; use one of {', '.join(ENGINES)}")
     if "exact" in entry:
-        raise InvalidField("exact", f"chooses the engine of a GGUF file, and engine is {engine!r} already; leave one of them out")
+        raise InvalidField("exact", f"selects the engine for a GGUF file, but engine is already {engine!r}; remove one of the two")
     return engine
 
 
 def _dotted(name: str, table: Table) -> str:
-    """The name that was meant where TOML took its dots for tables within tables; empty where it did not."""
+    """Return the intended model name if TOML parsed its unquoted dots as nested tables, else an empty string."""
     for key, value in table.items():
         if isinstance(value, dict) and key not in _ENTRY_KEYS:
             return f"{name}.{key}" if "source" in value else _dotted(f"{name}.{key}", value)
@@ -296,14 +294,14 @@ def _text(entry: Table, key: str) -> str:
     if value is None:
         raise InvalidField(key, "is missing")
     if not isinstance(value, str):
-        raise InvalidField(key, f"must be a text in quotes (got {value!r:.80})")
+        raise InvalidField(key, f"must be a quoted string (got {value!r:.80})")
     return value
 
 
 def _names(entry: Table, key: str, such_as: str) -> tuple[str, ...]:
     names = entry.get(key, [])
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise InvalidField(key, f"must be a list of texts, such as {such_as} (got {names!r:.80})")
+        raise InvalidField(key, f"must be a list of strings, such as {such_as} (got {names!r:.80})")
     return tuple(names)
 
 
@@ -330,12 +328,12 @@ def _seconds(entry: Table, key: str) -> float:
 
 def _size(entry: Table, engine: str) -> int:
     if "size" not in entry and engine in (OPENAI, *GGUF_ENGINES):
-        return 0  # nothing here, or what its file says
+        return 0  # a remote model uses no memory here; a GGUF file gives its own size
     value = entry.get("size")
     if value is None:
-        raise InvalidField("size", 'is missing; give what the weights would take in memory, such as "253MB"')
+        raise InvalidField("size", 'is missing; give the memory size of the weights, such as "253MB"')
     if isinstance(value, bool) or not isinstance(value, int | str):
-        raise InvalidField("size", f'must be a whole number of bytes or a text such as "253MB" (got {value!r:.80})')
+        raise InvalidField("size", f'must be a whole number of bytes or a string such as "253MB" (got {value!r:.80})')
     return parse_size(value)
 
 
@@ -343,11 +341,11 @@ def _options(table: Table) -> Mapping[str, Option]:
     options: dict[str, Option] = {}
     for key, value in table.items():
         if not isinstance(value, str | int | float | bool):
-            raise InvalidField(f"options.{key}", f"must be a text, a number or true/false (got {value!r:.80})")
+            raise InvalidField(f"options.{key}", f"must be a string, a number or true/false (got {value!r:.80})")
         options[key] = value
     return MappingProxyType(options)
 
 
 def default_catalogue_text() -> str:
-    """The models.toml that ships with Roost: what really answers."""
+    """Return the text of the built-in models.toml, which lists real (not simulated) models."""
     return files("roost.cluster").joinpath("models.toml").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""A conversation whose next message is wanted, as callers write it and engines read it. Valid by itself."""
+"""Validated chat messages and options, as passed from clients to engines."""
 
 from __future__ import annotations
 
@@ -8,21 +8,23 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 
-MAX_CHAT_BYTES: Final = 8 * 1024 * 1024  # as a prompt: half of what a gRPC message may hold
-MAX_MESSAGES: Final = 10_000  # a template walks over all of them
+MAX_CHAT_BYTES: Final = 8 * 1024 * 1024  # like a prompt: half of the gRPC message limit
+MAX_MESSAGES: Final = 10_000  # bounds the work of the chat template
 MAX_ROLE: Final = 64
 
 
 def check_messages(count: int, field: str = "messages") -> None:
-    """Raises InvalidField if a conversation cannot have so many. For those who read them one by one: many take long."""
+    """Raise InvalidField if the message count is out of range. Call it before parsing the messages, which can be slow."""
     if not 1 <= count <= MAX_MESSAGES:
         raise InvalidField(field, f"must be 1-{MAX_MESSAGES} (got {count})")
 
 
 @dataclass(frozen=True, slots=True)
 class ChatMessage:
-    """One message. `more` is a JSON object with its other fields as the OpenAI API names them (name, tool_calls, a content of parts),
-    or empty; what it says of content or role comes before what stands beside it. Raises InvalidField.
+    """One chat message. Raises InvalidField.
+
+    `more` is a JSON object with further OpenAI message fields (name, tool_calls, multi-part content), or empty. It overrides `role` and
+    `content`.
     """
 
     role: str
@@ -35,20 +37,21 @@ class ChatMessage:
         json_object(self.more, "messages.more_json")
 
     def kinds_beside_text(self) -> list[object]:
-        """Of the parts that its content has, the types of those that are no text."""
+        """Return the types of the message's content parts that are not text."""
         content = self.as_object()["content"] if "content" in self.more else ""
         kinds = [part.get("type") if isinstance(part, dict) else None for part in content] if isinstance(content, list) else []
         return [kind for kind in kinds if kind != "text"]
 
     def as_object(self) -> dict[str, object]:
-        """The message as the OpenAI API writes it."""
+        """Return the message in OpenAI API form."""
         return {"role": self.role, "content": self.content, **json_object(self.more, "messages.more_json")}
 
 
 @dataclass(frozen=True, slots=True)
 class Chat:
-    """The messages so far, and `options`: a JSON object of what an engine's own chat API is asked for beside them (tools,
-    response_format), or empty. An engine without such an API refuses each by name. Raises InvalidField.
+    """A conversation to complete. Raises InvalidField.
+
+    `options` is a JSON object of further chat API parameters (tools, response_format), or empty. Engines without a chat API reject them.
     """
 
     messages: tuple[ChatMessage, ...]
@@ -58,32 +61,33 @@ class Chat:
         check_messages(len(self.messages))
         size_bytes = len(self.options) + sum(_bytes_of(message.content) + len(message.more) for message in self.messages)
         if size_bytes > MAX_CHAT_BYTES:
-            raise InvalidField("messages", f"take {size_bytes} bytes; at most {MAX_CHAT_BYTES} (8 MiB) are allowed")
+            raise InvalidField("messages", f"total {size_bytes} bytes; at most {MAX_CHAT_BYTES} (8 MiB) are allowed")
         if (copies := self.option_values().get("n")) not in (None, 1):
-            raise InvalidField("chat_options_json", f"asks for several answers (n is {copies!r:.80}); a call has one, so make one for each")
+            raise InvalidField("chat_options_json", f"n must be 1 (got {copies!r:.80}); make one call per completion")
 
     @property
     def text(self) -> str:
-        """What the messages say, whoever said it."""
+        """The content of all messages, joined by newlines."""
         return "\n".join(message.content for message in self.messages)
 
     def as_objects(self) -> list[dict[str, object]]:
-        """The messages as the OpenAI API writes them."""
+        """Return the messages in OpenAI API form."""
         return [message.as_object() for message in self.messages]
 
     def option_values(self) -> dict[str, object]:
-        """The options by name."""
+        """Return the parsed `options`."""
         return json_object(self.options, "chat_options_json")
 
     def refuse_all_but_text(self, engine: str) -> None:
-        """For an engine that has no chat API of its own. Raises InvalidField, which names the first option, or the first message with an
-        image or whatever else is no text: a template would write down its address.
+        """Raise InvalidField for the first chat option or non-text content part. For engines without a chat API of their own.
+
+        A chat template would otherwise render an image as its URL.
         """
         for name in self.option_values():
-            raise InvalidField(name, f"is not offered by the {engine} engine; leave it out, or ask for a model whose server has it")
+            raise InvalidField(name, f"is not supported by the {engine} engine; remove it, or use a model whose server supports it")
         for at, message in enumerate(self.messages):
             for kind in message.kinds_beside_text():
-                problem = f"has a part of type {kind!r:.80}; the {engine} engine reads text alone, so ask for another model"
+                problem = f"has a part of type {kind!r:.80}; the {engine} engine supports only text, so use another model"
                 raise InvalidField(f"messages[{at}].content", problem)
 
 
@@ -91,12 +95,12 @@ Prompt = str | Chat
 
 
 def text_of_prompt(prompt: Prompt) -> str:
-    """What is to be read, without a template's marks."""
+    """Return the text of a prompt or chat, without any chat template markup."""
     return prompt.text if isinstance(prompt, Chat) else prompt
 
 
 def json_object(text: str, field: str) -> dict[str, object]:
-    """The object that `text` is, empty for an empty text. Raises InvalidField for `field`."""
+    """Parse a JSON object; an empty string gives an empty dict. Raises InvalidField for `field`."""
     if not text:
         return {}
     try:

@@ -1,6 +1,6 @@
-"""Every way Roost says no, named by who must act. One table (`roost.service.errors`) maps them to gRPC.
+"""The errors that Roost's servers return, grouped by who must act. `roost.service.errors` maps them to gRPC statuses.
 
-Domain code raises these and nothing else; servicers let them pass.
+Domain code raises only these, and RPC handlers let them propagate.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from typing import ClassVar
 
 
 class RoostError(Exception):
-    """Base of all refusals. `reason` is the machine-readable word that travels in `google.rpc.ErrorInfo`."""
+    """The base class of Roost's errors. `reason` is the machine-readable code sent in `google.rpc.ErrorInfo`."""
 
     reason: ClassVar[str] = "INTERNAL"
 
 
-# --- who calls, and whether it may ------------------------------------------------------------------
+# --- authentication and authorization ---
 
 
 class NotIdentified(RoostError):
-    """The server answers only those it knows, and the caller showed nothing that it knows."""
+    """The server requires authentication, and the caller presented no valid credentials."""
 
     reason = "NOT_IDENTIFIED"
 
     def __init__(self) -> None:
-        super().__init__("the caller is unknown here: show a token that this server has (--token-file), or a certificate")
+        super().__init__("not authenticated: present a token that this server accepts (--token-file), or a client certificate")
 
 
 class NotAllowed(RoostError):
-    """The caller is known, and this is not its to do."""
+    """The caller is authenticated but not authorized for this operation."""
 
     reason = "NOT_ALLOWED"
 
@@ -38,11 +38,11 @@ class NotAllowed(RoostError):
         self.what = what
 
 
-# --- the caller must change something -------------------------------------------------------------
+# --- the caller must change the request ---
 
 
 class InvalidField(RoostError):
-    """One field of a request is out of its range; the message names the field and the fix."""
+    """A field of a request is invalid. The message names the field and the fix."""
 
     reason = "INVALID_FIELD"
 
@@ -53,19 +53,19 @@ class InvalidField(RoostError):
 
 
 class UnknownModel(RoostError):
-    """No catalogue knows the model; `nearest` are the names that look most like it."""
+    """The model is not in any catalogue. `nearest` lists similar names."""
 
     reason = "UNKNOWN_MODEL"
 
     def __init__(self, name: str, nearest: Sequence[str] = ()) -> None:
         hint = f"; did you mean {', '.join(nearest)}?" if nearest else ""
-        super().__init__(f"no catalogue knows a model named {name!r}{hint}")
+        super().__init__(f"model {name!r} is not in any catalogue{hint}")
         self.name = name
         self.nearest = tuple(nearest)
 
 
 class UnknownWorker(RoostError):
-    """No worker of that name is known; `nearest` are the names that look most like it."""
+    """No worker has this name. `nearest` lists similar names."""
 
     reason = "UNKNOWN_WORKER"
 
@@ -77,62 +77,62 @@ class UnknownWorker(RoostError):
 
 
 class UnknownRequest(RoostError):
-    """No decision on a request of that name is remembered; the decider remembers its last `remembered` decisions."""
+    """The scheduler has no decision record for this request. It keeps only its last `remembered` decisions."""
 
     reason = "UNKNOWN_REQUEST"
 
     def __init__(self, request_id: str, remembered: int) -> None:
-        kept = f"the last {remembered} are remembered" if remembered else "none are remembered (--remember 0)"
-        super().__init__(f"no decision on request {request_id!r} is remembered here; of this decider's decisions {kept}")
+        kept = f"only its last {remembered} decisions" if remembered else "no decisions (--remember 0)"
+        super().__init__(f"no decision record for request {request_id!r}; this scheduler keeps {kept}")
         self.request_id = request_id
         self.remembered = remembered
 
 
 class ModelTooLarge(RoostError):
-    """The model does not fit the memory budget even when everything else is out."""
+    """The model exceeds the memory budget even with all other models evicted."""
 
     reason = "MODEL_TOO_LARGE"
 
     def __init__(self, name: str, size_bytes: int, budget_bytes: int) -> None:
-        super().__init__(f"{name} takes {size_bytes} bytes and the memory budget is {budget_bytes} bytes")
+        super().__init__(f"{name} needs {size_bytes} bytes, but the memory budget is {budget_bytes} bytes")
         self.name = name
         self.size_bytes = size_bytes
         self.budget_bytes = budget_bytes
 
 
 class ModelInUse(RoostError):
-    """The model cannot be put out while requests use it."""
+    """The model cannot be unloaded while requests are using it."""
 
     reason = "MODEL_IN_USE"
 
     def __init__(self, name: str, requests: int) -> None:
-        super().__init__(f"{name} is in use by {requests} request(s); try again when they have ended")
+        super().__init__(f"{name} is in use by {requests} request(s); try again when they have finished")
         self.name = name
         self.requests = requests
 
 
 class StaleAttempt(RoostError):
-    """A call that is not the last attempt of its generation: a later one has come, or this one was made before."""
+    """The call repeats an attempt of its generation, or a later attempt has already arrived."""
 
     reason = "STALE_ATTEMPT"
 
     def __init__(self, attempt: int, last_attempt: int) -> None:
-        super().__init__(f"attempt {attempt} of this generation is over: attempt {last_attempt} has come; to go on, send a higher one")
+        super().__init__(f"attempt {attempt} is stale: this generation already had attempt {last_attempt}; send a higher attempt number")
         self.attempt = attempt
         self.last_attempt = last_attempt
 
 
 class ReaderStalled(RoostError):
-    """The caller took nothing of its stream for so long that its slot was given to others; it may resume from what it has."""
+    """The client stopped reading its stream, so the worker freed its slot. The client may resume from its last token."""
 
     reason = "READER_STALLED"
 
     def __init__(self, stalled_s: float) -> None:
-        super().__init__(f"nothing was read of the stream for {stalled_s:.0f} s, and its slot was freed; resume from what was read")
+        super().__init__(f"the stream was not read for {stalled_s:.0f} s, so its slot was freed; resume from the last token received")
         self.stalled_s = stalled_s
 
 
-# --- nobody's mistake: there is no room, or no one, now -------------------------------------------
+# --- temporary lack of capacity or workers ---
 
 
 class NoCapacity(RoostError):
@@ -146,25 +146,25 @@ class NoCapacity(RoostError):
 
 
 class TenantLimit(RoostError):
-    """A tenant has as much at once, or asks as often, as its operator lets it; `limit` names the setting, as the tenants' file has it."""
+    """A tenant has reached a rate or concurrency limit. `limit` is the setting's name in the tenants file."""
 
     reason = "TENANT_LIMIT"
 
     def __init__(self, tenant: str, most: str, limit: str, retry_after_s: float) -> None:
-        super().__init__(f"tenant {tenant} may have {most}, and has them; retry in {retry_after_s:.1f} s, or have its {limit} raised")
+        super().__init__(f"tenant {tenant} reached its limit of {most}; retry in {retry_after_s:.1f} s, or raise its {limit} setting")
         self.tenant = tenant
         self.limit = limit
         self.retry_after_s = retry_after_s
 
 
 class NoWorkers(RoostError):
-    """No worker may take the request: none is known, or all are suspect, dead, draining or excluded.
+    """No worker can take the request: none is known, or all are suspect, dead, draining or excluded.
 
-    `will_try`: one is left that has failed others, and will be tried again in `retry_after_s` seconds.
+    `will_try` means that a worker is only in backoff, and will be retried in `retry_after_s` seconds.
     """
 
     reason = "NO_WORKERS"
-    will_try = False  # where a decider of an earlier version does not say
+    will_try = False  # default for older schedulers, which do not send it
 
     def __init__(self, why: str, retry_after_s: float = 1.0, *, will_try: bool = False) -> None:
         super().__init__(why)
@@ -173,51 +173,51 @@ class NoWorkers(RoostError):
 
 
 class WorkerDraining(RoostError):
-    """The worker takes no new requests; another one should be asked."""
+    """The worker is draining and accepts no new requests. Use another worker."""
 
     reason = "WORKER_DRAINING"
 
     def __init__(self, worker_id: str) -> None:
-        super().__init__(f"{worker_id} is draining and takes no new requests; ask the scheduler for another worker")
+        super().__init__(f"{worker_id} is draining and takes no new requests; request another worker from the scheduler")
         self.worker_id = worker_id
 
 
 class HandedOver(RoostError):
-    """The worker drains, makes room for another model, or has others waiting: the generation goes on elsewhere from the last token."""
+    """The worker is migrating or re-routing the request, to drain or to free memory or slots. Resume on another worker."""
 
     reason = "HANDED_OVER"
 
     def __init__(self, worker_id: str) -> None:
-        super().__init__(f"{worker_id} hands the generation over; go on elsewhere from the last token")
+        super().__init__(f"{worker_id} is migrating this request; resume on another worker from the last token")
         self.worker_id = worker_id
 
 
 class StateGone(RoostError):
-    """The worker keeps no state of that generation, or no longer; whoever goes on with it reads all again."""
+    """The worker has no KV cache saved for this generation, so the next worker must recompute it."""
 
     reason = "STATE_GONE"
 
     def __init__(self, worker_id: str) -> None:
-        super().__init__(f"{worker_id} keeps no state of that generation (any more); read what was told of it again")
+        super().__init__(f"{worker_id} has no saved KV cache for this generation; recompute it from the prompt and the tokens so far")
         self.worker_id = worker_id
 
 
 class DeadlineImpossible(RoostError):
-    """The request cannot start within the time its caller allows; `estimate_s` is what it would take."""
+    """The request cannot start before its deadline. `estimate_s` is the expected wait."""
 
     reason = "DEADLINE_IMPOSSIBLE"
 
     def __init__(self, deadline_s: float, estimate_s: float) -> None:
-        super().__init__(f"the request may wait {deadline_s:.3g} s and would wait about {estimate_s:.3g} s")
+        super().__init__(f"the request must start within {deadline_s:.3g} s, but the expected wait is {estimate_s:.3g} s")
         self.deadline_s = deadline_s
         self.estimate_s = estimate_s
 
 
-# --- a peer, a file or an engine misbehaved -------------------------------------------------------
+# --- a peer, file or engine failed ---
 
 
 class WorkerUnreachable(RoostError):
-    """The worker holds no command stream, or did not answer a command in time."""
+    """The worker has no open command stream, or did not respond to a command in time."""
 
     reason = "WORKER_UNREACHABLE"
 
@@ -227,13 +227,13 @@ class WorkerUnreachable(RoostError):
 
 
 class WorkerSuperseded(RoostError):
-    """A stream of an earlier life of the worker; a later life, or a newer stream of the same one, has taken its place."""
+    """The worker's stream was replaced by a newer one, from the same epoch or a later one."""
 
     reason = "WORKER_SUPERSEDED"
 
     def __init__(self, worker_id: str, epoch: int, current_epoch: int) -> None:
         super().__init__(
-            f"{worker_id} has a newer stream (epoch {current_epoch}; this one is of epoch {epoch}); two workers must not share a name"
+            f"{worker_id} has a newer stream (epoch {current_epoch}; this stream has epoch {epoch}); two workers must not share a name"
         )
         self.worker_id = worker_id
         self.epoch = epoch
@@ -241,7 +241,7 @@ class WorkerSuperseded(RoostError):
 
 
 class NotServedHere(RoostError):
-    """The service is served here, but not this call of it; the message names who is to call whom instead."""
+    """This process serves the service but not this method. The message explains what to call instead."""
 
     reason = "NOT_SERVED_HERE"
 
@@ -251,39 +251,39 @@ class NotServedHere(RoostError):
 
 
 class ServerStopping(RoostError):
-    """The process is shutting down; another one, or its next life, will answer."""
+    """The process is shutting down. Try another one, or retry after it restarts."""
 
     reason = "SERVER_STOPPING"
 
     def __init__(self, what: str, retry_after_s: float = 1.0) -> None:
-        super().__init__(f"{what} is stopping; try another one, or again when it is back")
+        super().__init__(f"{what} is stopping; try another server, or retry after it restarts")
         self.retry_after_s = retry_after_s
 
 
 class NotLeading(RoostError):
-    """Of several coordinators another one decides now: `leader`, empty while none does."""
+    """This coordinator is not the leader. `leader` is the current leader, or empty if there is none."""
 
     reason = "NOT_LEADING"
 
     def __init__(self, leader: str) -> None:
-        who = f"{leader} does" if leader else "none does at this moment"
-        super().__init__(f"this coordinator does not decide now; {who}")
+        who = f"the leader is {leader}" if leader else "no leader is elected yet"
+        super().__init__(f"this coordinator is not the leader; {who}")
         self.leader = leader
 
 
 class StaleCoordinator(RoostError):
-    """A command from a coordinator in whose place another one commands by now."""
+    """A command came from a coordinator that has lost the leadership to one with a higher term."""
 
     reason = "STALE_COORDINATOR"
 
     def __init__(self, term: int, last_term: int) -> None:
-        super().__init__(f"the command is of term {term}, and a coordinator of term {last_term} commands by now")
+        super().__init__(f"the command has term {term}, but the current leader has term {last_term}")
         self.term = term
         self.last_term = last_term
 
 
 class ModelLoadFailed(RoostError):
-    """The engine could not load the model: missing or corrupt file, wrong format, server refused."""
+    """The engine could not load the model: the file is missing, corrupt or in the wrong format, or the server rejected it."""
 
     reason = "MODEL_LOAD_FAILED"
 
@@ -294,9 +294,9 @@ class ModelLoadFailed(RoostError):
 
 
 class EngineFailed(RoostError):
-    """The engine broke while it served the request; another worker may succeed.
+    """The engine failed while serving the request. Another worker may succeed.
 
-    `is_model_lost`: the weights are gone with it, and so is what else runs on them; else only this request has failed.
+    `is_model_lost` means that the model was unloaded by the failure, along with its other requests.
     """
 
     reason = "ENGINE_FAILED"
@@ -309,7 +309,7 @@ class EngineFailed(RoostError):
 
 
 class CommandFailed(RoostError):
-    """A worker answered a command with a refusal; `code` is its google.rpc.Code and `worker_reason` its word."""
+    """A worker rejected a command. `code` is its google.rpc.Code, and `worker_reason` its reason code."""
 
     reason = "COMMAND_FAILED"
 
@@ -321,7 +321,7 @@ class CommandFailed(RoostError):
 
 
 def words_of(error: BaseException) -> str:
-    """What an exception says; of one that says nothing, what its cause says, or else its kind."""
+    """Return the exception's message, or the first non-empty message among its causes, or its class name."""
     cause: BaseException | None = error
     while cause is not None:
         if text := str(cause):

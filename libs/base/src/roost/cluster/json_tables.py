@@ -1,4 +1,4 @@
-"""What others write in JSON, of which nothing is known before it is looked at."""
+"""Safe access to JSON of unknown shape."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ Table = Mapping[str, object]
 
 
 def table(value: object) -> Table:
-    """The value where it is a table, else an empty one."""
+    """Return the value if it is a JSON object, else an empty one."""
     return value if isinstance(value, dict) else {}

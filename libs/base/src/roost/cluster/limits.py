@@ -1,14 +1,14 @@
-"""Bounds that callers and servers keep alike."""
+"""Limits shared by clients and servers."""
 
 from __future__ import annotations
 
 from typing import Final
 
-MAX_PROMPT_BYTES: Final = 8 * 1024 * 1024  # half of what a gRPC message may hold
+MAX_PROMPT_BYTES: Final = 8 * 1024 * 1024  # half of the gRPC message limit
 GENERATION_ID_BYTES: Final = 16
-MAX_STATE_BYTES: Final = 512 * 1024 * 1024  # of one generation that goes on elsewhere: 4,000 tokens of an 8-billion-parameter model
-MAX_WAITED_S: Final = 86_400.0  # a day: no caller waits that long, and every request is at the highest priority long before
-MAX_SIDECARS: Final = 64  # that are learned of, to be asked when no coordinator answers; more would not make it more likely that one does
-# Attempts in which a request that waits may be handed on. In a burst several go for the same free slot again: with one, who lost twice
-# waited for a whole answer beside idle workers.
-HAND_ON_ATTEMPTS: Final = range(1, 5)  # not 0: a caller that does not count them could go round for ever
+MAX_STATE_BYTES: Final = 512 * 1024 * 1024  # KV cache of one migrated generation: 4,000 tokens of an 8B model
+MAX_WAITED_S: Final = 86_400.0  # 1 day; a request has aged to the top priority long before
+MAX_SIDECARS: Final = 64  # fallback schedulers that a client remembers; more would not improve availability
+# The attempts during which a queued request may be re-routed. In a burst several requests race for one free slot; with only 1 attempt, the
+# losers waited next to idle workers.
+HAND_ON_ATTEMPTS: Final = range(1, 5)  # excludes 0: a client that does not count attempts could loop forever

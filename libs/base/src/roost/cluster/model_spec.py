@@ -1,4 +1,4 @@
-"""One entry of the model catalogue, which cannot be built invalid: engine, source, size, limits and the engine's own options."""
+"""`ModelSpec`: one validated catalogue entry, with its engine, source, size, limits and engine options."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ LLAMACPP: Final = "llamacpp"
 OPENAI: Final = "openai"
 SIMULATED: Final = "simulated"
 ENGINES: Final = (LLAMA_SERVER, LLAMACPP, OPENAI, SIMULATED)
-GGUF_ENGINES: Final = (LLAMA_SERVER, LLAMACPP)  # they run a file here
+GGUF_ENGINES: Final = (LLAMA_SERVER, LLAMACPP)  # engines that run a local file
 
-MAX_CONTEXT_TOKENS: Final = 16 * 1024 * 1024  # beyond any model; a larger number is a mistake
-MAX_IDLE_S: Final = 31_536_000  # a year: longer is for ever, which is 0
+MAX_CONTEXT_TOKENS: Final = 16 * 1024 * 1024  # more than any model supports
+MAX_IDLE_S: Final = 31_536_000  # 1 year; use 0 for no limit
 MAX_PARALLEL: Final = 1024
 MAX_SOURCE_CHARACTERS: Final = 4096
 DEFAULT_CONTEXT_TOKENS: Final = 2048
-DEFAULT_MAX_TOKENS: Final = 128  # generated when a completion does not say; nothing else ends many of them
+DEFAULT_MAX_TOKENS: Final = 128  # for a completion without max_tokens, which might otherwise never stop
 
 QUANTIZATIONS: Final = ("Q2_K", "Q4_0", "Q4_K_M", "Q5_K_M", "Q6_K", "Q8_0")
 
@@ -50,7 +50,7 @@ _SOURCES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class OptionRule:
-    """What one option may be: a number between two bounds, one of some words, or (without both) a text that is not empty."""
+    """The valid values of an engine option: a number in a range, one of `choices`, or (with neither) any non-empty string."""
 
     lowest: float | None = None
     highest: float | None = None
@@ -58,7 +58,7 @@ class OptionRule:
     choices: tuple[str, ...] = ()
 
     def check(self, key: str, value: Option) -> None:
-        """Raises InvalidField, naming `key`."""
+        """Raise InvalidField for `key` if the value is not valid."""
         if self.lowest is None or self.highest is None:
             self._check_text(key, value)
         elif isinstance(value, bool | str) or (self.is_whole and not isinstance(value, int)):
@@ -68,7 +68,9 @@ class OptionRule:
 
     def _check_text(self, key: str, value: Option) -> None:
         if not isinstance(value, str) or not value or (self.choices and value not in self.choices):
-            raise InvalidField(key, f"must be {'one of ' + ', '.join(self.choices) if self.choices else 'a text'} (got {value!r})")
+            raise InvalidField(
+                key, f"must be {'one of ' + ', '.join(self.choices) if self.choices else 'a non-empty string'} (got {value!r})"
+            )
 
 
 TIERS: Final = (
@@ -83,14 +85,14 @@ TIERS: Final = (
     "network-10gbe",
     "network-25gbe",
     "network-100gbe",
-)  # bandwidths with their sources: roost.worker.core.published_speeds
-PROFILES: Final = ("8b-h100", "70b-h100-tp8", "small-l40s")  # token times with their sources: the same
+)  # bandwidths and their sources: roost.worker.core.published_speeds
+PROFILES: Final = ("8b-h100", "70b-h100-tp8", "small-l40s")  # token timings, in the same module
 RESIDENCIES: Final = ("none", "vllm-sleep", "ollama")
-LISTINGS: Final = ("complete", "incomplete")  # whether a server's list of models names all that it serves
+LISTINGS: Final = ("complete", "incomplete")  # whether a server's model list includes everything it serves
 
 FLASH_ATTENTION: Final = ("auto", "on", "off")
-CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # what llama.cpp keeps keys and values in
-POOLINGS: Final = ("cls", "last", "mean")  # which of a text's tokens its embedding is made of
+CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
+POOLINGS: Final = ("cls", "last", "mean")  # how token vectors are combined into an embedding
 
 OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
     LLAMA_SERVER: {
@@ -126,18 +128,19 @@ OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """One entry, valid by itself. Sizes in bytes, lengths in tokens.
+    """One catalogue entry. Sizes are in bytes and lengths in tokens. Raises InvalidField, naming the models.toml key.
 
-    `size_bytes` is what the weights take in memory (0: none here, it is served elsewhere, or what its GGUF file says), and
-    `context_bytes` what its contexts and its process take beside them, which is known where the file is (0: not yet).
-    `context_tokens` holds prompt and generated tokens together (0: not stated). A request that does not say how many it wants gets
-    `default_max_tokens` at most (0: see `tokens_unless_told`), and one that wants more than `max_tokens` is refused. `max_parallel`
-    generations may run at once. `sha256` of the GGUF file, or "".
-
-    A worker puts the model out after `idle_unload_s` without a request (0.0: when its memory is needed). Requests may ask for it by one of
-    its `aliases`, too. `copies`: how many workers should have it, and `cold_start_worth_s`: for how long to hold an idle one to spare a
-    cold start (0.0: as deciders think); both are for deciders.
-    Raises InvalidField, naming the key of models.toml.
+    - `size_bytes`: memory for the weights; 0 for a remote model, or to use the GGUF file's size.
+    - `context_bytes`: further memory for the KV cache and the engine process; 0 until the file has been read.
+    - `context_tokens`: the limit on prompt plus generated tokens; 0 if unspecified.
+    - `default_max_tokens`: the output limit for a request that sets none; 0 uses the default of `tokens_unless_told`.
+    - `max_tokens`: requests for more output tokens are rejected.
+    - `max_parallel`: the most concurrent generations.
+    - `sha256`: the GGUF file's checksum, or empty.
+    - `idle_unload_s`: a worker unloads the model after this idle time; 0.0 keeps it until its memory is needed.
+    - `cold_start_worth_s`: how long keeping an idle replica is worth to avoid one cold start; 0.0 uses the scheduler's default.
+    - `aliases`: other names that requests may use.
+    - `copies`: the replica bounds that schedulers enforce.
     """
 
     name: str
@@ -159,15 +162,15 @@ class ModelSpec:
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
         if self.name != self.name.strip():
-            raise InvalidField("name", f"is {self.name!r}: nobody sees the space at its end, or would ask for it")
+            raise InvalidField("name", f"must not start or end with whitespace (got {self.name!r})")
         check_aliases(self.aliases)
         if self.engine not in ENGINES:
-            raise InvalidField("engine", f"{self.engine[:80]!r} is not an engine; one of {', '.join(ENGINES)}")
+            raise InvalidField("engine", f"{self.engine[:80]!r} is not an engine; use one of {', '.join(ENGINES)}")
         _check_source(self.engine, self.source)
         _check_range("size", self.size_bytes, 1 if self.engine == SIMULATED else 0, MAX_SIZE_BYTES)
         _check_range("context_bytes", self.context_bytes, 0, MAX_SIZE_BYTES)
         _check_range("limits.context_tokens", self.context_tokens, 0 if self.engine == OPENAI else 1, MAX_CONTEXT_TOKENS)
-        _check_range("limits.max_tokens", self.max_tokens, 1, MAX_CONTEXT_TOKENS)  # the end of the context ends a generation too
+        _check_range("limits.max_tokens", self.max_tokens, 1, MAX_CONTEXT_TOKENS)  # the context length also limits the output
         _check_range("limits.default_max_tokens", self.default_max_tokens, 0, self.max_tokens)
         for name in ("idle_unload_s", "cold_start_worth_s"):
             if not 0 <= getattr(self, name) <= MAX_IDLE_S:
@@ -182,37 +185,37 @@ class ModelSpec:
             rule.check(f"options.{name}", value)
 
     def tokens_unless_told(self, *, is_chat: bool) -> int:
-        """The most that a request gets which does not say how many it wants: the answers of chats end by themselves."""
+        """Return the output token limit for a request that sets none. Chats get `max_tokens`, because they stop on their own."""
         return self.default_max_tokens or (self.max_tokens if is_chat else min(DEFAULT_MAX_TOKENS, self.max_tokens))
 
     @property
     def is_simulated(self) -> bool:
-        """True where no weights stand behind the entry: its tokens are made up."""
+        """Whether the model is simulated: it has no weights and produces synthetic tokens."""
         return self.engine == SIMULATED
 
     @property
     def is_kept(self) -> bool:
-        """Whether some workers should have it although nobody asks for it, always or at some hours."""
+        """Whether the model has a minimum replica count, always or on a schedule."""
         return self.copies.at_least > 0
 
     @property
     def has_embeddings(self) -> bool:
-        """Whether its engine can be asked for embeddings; of a server elsewhere only that server knows."""
+        """Whether the model may serve embeddings. Always True for a remote model, whose server decides."""
         return self.engine == OPENAI or "pooling" in self.options
 
     @property
     def has_file(self) -> bool:
-        """True where a GGUF file is run here, which says how large the model is."""
+        """Whether the model runs from a local GGUF file, which determines its size."""
         return self.engine in GGUF_ENGINES
 
     @property
     def memory_bytes(self) -> int:
-        """What it takes of a worker's memory budget."""
+        """The model's total charge against a worker's memory budget."""
         return self.size_bytes + self.context_bytes
 
     @property
     def quantized_from(self) -> tuple[str, str] | None:
-        """(base model, type) of a "quantize:" source; None for the others."""
+        """The (base model, quantization type) of a "quantize:" source; None for other sources."""
         kind, _, rest = self.source.partition(":")
         if kind != "quantize":
             return None
@@ -220,7 +223,7 @@ class ModelSpec:
         return base, quantization
 
     def to_catalogue_model(self, wall_s: float = 0.0) -> CatalogueModel:
-        """What deciders need of it, at that time in seconds since 1970; what it says of copies does not travel."""
+        """Return the fields that schedulers need, with `keep_warm` evaluated at Unix time `wall_s`."""
         return CatalogueModel(
             name=self.name,
             engine=self.engine,
@@ -238,7 +241,7 @@ class ModelSpec:
 
 
 def unknown_key(what: str, name: str, known: Iterable[str]) -> str:
-    """The sentence about a key that nobody reads, with the nearest that are read."""
+    """Build the error text for an unknown key, suggesting similar valid keys."""
     known = sorted(known)
     nearest = nearest_names(name, known)
     hint = f"did you mean {', '.join(nearest)}?" if nearest else f"known: {', '.join(known)}"
@@ -251,18 +254,18 @@ def _check_range(key: str, value: int, lowest: int, highest: int) -> None:
 
 
 def _is_server(url: str) -> bool:
-    """Whether it is the address of a server, to which paths can be added."""
+    """Return whether the URL is a valid base URL to which API paths can be appended."""
     try:
         address = urlsplit(url)
-        return bool(address.hostname) and address.port != 0 and not address.query and " " not in url  # which looks at the port
-    except ValueError:  # no port of 0-65535, or half an IPv6 address
+        return bool(address.hostname) and address.port != 0 and not address.query and " " not in url  # reading `port` validates it
+    except ValueError:  # port out of range, or a malformed IPv6 address
         return False
 
 
 def _check_source(engine: str, source: str) -> None:
     kind, _, rest = source.partition(":")
     if not source.strip() or not source.isprintable() or len(source) > MAX_SOURCE_CHARACTERS:
-        raise InvalidField("source", f"must be a printable text of at most {MAX_SOURCE_CHARACTERS} characters: {_SOURCES[engine]}")
+        raise InvalidField("source", f"must be a printable string of at most {MAX_SOURCE_CHARACTERS} characters: {_SOURCES[engine]}")
     if engine == SIMULATED:
         is_known = source == "published"
     elif engine == OPENAI:

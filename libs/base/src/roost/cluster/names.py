@@ -1,4 +1,4 @@
-"""What names may look like, and which known name a mistyped one is nearest to."""
+"""Validate names, and suggest known names for a mistyped one."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from unicodedata import normalize
 
 from roost.cluster.errors import InvalidField
 
-MAX_NAMED_VICTIMS = 16  # for one load; if more must leave, the worker chooses them
+MAX_NAMED_VICTIMS = 16  # per load; the worker chooses any further evictions
 MAX_MODEL_NAME = 128
-MAX_ALIASES = 32  # of one model: each is compared and told with it
+MAX_ALIASES = 32  # per model; each one is compared and reported with it
 MAX_WORKER_NAME = 64
 MAX_REQUEST_ID = 128
 NEAREST_NAMES = 3
-MAX_COMPARED_NAMES = 250  # a spelling hint is worth a few milliseconds of the event loop, not more
-MAX_SEEN = 16_384  # names that were checked lately: each report has the same ones, and to look one up takes a quarter of the time
+MAX_COMPARED_NAMES = 250  # keeps a suggestion to a few milliseconds of the event loop
+MAX_SEEN = 16_384  # cache of valid names; reports repeat them, and a lookup is 4 times faster than a check
 PRIORITIES = 10  # 0 (default, lowest) to 9 (highest)
 
 _COMMANDS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -26,12 +26,12 @@ _WORKER_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_WORKER_NAME}}}")
 
 
 def printable(text: str) -> str:
-    """Somebody else's text, as it may be shown: what a terminal would obey is replaced. Lines and tabs stay."""
+    """Make untrusted text safe for a terminal by replacing control characters, except newlines and tabs."""
     return _COMMANDS.sub("\ufffd", text)
 
 
 def check_model_name(name: str, field: str = "model") -> str:
-    """Return `name` if a model may be called so. Raises InvalidField."""
+    """Return `name` if it is a valid model name. Raises InvalidField."""
     if not name:
         raise InvalidField(field, "is empty; give the catalogue name of a model")
     if len(name) > MAX_MODEL_NAME:
@@ -42,7 +42,7 @@ def check_model_name(name: str, field: str = "model") -> str:
 
 
 def check_aliases(aliases: Sequence[str], field: str = "aliases") -> None:
-    """Raises InvalidField if one could not name a model, or they are too many."""
+    """Raise InvalidField if there are too many aliases, or one is not a valid model name."""
     if len(aliases) > MAX_ALIASES:
         raise InvalidField(field, f"has {len(aliases)} entries; at most {MAX_ALIASES} are allowed")
     for alias in aliases:
@@ -51,14 +51,14 @@ def check_aliases(aliases: Sequence[str], field: str = "aliases") -> None:
 
 @lru_cache(MAX_SEEN)
 def check_worker_name(name: str, field: str = "node_id") -> str:
-    """Return `name` if a worker may be called so. Raises InvalidField."""
+    """Return `name` if it is a valid worker name. Raises InvalidField."""
     if not _WORKER_NAME.fullmatch(name):
         raise InvalidField(field, f"must be 1-{MAX_WORKER_NAME} of A-Z a-z 0-9 . _ - (got {name[:80]!r})")
     return name
 
 
 def check_request_id(request_id: str, field: str = "request_id") -> str:
-    """Return `request_id` if it is short enough to keep and can be shown. Raises InvalidField."""
+    """Return `request_id` if it is printable and not too long. Raises InvalidField."""
     if len(request_id) > MAX_REQUEST_ID:
         raise InvalidField(field, f"has {len(request_id)} characters; at most {MAX_REQUEST_ID} are allowed")
     if not request_id.isprintable():
@@ -74,8 +74,9 @@ def check_priority(priority: int, field: str = "priority") -> int:
 
 
 def nearest_names(name: str, known: Iterable[str]) -> tuple[str, ...]:
-    """The known names most like `name`, best first, at most three. Of many names only those that begin alike are compared, and what is
-    too long for a name is like none.
+    """Return up to 3 known names that are most similar to `name`, best first.
+
+    Among many names, only those with the same prefix are compared. An overlong name matches nothing.
     """
     if len(name) > MAX_MODEL_NAME:
         return ()
@@ -86,7 +87,7 @@ def nearest_names(name: str, known: Iterable[str]) -> tuple[str, ...]:
 
 
 def _folded(name: str) -> str:
-    """What looks the same is the same."""
+    """Normalize case and Unicode form for comparison."""
     return normalize("NFC", name.casefold())
 
 
@@ -104,7 +105,7 @@ def _worth_comparing(name: str, known: list[str]) -> Iterator[str]:
 
 
 def check_victims(names: Sequence[str], field: str) -> tuple[str, ...]:
-    """Models that are to leave a worker's memory first. Raises InvalidField."""
+    """Validate a list of models to evict first, and return it as a tuple. Raises InvalidField."""
     if len(names) > MAX_NAMED_VICTIMS:
         raise InvalidField(field, f"names {len(names)} models; at most {MAX_NAMED_VICTIMS} are allowed")
     return tuple([check_model_name(name, field) for name in names])

@@ -1,4 +1,4 @@
-"""The beginning of a prompt as numbers, by which it is known again where nobody may read it. Pure."""
+"""Hash a prompt's prefix in blocks, so that schedulers can match prefixes without seeing the prompt. Pure."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from itertools import islice
 from typing import Final
 
 BLOCK_BYTES: Final = 512
-BLOCK_TOKENS: Final = BLOCK_BYTES // 4  # about four bytes a token in English
-MAX_BLOCKS: Final = 64  # 32 KiB: beyond it, two prompts that began alike go on alike
+BLOCK_TOKENS: Final = BLOCK_BYTES // 4  # about 4 bytes per token in English
+MAX_BLOCKS: Final = 64  # 32 KiB; prompts that match this far are assumed to keep matching
 
 
 def prefix_blocks(parts: Iterable[str]) -> tuple[int, ...]:
-    """For each whole block of the text a number of 64 bits that stands for all up to its end. Prompts that begin alike begin alike here."""
+    """Return a 64-bit hash per full block of the text. Each hash covers all preceding text, so equal prefixes give equal hashes."""
     most = MAX_BLOCKS * BLOCK_BYTES
     text = b"".join(part[:most].encode("utf-8", "replace") for part in islice(parts, most))[:most]
     running = hashlib.blake2b(digest_size=8)

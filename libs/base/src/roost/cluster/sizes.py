@@ -1,4 +1,4 @@
-"""Sizes in bytes as people write and read them: "300MB", "13.48GB", "2GiB"."""
+"""Parse and format byte sizes such as "300MB", "13.48GB" and "2GiB"."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 
-MAX_SIZE_BYTES: Final = 2**63 - 1  # what every language's wire types can hold
+MAX_SIZE_BYTES: Final = 2**63 - 1  # fits a signed 64-bit integer in every client language
 
 _FACTORS: Final = {
     "": 1,
@@ -24,9 +24,9 @@ _HINT: Final = 'write bytes or a number with a unit, such as 253113024, "300MB",
 
 
 def parse_size(written: str | int, field: str = "size") -> int:
-    """Bytes of "300MB" or "300M" (powers of 1000), "2GiB" or "2Gi" (powers of 1024) or plain bytes; a part of a byte is dropped.
+    """Parse "300MB" or "300M" (powers of 1000), "2GiB" or "2Gi" (powers of 1024), or plain bytes, rounding down.
 
-    Units are read in any case. Raises InvalidField, naming `field`.
+    Units are case-insensitive. Raises InvalidField for `field`.
     """
     if isinstance(written, int):
         return _checked(written, field, str(written))
@@ -46,7 +46,7 @@ def _checked(size_bytes: int, field: str, written: str) -> int:
 
 
 def format_size(size_bytes: int) -> str:
-    """The size for a reader, in powers of 1000 with three significant digits: "253 MB", "13.5 GB", "512 B"."""
+    """Format a size in powers of 1000 with 3 significant digits: "253 MB", "13.5 GB", "512 B"."""
     amount, unit = float(size_bytes), "B"
     for larger in ("kB", "MB", "GB", "TB", "PB"):
         if abs(amount) < 999.5:

@@ -1,4 +1,4 @@
-"""Immutable values that are made thousands of times a second."""
+"""A decorator for immutable value classes on hot paths."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[T]) -> type[T]:
-    """As `dataclass(frozen=True, slots=True)`, but that only the type checker refuses to write to one.
+    """Make a slotted, hashable dataclass whose immutability is enforced only by the type checker.
 
-    To refuse it at run time, too, makes a value with 21 fields take five times as long, and each report makes several.
+    `frozen=True` makes constructing a 21-field value 5 times slower, and every report constructs several.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -1,4 +1,4 @@
-"""What leaves a worker's memory for a load that a decider orders."""
+"""The scheduler's eviction preferences for a load that it orders."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 
 class Victims(NamedTuple):
-    """If memory is short `in_place_of` leave first, each when its requests have ended; then those of `spare_copies` that are idle still.
+    """The models to evict first if memory is short: `in_place_of` once their requests finish, then any `spare_copies` still idle.
 
-    `evicts_no_other`: the load is refused where more would have to leave. Else the worker's own order decides the rest.
+    With `evicts_no_other`, the load is rejected if that frees too little. Otherwise the worker's eviction policy picks the rest.
     """
 
     in_place_of: tuple[str, ...] = ()

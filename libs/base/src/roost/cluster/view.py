@@ -1,9 +1,8 @@
-"""What a decider knows of the cluster, as told by the workers' reports.
+"""The cluster view: a scheduler's knowledge of the workers, built from their reports.
 
-State: one `WorkerEntry` for each worker that was ever heard of and not forgotten. Invariants: an entry only moves forward (epoch, then
-sequence); every worker is in exactly one liveness, and only LIVE ones may get new work; at most `max_workers` entries exist; time is the
-caller's and never goes back; each change is told to the listeners before the call that made it returns. Silence is judged by `advance`
-alone, and never the silence of a time in which this decider itself stood still.
+Invariants: an entry only moves forward (by epoch, then sequence); only LIVE workers get new requests; there are at most `max_workers`
+entries; time never decreases; listeners are notified before the call that made a change returns. Only `advance` times workers out, and it
+ignores time during which this process was stalled.
 """
 
 from __future__ import annotations
@@ -37,23 +36,23 @@ from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, 
 
 __all__ = ["ClusterTotals", "ClusterView", "LivenessChange", "ReportResult", "ResidentModel", "ViewListener", "WorkerEntry", "fits"]
 
-_LIVE = Liveness.LIVE  # to look it up by its class takes a part of the time of a report
+_LIVE = Liveness.LIVE  # cached: enum member lookup is slow
 
 
 ViewListener = Callable[[WorkerEntry | None, WorkerEntry | None, ReportDelta | None], None]
-"""Called as listener(before, after, said); before is None for a worker that is new, after is None for one that was dropped.
+"""Called as listener(before, after, delta). `before` is None for a new worker, and `after` is None for a removed one.
 
-`said`: what of models and times differs between the two reports, as the newer one tells itself; None: they have to be compared.
+`delta` lists the models and timings that changed, or is None if the two reports must be compared.
 """
 
 
-NEVER_S: Final = 1e12  # `dead_after_s` of a view that is told who is dead: its own rule of silence is not asked
-SETTLE_S: Final = 0.75  # within half a second workers try again to reach a decider that was away (`roost.worker.core.report_schedule`)
-MAX_WORKERS: Final = 20_000  # known at once, unless somebody says otherwise: 40 MB, and a second of reports
+NEVER_S: Final = 1e12  # a `dead_after_s` that disables timeouts, for views with an external failure detector
+SETTLE_S: Final = 0.75  # workers reconnect to a restarted scheduler within 0.5 s (`roost.worker.core.report_schedule`)
+MAX_WORKERS: Final = 20_000  # default limit: about 40 MB, and 1 s of report processing
 
 
 class ClusterView:
-    """Mutable, one owner, no IO."""
+    """The latest report and liveness of every known worker. Not thread-safe; no IO."""
 
     def __init__(
         self,
@@ -74,18 +73,18 @@ class ClusterView:
         self.namesakes = NameConflicts()
         self._silence = SilenceTracker()
         self._counts = dict.fromkeys(Liveness, 0)
-        self._unstreamed = 0  # of the entries, those that came without a stream
+        self._unstreamed = 0  # entries from unary reports
         self._listeners: list[ViewListener] = []
         self._now = 0.0
-        self.settled_at = 0.0  # until then more workers are likely to come, with models that nobody is known to have; not to be written
+        self.settled_at = 0.0  # until then, more workers (and models) are expected to reconnect; read-only
         self.version = 0
         self.entries: Mapping[str, WorkerEntry] = MappingProxyType(self._entries)
         self.aliases: Mapping[str, str] = MappingProxyType(self._models.aliases)
 
-    # --- what arrives -----------------------------------------------------------------------------
+    # --- updates ---
 
     def take_catalogue(self, catalogue: tuple[CatalogueModel, ...]) -> bool:
-        """The view's own catalogue is another one. False if it says what the one before did."""
+        """Replace the view's own catalogue. Return False if it is unchanged."""
         if catalogue == self._models.own():
             return False
         self._models.become(catalogue)
@@ -93,11 +92,10 @@ class ClusterView:
         return True
 
     def apply(self, state: WorkerState, now: float, *, is_streamed: bool, stream: int = 0) -> ReportResult:
-        """Take a report received at `now`, or leave it if something newer of that worker is known.
+        """Apply a report received at `now`, unless a newer one is known. Raises NoCapacity if the worker table is full.
 
-        `stream` numbers the stream it came on, growing with each stream that is opened, so that the loss of an older stream of the same
-        epoch is told apart from the loss of the current one. A report without a stream is left while a live worker streams: it comes
-        from somebody else, or from its past, and would take away its address. Raises NoCapacity if the table is full (`_make_room`).
+        `stream` increases with each stream opened, so that losing an old stream is not mistaken for losing the current one. A unary report
+        is ignored while the worker is live and streaming, because it is stale or from another sender.
         """
         self._now = max(self._now, now)
         if not is_streamed:
@@ -119,7 +117,8 @@ class ClusterView:
         else:
             catalogue, counted = before.catalogue, before.earlier_epochs
         became_live = before is None or before.liveness is not _LIVE
-        if became_live and state.sequence > 1 and not self._counts[_LIVE]:  # it has reported before: it is we who were away, from all
+        # a running worker reconnects while none is live, so this scheduler was away
+        if became_live and state.sequence > 1 and not self._counts[_LIVE]:
             self.settled_at = now + self._settle_s
         entry = WorkerEntry(state, _LIVE, now, is_streamed, stream, catalogue, counted)
         if said is None:
@@ -130,7 +129,7 @@ class ClusterView:
         return ReportResult(True, is_new_epoch, became_live, entry, before)
 
     def stream_lost(self, node_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:
-        """A worker's stream broke: suspect it at once. False if it is not live, or has reported since in a newer epoch or stream."""
+        """Mark a worker suspect because its stream broke. Return False if it is not live or has a newer epoch or stream."""
         self._now = max(self._now, now)
         entry = self._entries.get(node_id)
         if entry is None or entry.liveness is not _LIVE or not entry.is_streamed:
@@ -141,7 +140,7 @@ class ClusterView:
         return True
 
     def judge(self, node_id: str, liveness: Liveness, now: float) -> bool:
-        """Somebody else's judgement of a worker's life, such as a failure detector's. False if it is not known or was judged so before."""
+        """Set a worker's liveness from an external failure detector. Return False if the worker is unknown or unchanged."""
         self._now = max(self._now, now)
         entry = self._entries.get(node_id)
         if entry is None or entry.liveness is liveness:
@@ -150,7 +149,7 @@ class ClusterView:
         return True
 
     def forget(self, node_id: str) -> bool:
-        """The worker said goodbye, or is told of by nobody any more. False if it is not known."""
+        """Remove a worker from the view. Return False if it is unknown."""
         entry = self._entries.get(node_id)
         if entry is None:
             return False
@@ -158,9 +157,9 @@ class ClusterView:
         return True
 
     def leave(self, node_id: str, epoch: int, stream: int) -> bool:
-        """A worker ended its stream itself: one whose last report was a draining one has left, and is forgotten at once.
+        """Remove a draining worker that closed its own stream.
 
-        False if it is not known or not draining, or has reported since in a newer epoch or stream.
+        Return False if it is unknown, is not draining, or has a newer epoch or stream.
         """
         entry = self._entries.get(node_id)
         if entry is None or not entry.state.is_draining or entry.state.epoch != epoch or entry.stream > stream:
@@ -169,10 +168,10 @@ class ClusterView:
         return True
 
     def advance(self, now: float, *, expected_interval_s: float | None = None) -> list[LivenessChange]:
-        """Let time pass: the silent become suspect, then dead, then are forgotten. Costs what is silent, not what is known.
+        """Mark workers without recent reports as suspect, then dead, then remove them. Takes O(silent workers).
 
-        `expected_interval_s`: how long after its last call the caller's timer should have called. If it is much later, this process stood
-        still, and silence is counted from now (`SilenceTracker.time_passed`). None: late is not odd.
+        `expected_interval_s` is the normal time between calls. A much later call means that this process stalled, and silence is then
+        counted from `now`. None disables stall detection.
         """
         self._now = max(self._now, now)
         silence, entries = self._silence, self._entries
@@ -186,50 +185,50 @@ class ClusterView:
         return changes
 
     def subscribe(self, listener: ViewListener) -> None:
-        """Call `listener(before, after)` at each change, and now for each worker that is already known."""
+        """Register a listener for changes, and call it once for each known worker."""
         self._listeners.append(listener)
         for entry in self._entries.values():
             listener(None, entry, None)
 
-    # --- what is known ----------------------------------------------------------------------------
+    # --- queries ---
 
     def entry(self, node_id: str) -> WorkerEntry:
-        """Raises UnknownWorker, with the names most like it."""
+        """Return a worker's entry. Raises UnknownWorker, with similar names."""
         entry = self._entries.get(node_id)
         if entry is None:
             raise UnknownWorker(node_id, nearest_names(node_id, self._entries))
         return entry
 
     def counts(self) -> Mapping[Liveness, int]:
-        """Workers by liveness."""
+        """Return the number of workers in each liveness state."""
         return MappingProxyType(self._counts)
 
     def catalogue(self) -> Mapping[str, CatalogueModel]:
-        """Every known model by name, ordered. A model only seen resident has an empty engine and the size last reported (0: not known)."""
+        """Return all known models, sorted by name. One known only from reports has an empty engine and its last reported size."""
         return self._models.union()
 
     def model(self, name: str) -> CatalogueModel | None:
-        """What is known of a model, None if nothing."""
+        """Return the model's catalogue entry, or None if it is unknown."""
         return self._models.get(name)
 
     @property
     def bounded(self) -> tuple[CatalogueModel, ...]:
-        """Models of which there should be so many copies at least, or at most."""
+        """The models that set `min_copies` or `max_copies`."""
         return self._models.bounded
 
     def meant(self, name: str) -> str:
-        """The own name of the model that is asked for by that name; the name itself where it means none."""
+        """Return the canonical name for an alias. Any other name is returned unchanged."""
         return self._models.meant(name)
 
     def check_known(self, model: str) -> None:
-        """Raises UnknownModel, with the names most like it; NoWorkers while no worker is live or more will come: they may know it."""
+        """Raise UnknownModel if the model is unknown, or NoWorkers if a worker that has not reported yet may still have it."""
         if model not in self._models:
             if not self._counts[Liveness.LIVE] or self._now < self.settled_at:
-                raise NoWorkers(f"no live worker is known yet that could have {model!r} in its catalogue")
+                raise NoWorkers(f"no live worker has reported {model!r} in its catalogue yet")
             self._models.check(model)
 
     def can_load(self, node_id: str, model: str) -> bool:
-        """True if the model is resident there, or may be loaded there and has room beside what is pinned. Raises UnknownWorker."""
+        """Return whether the worker has the model, or can load it into unpinned memory. Raises UnknownWorker."""
         entry = self.entry(node_id)
         if model in entry.state.models:
             return True
@@ -237,7 +236,7 @@ class ClusterView:
         return known is not None and fits(known.size_bytes, room_bytes(entry.state))
 
     def totals(self) -> ClusterTotals:
-        """One pass over the workers."""
+        """Compute the totals over all live workers, in O(workers)."""
         live = [entry.state for entry in self._entries.values() if entry.liveness is _LIVE]
         return ClusterTotals(
             active_workers=sum(not state.is_draining for state in live),
@@ -246,11 +245,11 @@ class ClusterView:
         )
 
     def counters(self) -> CacheCounters:
-        """What the caches of all known workers have counted, as far as they have told. One pass over the workers."""
+        """Sum the reported model cache counters of all known workers, in O(workers)."""
         return sum_of(entry.counters for entry in self._entries.values())
 
     def residency(self) -> Mapping[str, ResidentModel]:
-        """Where each resident model is, by name; live workers only. One pass over the workers."""
+        """Return, for each resident model, the live workers that have it ready or loading. Takes O(workers)."""
         found: dict[str, ResidentModel] = {}
         for node_id in sorted(self._entries):
             entry = self._entries[node_id]
@@ -260,10 +259,10 @@ class ClusterView:
                     (where.ready_on if status.is_ready else where.loading_on).append(node_id)
         return found
 
-    # --- how it is written down and taken up again ---------------------------------------------------
+    # --- snapshot and restore ---
 
     def snapshot(self) -> ViewSnapshot:
-        """All of it, as values that never change."""
+        """Return an immutable copy of the view's state."""
         return ViewSnapshot(
             self._dead_after_s,
             self._forget_after_s,
@@ -284,7 +283,7 @@ class ClusterView:
 
     @classmethod
     def restored(cls, snapshot: ViewSnapshot) -> ClusterView:
-        """A view that goes on exactly as the one that was written down would; nobody listens to it yet."""
+        """Build a view that behaves exactly like the one in the snapshot. It has no listeners yet."""
         view = cls(
             dead_after_s=snapshot.dead_after_s,
             forget_after_s=snapshot.forget_after_s,
@@ -311,10 +310,10 @@ class ClusterView:
         oldest = max((entry.age_s(self._now) for entry in self._entries.values() if entry.liveness is _LIVE), default=0.0)
         return f"<ClusterView v={self.version}, {counts}, {len(self.catalogue())} models, oldest live {oldest:.1f} s>"
 
-    # --- how it changes ---------------------------------------------------------------------------
+    # --- internal changes ---
 
     def _replace(self, before: WorkerEntry | None, after: WorkerEntry, said: ReportDelta | None = None) -> None:
-        """Put `after` in place of `before`, and tell the listeners."""
+        """Replace a worker's entry and notify the listeners."""
         self._entries[after.state.node_id] = after
         self._silence.placed(before, after)
         if before is None or before.liveness is not after.liveness:
@@ -335,10 +334,10 @@ class ClusterView:
         return LivenessChange(entry.node_id, entry.liveness, liveness, entry.age_s(now))
 
     def _make_room(self, *, is_streamed: bool) -> None:
-        """Drop a worker if the table is full: the one that is dead longest, or for one that streams the longest silent one that does not.
+        """Drop one entry if the table is full. Raises NoCapacity if none can be dropped.
 
-        Anybody who may report can fill the table with names in no time; only who is there keeps a stream open for each of them. Raises
-        NoCapacity if there is none to drop.
+        The longest-dead worker goes first. A streaming worker may also displace the longest-silent unary one, because unary reports can
+        fill the table with made-up names at no cost.
         """
         if len(self._entries) < self._max_workers:
             return
@@ -346,7 +345,7 @@ class ClusterView:
         if dropped is None and is_streamed and self._unstreamed:
             dropped = next(node_id for node_id in self._silence.alive if not self._entries[node_id].is_streamed)
         if dropped is None:
-            raise NoCapacity(f"the view holds {self._max_workers} workers and none of them is dead", self._dead_after_s)
+            raise NoCapacity(f"the worker table is full: {self._max_workers} workers, none of them dead", self._dead_after_s)
         self._forget(self._entries[dropped])
 
     def _forget(self, entry: WorkerEntry) -> None:
@@ -364,7 +363,7 @@ class ClusterView:
         held = None if before is None else before.catalogue
         if state.catalogue is not None:
             return self._models.share(state.catalogue, held)
-        if is_new_epoch and held is not None:  # a new life says anew what it can load
+        if is_new_epoch and held is not None:  # a restarted worker must send its catalogue again
             self._models.release(held)
             return None
         return held

@@ -1,4 +1,4 @@
-"""What one worker says of itself at one moment, as an immutable value that cannot be built invalid."""
+"""`WorkerState`: one validated, immutable report of a worker's state."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_worker_name
 from roost.cluster.values import value
 
-MAX_RESIDENT_MODELS = 10_000  # more than any memory holds; a report beyond it is a mistake or an attack
-MAX_FAILING = 256  # models; a worker on which more fail is broken, and as many tell so
+MAX_RESIDENT_MODELS = 10_000  # more than any memory holds; a larger report is a bug or an attack
+MAX_FAILING = 256  # models; enough to show that a worker is broken
 MAX_WHY = 200  # characters
-SOONEST_READY_S = 0.05  # said of a load that takes longer than expected, or no time: it is not ready, so it is not 0
-MAX_OUTCOMES = 4_096  # a report carries at most this many; the rest ride the next one
-LONGEST_S = 1e12  # far beyond anything real; sums and squares of such times are still numbers
+SOONEST_READY_S = 0.05  # reported for an overdue or instant load, because 0 would mean ready or unknown
+MAX_OUTCOMES = 4_096  # per report; the rest go in the next one
+LONGEST_S = 1e12  # far above any real duration, yet sums and squares stay finite
 NO_DURATION = f"must be a finite number of seconds, 0 or more and at most {LONGEST_S:g}"
 
 
@@ -27,14 +27,14 @@ class ModelPhase(enum.Enum):
     LOADING = "loading"
     READY = "ready"
 
-    __hash__ = object.__hash__  # Enum's own hashes the name in Python; each report on the wire looks things up by this several times
+    __hash__ = object.__hash__  # faster than Enum's Python-level hash, which would run several times per report
 
 
-_READY = ModelPhase.READY  # an enum's member is looked up in Python: too slow for what is asked of each model of each report
+_READY = ModelPhase.READY  # cached: enum member lookup is too slow for every model of every report
 
 
 class GpuSource(enum.Enum):
-    """Where a GPU utilisation came from."""
+    """The source of a worker's GPU utilization figure."""
 
     UNKNOWN = "unknown"
     NVML = "nvml"
@@ -44,18 +44,18 @@ class GpuSource(enum.Enum):
 
 
 class CacheResult(enum.Enum):
-    """What a request found when it reached a worker's model cache."""
+    """The result of a request's lookup in a worker's model cache."""
 
     HIT = "hit"
     COLD_START = "cold_start"
     JOIN = "join"
-    REFUSED = "refused"  # turned away before the cache was asked
+    REFUSED = "refused"  # rejected before the cache lookup
 
-    __hash__ = object.__hash__  # Enum's own hashes the name in Python; each request and each report counts by this several times
+    __hash__ = object.__hash__  # as above
 
 
 class Liveness(enum.Enum):
-    """What a decider believes of a worker's life. Only LIVE workers get new work."""
+    """A scheduler's belief about whether a worker is up. Only LIVE workers get new requests."""
 
     LIVE = "live"
     SUSPECT = "suspect"
@@ -66,9 +66,9 @@ class Liveness(enum.Enum):
 
 @value
 class ModelStatus:
-    """One resident model. `ready_in_s` is the expected time to ready of a loading one, 0.0 if ready or unknown.
+    """The state of one resident model. `ready_in_s` is the expected remaining load time; 0.0 if it is ready or unknown.
 
-    `max_parallel` of its requests can run at once; 0 means as many as there are slots.
+    `max_parallel` limits its concurrent requests; 0 means the worker's slot count.
     """
 
     name: str
@@ -82,7 +82,7 @@ class ModelStatus:
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
-        if not 0 <= self.ready_in_s <= LONGEST_S:  # also refuses NaN
+        if not 0 <= self.ready_in_s <= LONGEST_S:  # also rejects NaN
             raise InvalidField("models.ready_in_s", NO_DURATION)
 
     @property
@@ -90,16 +90,16 @@ class ModelStatus:
         return self.phase is _READY
 
 
-ENOUGH_SAMPLES = 20  # requests, from which on a mean of them is worth as much as of any more
-SHORTEST_S = 1e-6  # that something takes: 0.0 means never measured
+ENOUGH_SAMPLES = 20  # a mean of this many requests gets full weight
+SHORTEST_S = 1e-6  # smallest measured duration, because 0.0 means never measured
 
 
 @value
 class ModelTiming:
-    """Smoothed measurements of one model on one worker; 0.0 means never measured.
+    """Smoothed timings of one model on one worker; 0.0 means never measured.
 
-    `prompt_token_s` is what reading a token of a prompt takes, where the engine keeps what it has read. `service_samples` requests were
-    measured for `service_time_s`, counted up to ENOUGH_SAMPLES; 0: not stated.
+    `prompt_token_s` is the prefill time per token, reported only by engines with a prefix cache. `service_samples` counts the requests
+    behind `service_time_s`, up to ENOUGH_SAMPLES; 0 means unspecified.
     """
 
     service_time_s: float = 0.0
@@ -109,7 +109,7 @@ class ModelTiming:
 
     def __post_init__(self) -> None:
         if 0 <= self.service_time_s <= LONGEST_S and 0 <= self.load_time_s <= LONGEST_S and 0 <= self.prompt_token_s <= LONGEST_S:
-            return  # no NaN is
+            return  # NaN fails these comparisons
         for name in ("service_time_s", "load_time_s", "prompt_token_s"):
             if not 0 <= getattr(self, name) <= LONGEST_S:
                 raise InvalidField(f"timings.{name}", NO_DURATION)
@@ -117,11 +117,11 @@ class ModelTiming:
 
 @dataclass(frozen=True, slots=True)
 class CatalogueModel:
-    """What deciders need to know of a catalogue entry. A worker's own catalogue holds more (`ModelSpec`).
+    """The part of a catalogue entry (`ModelSpec`) that schedulers need.
 
-    `load_time_s` is what the worker that lists it expects a load to take; 0.0 means not known. `aliases` are names that mean it, too.
-    So many workers should have it now: `min_copies` at least, `max_copies` at most (0: no bound). A cold start is worth holding an idle
-    copy for `cold_start_worth_s` (0.0: as long as deciders think). Of these only a decider's own catalogue says anything.
+    `load_time_s` is the reporting worker's expected load time (0.0: unknown). `min_copies` and `max_copies` are the current replica bounds
+    (0: none). `cold_start_worth_s` is how long keeping an idle replica is worth to avoid a cold start (0.0: the default). Those 3 fields
+    are set only in a scheduler's own catalogue.
     """
 
     name: str
@@ -145,10 +145,9 @@ class CatalogueModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelFailure:
-    """What has failed of one model on one worker since it last went well there: loads, and requests that its engine broke off, in a row.
+    """A model's consecutive failed loads and failed calls on one worker. `why` is the last error.
 
-    `why` is what went wrong last. `may_be_well`: its engine only says nothing, and may be slow, or it broke off requests and lives, and
-    the reason may lie in them.
+    `may_be_healthy` means that the engine is still running: it may only be slow, or the requests may have been at fault.
     """
 
     failed_loads: int = 0
@@ -158,14 +157,14 @@ class ModelFailure:
 
     def __post_init__(self) -> None:
         if self.failed_loads < 0 or self.lost_calls < 0:
-            raise InvalidField("failing", "must count 0 or more")
+            raise InvalidField("failing", "counts must be 0 or more")
         if len(self.why) > MAX_WHY:
             raise InvalidField("failing.why", f"has {len(self.why)} characters; at most {MAX_WHY} are allowed")
 
 
 @value
 class CacheCounters:
-    """Counts of one epoch; each only grows."""
+    """A worker's model cache counters. They only increase within an epoch."""
 
     hits: int = 0
     cold_starts: int = 0
@@ -176,7 +175,7 @@ class CacheCounters:
 
 @value
 class DecisionOutcome:
-    """What became of one decision when its request reached the worker."""
+    """The cache result of a decision's request when it reached the worker."""
 
     decision_id: str
     cache_result: CacheResult
@@ -184,9 +183,10 @@ class DecisionOutcome:
 
 @value
 class ReportDelta:
-    """Which models and timings may differ from the report `since` (a sequence) of the same worker and epoch; the others are as they were.
+    """The models and timings that may have changed since report number `since` of the same worker and epoch.
 
-    A name that is no longer listed was taken out. Holds of these very `models` and `timings`, whose pinned ones take `pinned_bytes`.
+    A changed name that is absent from `models` or `timings` was removed. The delta is valid only for those exact objects. `pinned_bytes` is
+    the total size of the pinned models.
     """
 
     since: int
@@ -204,12 +204,11 @@ NOTHING_FAILS: Mapping[str, ModelFailure] = MappingProxyType({})
 
 @value
 class WorkerState:
-    """One report. `epoch` is one life of the worker (0: not tracked) and `sequence` counts its reports.
+    """One report of a worker's state. Raises InvalidField if a value is out of range.
 
-    `models` maps name to status for loading and ready models, `failing` those that fail to what has failed; `catalogue` is None where the
-    report leaves it unchanged. `changes` tells what differs from an earlier report, so that nobody has to compare them; None: not known. It
-    is no part of what is said.
-    Raises InvalidField if a value is out of range.
+    `epoch` identifies one run of the worker process (0: not tracked), and `sequence` counts that run's reports. `models` has the loading
+    and ready models, and `failing` those with recent failures. `catalogue` is None if unchanged. `changes` is an optional delta from an
+    earlier report; it only saves comparisons and does not affect equality.
     """
 
     node_id: str
@@ -238,7 +237,7 @@ class WorkerState:
 
     def __post_init__(self) -> None:
         check_worker_name(self.node_id)
-        if not 0.0 <= self.gpu_utilization <= 1.0:  # also refuses NaN
+        if not 0.0 <= self.gpu_utilization <= 1.0:  # also rejects NaN
             raise InvalidField("gpu_utilization", f"must be 0.0-1.0 (got {self.gpu_utilization})")
         if not 0 <= self.timestamp < math.inf:
             raise InvalidField("timestamp", "must be seconds since the Unix epoch, or 0")
@@ -254,7 +253,7 @@ class WorkerState:
             raise InvalidField("queue_by_priority", f"must be empty or have {PRIORITIES} entries")
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
-        """What differs from `before`, where this report was made to follow it; None where they have to be compared."""
+        """Return this report's delta if it is relative to `before`, else None."""
         said = self.changes
         if said is None or said.since != before.sequence or self.epoch != before.epoch or self.epoch == 0:
             return None
@@ -262,7 +261,7 @@ class WorkerState:
 
     @property
     def pinned_bytes(self) -> int:
-        """Memory of the models that are never evicted to make room."""
+        """The memory used by pinned models, which are never evicted."""
         said = self.changes
         if said is not None and said.models is self.models:
             return said.pinned_bytes
@@ -278,7 +277,7 @@ class WorkerState:
 
     @property
     def ready_models(self) -> tuple[str, ...]:
-        """Names of the ready models, ordered: what the wire calls loaded_models."""
+        """The sorted names of the ready models (`loaded_models` in the proto)."""
         return tuple(sorted(name for name, status in self.models.items() if status.is_ready))
 
     def __repr__(self) -> str:

@@ -1,1 +1,1 @@
-"""One generation seen from its caller: whom to ask, whom to call, when to try again. Pure."""
+"""The client side of one generation: scheduling, calling a worker, retries and failover. Pure."""

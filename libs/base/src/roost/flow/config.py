@@ -1,4 +1,4 @@
-"""How a caller wants a generation to be tried. Pure."""
+"""Timeouts and retry limits for one generation. Pure."""
 
 from __future__ import annotations
 
@@ -11,24 +11,29 @@ from roost.flow.backoff import Backoff
 from roost.flow.stream_events import ResumePolicy
 
 MAX_ATTEMPTS: Final = 4
-WHOLE_S: Final = 600.0  # for a generation or a load whose caller names no time
-REACH_TIMEOUT_S: Final = 4.5  # an address that takes longer is as good as down; below the channel's own 5 s, so that we know it was time
-SILENCE_S: Final = 3.0  # a worker answers a request as it arrives, and then says something every second: one that does not is gone
-MIN_SILENCE_S: Final = 1.5  # less, and living workers would be taken for lost ones
-PATIENCE_S: Final = 0.25  # a decider answers in milliseconds: one that does not, where there are others, is left for the next one
-WAITING_SILENCE_S: Final = 2.5  # where a request waits, its decider says so every second
-RETURN_S: Final = 10.0  # so long a stream waits for a worker that can go on with it, where there are others that cannot
-LONGEST_S: Final = 1e9  # 31 years; gRPC takes 300 for a time that has passed, and fails at once
-MAX_RESUMES: Final = 16  # workers that may fail a generation after its first token, beside those that may before
+WHOLE_S: Final = 600.0  # for a generation or load whose caller sets none
+REACH_TIMEOUT_S: Final = 4.5  # connect timeout; below the channel's own 5 s, so that it is recognized as a timeout
+SILENCE_S: Final = 3.0  # a worker responds at once and then sends a heartbeat every second
+MIN_SILENCE_S: Final = 1.5  # a lower limit would mistake healthy workers for lost ones
+PATIENCE_S: Final = 0.25  # a scheduler responds in milliseconds; after this, try the next one
+WAITING_SILENCE_S: Final = 2.5  # a scheduler sends a heartbeat every second for a queued request
+RETURN_S: Final = 10.0  # how long a stream waits for a worker that can resume it, if the available ones cannot
+LONGEST_S: Final = 1e9  # 31 years; gRPC treats a timeout of 300 years as already expired
+MAX_RESUMES: Final = 16  # extra attempts allowed after the first token
 
 
 @dataclass(frozen=True, slots=True)
 class FlowConfig:
-    """`timeout_s` bounds the whole, every attempt and pause included; `is_told`: the caller set it, so deciders are told what is left.
+    """Settings for one generation. Raises InvalidField if a value is out of range.
 
-    `max_attempts` bounds the workers called. `may_wait`: the request may wait in a decider. `answer_s`: what the only decider has to
-    answer in; where there are several, each has `patience_s`, and twice as long each time that none did. `resume`: what becomes of it when
-    its worker is lost after the first token; `silence_s`: how long a worker may say nothing before it is. Raises InvalidField.
+    - `timeout_s`: the overall timeout, including all attempts and pauses.
+    - `is_timeout_explicit`: the caller set the timeout, so the remaining time is sent to schedulers as a deadline.
+    - `max_attempts`: the most worker calls before the first token.
+    - `may_wait`: the request may queue in a scheduler.
+    - `scheduler_timeout_s`: the response timeout if there is only 1 scheduler.
+    - `scheduler_failover_s`: the timeout per scheduler if there are several. It doubles after each round without a response.
+    - `resume`: what to do if the worker is lost after the first token.
+    - `silence_s`: how long a worker may send nothing before it counts as lost.
     """
 
     timeout_s: float

@@ -1,4 +1,4 @@
-"""What a flow wants done. Whoever drives it carries each out and tells it what came of it."""
+"""Effects: actions that a `Flow` returns for its driver to run. The driver reports each result back as an event."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ TargetT = TypeVar("TargetT")
 
 @value
 class CallScheduler(Generic[TargetT]):
-    """Ask this decider for a worker that is none of `excluded`. How long it has to answer is the flow's own timer.
+    """Request a worker that is not in `excluded` from scheduler `target`. The flow's own timer bounds the call.
 
-    `deadline_s`: seconds in which the generation must have begun, 0.0 for no bound. `may_wait`: it may wait there for a worker.
+    `deadline_s` is the time within which the generation must start (0.0: none). `may_wait` lets the request queue in the scheduler.
     """
 
     target: TargetT
@@ -28,10 +28,10 @@ class CallScheduler(Generic[TargetT]):
 
 @value
 class CallWorker(Generic[DecisionT]):
-    """Send the request to the worker that was chosen, which has `answer_s` to say that it has it. `attempt` counts from 1.
+    """Send the request to the chosen worker, which must acknowledge it within `ack_timeout_s`. `attempt` counts from 1.
 
-    `previous` says what went wrong before, "" on the first; `waited_s` is since the generation was asked for. `told`: what it goes on from,
-    None where it begins; `seed`: the one that holds, None as long as no worker chose one.
+    `previous` describes the previous failure, if any. `waited_s` is the time since the generation was requested. `resume_state` is None
+    before the first token. `seed` is None until a worker has chosen one.
     """
 
     decision: DecisionT
@@ -46,19 +46,19 @@ class CallWorker(Generic[DecisionT]):
 
 @value
 class Emit:
-    """Hand it on to the caller."""
+    """Deliver a stream event to the caller."""
 
     step: Accepted | Progress | Resumed | Token | Completed
 
 
 @value
 class Continue:
-    """Nothing new: what is being done goes on."""
+    """Keep running the current call."""
 
 
 @value
 class Pause:
-    """Nothing is to be done for `wait_s`. `cause`: what the deciders said or that none answered; None: a worker did not do it."""
+    """Wait for `wait_s` before retrying. `cause` is the scheduler's rejection or ClusterUnreachable, or None if a worker failed."""
 
     wait_s: float
     cause: RoostError | None
@@ -66,7 +66,7 @@ class Pause:
 
 @value
 class Fail:
-    """The generation is over: the caller gets `error`."""
+    """End the generation and raise `error` to the caller."""
 
     error: RoostError
 

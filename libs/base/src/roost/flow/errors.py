@@ -1,4 +1,4 @@
-"""How a call fails on the caller's side of the wire. What servers refuse is in `roost.cluster.errors`."""
+"""Errors raised on the client side. Errors that servers return are in `roost.cluster.errors`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from roost.flow.stream_events import Token
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """One thing that was asked and what became of it. `who` is an address or a worker's name."""
+    """One failed call: `who` is the address or worker name, and `why` is the cause."""
 
     who: str
     why: str
@@ -21,44 +21,44 @@ class Failure:
 
 
 class ClusterUnreachable(RoostError):
-    """No target answered; `tried` says what became of each."""
+    """No endpoint responded. `tried` lists the failure of each one."""
 
     reason = "CLUSTER_UNREACHABLE"
 
     def __init__(self, tried: Sequence[Failure]) -> None:
-        super().__init__(f"no answer from {'; '.join(map(str, tried))}")
+        super().__init__(f"no response from {'; '.join(map(str, tried))}")
         self.tried = tuple(tried)
 
 
 class CallTimedOut(RoostError):
-    """The answer did not come within the time the caller gave; what was asked for may still happen."""
+    """The call did not finish within the caller's timeout. The operation may still complete on the server."""
 
     reason = "TIMED_OUT"
 
     def __init__(self, what: str, timeout_s: float) -> None:
-        super().__init__(f"{what} did not end within {round(timeout_s, 3):g} s")
+        super().__init__(f"{what} did not finish within {round(timeout_s, 3):g} s")
         self.timeout_s = timeout_s
 
 
 class NoWorkerTookIt(RoostError):
-    """Every attempt ended with a worker that refused or was lost; `failures` has one entry a call.
+    """Every worker that was tried rejected the request or was lost. `failures` has one entry per attempt.
 
-    `retry_after_s`: when the last one wishes to be asked again, if all were only busy; else 0.0.
+    `retry_after_s` is the last worker's retry hint if all were merely busy, else 0.0.
     """
 
     reason = "NO_WORKER_TOOK_IT"
 
     def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0) -> None:
-        told = dict.fromkeys(map(str, failures))  # a worker that is asked again mostly says the same
-        super().__init__(f"no worker took the request ({'; '.join(told)}); {last}")
+        told = dict.fromkeys(map(str, failures))  # retries often repeat the same failure
+        super().__init__(f"no worker accepted the request ({'; '.join(told)}); {last}")
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s
 
 
 class GenerationInterrupted(RoostError):
-    """It failed after the first token: its worker was lost and it could not or should not be continued, or time ran out.
+    """The generation failed after its first token: it timed out, or its worker was lost and it was not resumed.
 
-    `text` and `tokens` are what arrived until then; the cause says what went wrong last.
+    `text` and `tokens` hold the output received so far. `__cause__`, if set, is the last error.
     """
 
     reason = "GENERATION_INTERRUPTED"

@@ -1,4 +1,4 @@
-"""What a flow is told: one value for each thing that may happen to a generation. What workers tell is in `steps`."""
+"""The events that a driver passes to a `Flow`. Events from a worker's stream are in `stream_events`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from roost.flow.worker_failures import FailureKind
 
 
 class WorkerChoice(Protocol):
-    """A decision, as far as a flow looks at it."""
+    """The part of a scheduling decision that a flow needs."""
 
     @property
     def worker_id(self) -> str: ...
@@ -23,28 +23,28 @@ DecisionT = TypeVar("DecisionT", bound=WorkerChoice)
 
 @value
 class Decided(Generic[DecisionT]):
-    """The decider that was asked has chosen a worker."""
+    """The scheduler chose a worker."""
 
     decision: DecisionT
 
 
 @value
 class SchedulerRejected:
-    """It refused."""
+    """The scheduler rejected the request."""
 
     error: RoostError
 
 
 @value
 class Unreachable:
-    """It was not reached, did not answer in time, or is stopping."""
+    """The scheduler was unreachable, timed out, or is shutting down."""
 
     failure: Failure
 
 
 @value
 class WorkerRejected:
-    """The worker that was called refused, or gave up. `setback` None: every other worker would too."""
+    """The worker rejected or aborted the request. `kind` is None if every other worker would do the same."""
 
     error: RoostError
     setback: FailureKind | None
@@ -53,7 +53,7 @@ class WorkerRejected:
 
 @value
 class WorkerLost:
-    """The worker was not reached, fell silent, the connection to it broke, or what it sent makes no sense."""
+    """The worker was unreachable, stopped responding, lost its connection, or violated the protocol."""
 
     why: str
     setback: FailureKind = FailureKind.LOST

@@ -1,8 +1,12 @@
-"""One generation, from the first question to its last token: an automaton that walks `table`, and does no IO.
+"""The client's state machine for one generation, from scheduling to the last token. It follows `transitions.TABLE` and has no IO.
 
-State: where it is, its way through the deciders, the workers left out, the tokens told, what went wrong. Invariants: every
-event has a row or is an error that names it; tokens are told once each, in order, over all workers that make them; nothing happens after
-DONE and FAILED; it ends by its deadline, provided that it is told of the time that `next_timer` names.
+1. Request a worker from each scheduler in turn. If none responds, try a worker that served the model before.
+2. Call the worker and pass its stream to the caller.
+3. If the worker rejects the request or is lost, exclude it, back off, and return to step 1.
+4. After the first token, send the tokens so far to the next worker, which resumes from there.
+
+Invariants: tokens are emitted once each and in order, across workers; an event with no transition raises InvalidTransition; DONE and FAILED
+are final; the flow ends by its deadline if the driver calls `handle_timer` at `next_timer`.
 """
 
 from __future__ import annotations
@@ -25,15 +29,15 @@ from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures
 from roost.placement.rng import Rng
 
-LEAST_S: Final = 0.001  # no call is made with no time at all
-LATEST_START: Final = 0.5  # of what is left: at most so much is kept for the generation itself, whatever others of its kind took
-ATTEMPTS_KEPT: Final = 2  # for when a decider answers again, which knows more than who remembers
+LEAST_S: Final = 0.001  # no call gets a zero timeout
+LATEST_START: Final = 0.5  # the largest share of the remaining time that is set aside for the generation itself
+ATTEMPTS_KEPT: Final = 2  # attempts not spent on remembered workers, saved for when a scheduler is back
 _NOBODY: Final[frozenset[str]] = frozenset()
 _OVER: Final = frozenset({FlowState.DONE, FlowState.FAILED})
 _PAUSES: Final = frozenset({FlowState.WAITING, FlowState.RESUMING})
 _TAKEN: Final = frozenset({FlowState.ACCEPTED, FlowState.STREAMING})
 _CALLED: Final = _TAKEN | {FlowState.CALLING}
-_METHODS: Final[Mapping[FlowAction, str]] = {act: f"_{act.name.lower()}" for act in FlowAction}  # each deed is the method of its name
+_METHODS: Final[Mapping[FlowAction, str]] = {act: f"_{act.name.lower()}" for act in FlowAction}  # action X runs method `_x`
 _HAPPENINGS: Final[Mapping[type, Trigger]] = {
     Decided: Trigger.DECIDED,
     Unreachable: Trigger.UNREACHABLE,
@@ -47,9 +51,10 @@ _HAPPENINGS: Final[Mapping[type, Trigger]] = {
 
 
 class Flow(Generic[TargetT, DecisionT]):
-    """`deciders`: whom it asks, and tells what came of it; other flows share them. `served_s`: how long such a generation holds a worker's
-    slot, 0.0 where that is not known; so long before the deadline it must have begun. `recall` knows a worker that is none of those left
-    out, for when no decider answers.
+    """The state machine of one generation. `schedulers` is shared with the client's other flows.
+
+    `served_s` is the expected service time (0.0 if unknown); the generation must start that long before its deadline. `recall(excluded)`
+    returns a remembered worker to use when no scheduler responds.
     """
 
     __slots__ = (
@@ -93,42 +98,45 @@ class Flow(Generic[TargetT, DecisionT]):
         self._served_s = served_s
         self._recall = recall
         self._began_at = now
-        self.deadline = now + terms.timeout_s  # not to be written
-        self._asking_since = now  # no worker has been called since
-        self._retries = 0  # pauses since then
+        self.deadline = now + terms.timeout_s  # read-only
+        self._asking_since = now  # start of the current search for a worker
+        self._retries = 0  # pauses during that search
         self._may_wait = terms.may_wait
         self._pause_until = 0.0
         self.attempt = 0  # workers called so far
         self._setbacks: WorkerFailures | None = None
         self._decision: DecisionT | None = None
         self._tale = Transcript()
-        self._is_watched = False  # the worker that has it speaks every second, if only to say that there is no token
-        self._lost_worker = ""  # the last that told tokens
-        self._heard_at = now  # when who has it was last heard, or listened to
+        self._is_watched = False  # the current worker sends heartbeats, so silence means failure
+        self._lost_worker = ""  # the worker that the stream last failed over from
+        self._heard_at = now  # start of the current silence
         self._silence = SilenceLimit(terms.silence_s)
-        self._cause: RoostError | None = None  # of the last pause, where it was the deciders
+        self._cause: RoostError | None = None  # the scheduler error behind the last pause, if any
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing is to be done or heard any more."""
+        """Whether the generation has completed or failed."""
         return self.state in _OVER
 
     @property
     def is_waiting(self) -> bool:
-        """Whether all it waits for is time."""
+        """Whether the flow is pausing before a retry."""
         return self.state in _PAUSES
 
     @property
     def told(self) -> int:
-        """Tokens told so far."""
+        """The number of tokens emitted so far."""
         return self._tale.tokens.count
 
     def begin(self) -> Effect[TargetT, DecisionT]:
-        """What is done first."""
+        """Return the first effect, a call to a scheduler."""
         return self._ask(None, self._began_at)
 
     def hear(self, heard: FlowEvent[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
-        """Something happened: what is to be done now, in place of what was being done (but `Emit`: it goes on). Raises NoRow."""
+        """Apply an event and return the next effect. Raises InvalidTransition.
+
+        The effect replaces the current call, except for `Emit` and `Continue`, which leave it running.
+        """
         if now - self._heard_at > MIN_SILENCE_S and self._is_watched and self.state in _CALLED:
             self._silence.observe(now - self._heard_at)
         self._heard_at = now
@@ -136,18 +144,18 @@ class Flow(Generic[TargetT, DecisionT]):
             self._asking.answered(now)
         if type(heard) is Token:
             if heard.index != self._tale.tokens.count:
-                heard = WorkerLost(f"it sent token {heard.index} where {self._tale.tokens.count} was due")
+                heard = WorkerLost(f"sent token {heard.index}, expected token {self._tale.tokens.count}")
         elif type(heard) is Accepted or type(heard) is Started:
             misfit = self._tale.misfit(heard, self._terms.resume)
             heard = WorkerLost(misfit, FailureKind.CANNOT_GO_ON) if misfit else heard
         return self._step(_HAPPENINGS.get(type(heard)) or _judged(heard), heard, now)
 
     def listens(self, now: float) -> None:
-        """Nobody listened until now, because the caller was busy: that was no silence."""
+        """Restart the silence timer, because the caller was busy and not reading the stream."""
         self._heard_at = now
 
     def next_timer(self) -> float:
-        """When `handle_timer` is to be called at the latest, as long as it is not over."""
+        """Return the time at which `handle_timer` is due. Only valid until the flow is over."""
         if self.state in _PAUSES:
             return self._pause_until
         if self.state is FlowState.ASKING:
@@ -157,7 +165,7 @@ class Flow(Generic[TargetT, DecisionT]):
         return self.deadline
 
     def handle_timer(self, now: float) -> Effect[TargetT, DecisionT]:
-        """The time of `next_timer` has come. If `is_timing_silence`, call this only once another worker exists, or at `give_up_at`."""
+        """Handle the expiry of `next_timer`. If `is_timing_silence`, call this only once another worker exists, or at `give_up_at`."""
         if self.state in _PAUSES:
             return self._step(Trigger.PAUSE_OVER, None, now)
         if self.next_timer() >= self.deadline or now >= self.deadline:
@@ -166,7 +174,7 @@ class Flow(Generic[TargetT, DecisionT]):
             return self._step(Trigger.UNREACHABLE, Unreachable(self._asking.silent), now)
         silent_s = now - self._heard_at
         self._silence.observe(silent_s)  # the next worker may be just as busy
-        return self._step(Trigger.LOST, WorkerLost(f"it said nothing for {silent_s:.0f} s", FailureKind.SILENT), now)
+        return self._step(Trigger.LOST, WorkerLost(f"no response for {silent_s:.0f} s", FailureKind.SILENT), now)
 
     # --- failover from a silent worker --------------------------------------------------------------
 
@@ -199,13 +207,13 @@ class Flow(Generic[TargetT, DecisionT]):
         return self._terms.resume is not ResumePolicy.NEVER and self._tale.tokens.are_plain_text
 
     def unfit_for_failover(self, now: float) -> frozenset[str]:
-        """Return the silent worker and those that are no better. Workers left for silence count again after RETURN_S of this silence."""
-        assert self._decision is not None  # noqa: S101  # it was called
+        """Return the silent worker and those that are no better. Other silent workers become eligible after RESUME_WAIT_S."""
+        assert self._decision is not None  # noqa: S101  # a worker was called
         others = _NOBODY if self._setbacks is None else self._setbacks.unfit(with_silent=now < self._heard_at + RETURN_S)
         return others | {self._decision.worker_id}
 
     def scheduler_round(self) -> SchedulerRound[TargetT]:
-        """Return a new round through the schedulers, for requests beside the flow's own."""
+        """Return a new round through the schedulers, for calls outside the flow's own."""
         return self._asking.another()
 
     def knows_worker(self, excluded: frozenset[str]) -> bool:
@@ -213,7 +221,7 @@ class Flow(Generic[TargetT, DecisionT]):
         made, most = (0, self._terms.max_attempts) if self._setbacks is None else (self._setbacks.made, self._setbacks.most)
         return (self.state is FlowState.STREAMING or made + 1 + ATTEMPTS_KEPT < most) and self._recall(excluded) is not None
 
-    # --- what rows do -------------------------------------------------------------------------------
+    # --- transition actions ---
 
     def _step(self, happening: Trigger, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         row = transition_of(self.state, happening)
@@ -222,8 +230,10 @@ class Flow(Generic[TargetT, DecisionT]):
         return effect
 
     def _ask(self, _: FlowEvent[DecisionT] | None, now: float) -> CallScheduler[TargetT]:
-        """The next of the round. Nobody waits in a decider that is to name another worker than those that failed, nor twice for one that
-        did not come: in a worker's queue the time that was waited counts.
+        """Request a worker from the next scheduler.
+
+        The request does not queue in the scheduler if it excludes workers or already got NoWorkers. It waits at a worker instead, where its
+        time waited counts toward aging.
         """
         terms, setbacks = self._terms, self._setbacks
         excluded = _NOBODY if setbacks is None else setbacks.excluded
@@ -233,7 +243,7 @@ class Flow(Generic[TargetT, DecisionT]):
         return CallScheduler(self._asking.next(), excluded, self._may_wait and not excluded, deadline_s)
 
     def _ask_next(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        assert isinstance(heard, Unreachable)  # noqa: S101  # as the table says
+        assert isinstance(heard, Unreachable)  # noqa: S101  # guaranteed by TABLE
         self._asking.failed(heard.failure, now)
         if not self._asking.is_round_over:
             return self._ask(None, now)
@@ -246,7 +256,7 @@ class Flow(Generic[TargetT, DecisionT]):
         return self._step(Trigger.ALL_TRIED, None, now)
 
     def _call(self, heard: FlowEvent[DecisionT] | None, now: float) -> CallWorker[DecisionT]:
-        assert isinstance(heard, Decided)  # noqa: S101  # as the table says
+        assert isinstance(heard, Decided)  # noqa: S101  # guaranteed by TABLE
         self._decision = heard.decision
         self.attempt += 1
         self._is_watched = False
@@ -260,10 +270,10 @@ class Flow(Generic[TargetT, DecisionT]):
         if type(heard) is Token:
             self._tale.tokens.append(heard)
             return Emit(heard)
-        assert isinstance(heard, (Accepted, Progress, Completed))  # noqa: S101  # as the table says
+        assert isinstance(heard, (Accepted, Progress, Completed))  # noqa: S101  # guaranteed by TABLE
         if type(heard) is Accepted:
             self._tale.accepted(heard)
-            self._is_watched |= bool(heard.fingerprint) or heard.seed is not None  # older workers, which say neither, may be silent
+            self._is_watched |= bool(heard.fingerprint) or heard.seed is not None  # older workers send neither, and no heartbeats
         elif type(heard) is Progress:
             self._asking.is_waiting = self._is_watched = True
             if self.state is FlowState.CALLING and heard.phase is Phase.UNKNOWN:
@@ -271,8 +281,8 @@ class Flow(Generic[TargetT, DecisionT]):
         return Emit(heard)
 
     def _begin(self, heard: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
-        assert isinstance(heard, Started)  # noqa: S101  # as the table says
-        assert self._decision is not None  # noqa: S101  # it was called
+        assert isinstance(heard, Started)  # noqa: S101  # guaranteed by TABLE
+        assert self._decision is not None  # noqa: S101  # a worker was called
         self._is_watched = True
         tale = self._tale
         tale.started(heard)
@@ -282,8 +292,8 @@ class Flow(Generic[TargetT, DecisionT]):
         return Emit(Resumed(self._lost_worker, to_worker, tale.tokens.count, tale.exactness, tale.approximate_because, was_handed_over))
 
     def _pause(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        """The decider has nobody, or no room, now. Where it has nobody but those left out, they are let in again."""
-        assert isinstance(heard, SchedulerRejected)  # noqa: S101  # as the table says
+        """Back off after NoWorkers or NoCapacity. If only excluded workers remain, make them eligible again."""
+        assert isinstance(heard, SchedulerRejected)  # noqa: S101  # guaranteed by TABLE
         wish_s, setbacks, cause = getattr(heard.error, "retry_after_s", 0.0), self._setbacks, heard.error
         if isinstance(heard.error, NoWorkers) and setbacks is not None and setbacks.left_out:
             is_late = now >= self._asking_since + RETURN_S
@@ -291,7 +301,7 @@ class Flow(Generic[TargetT, DecisionT]):
             if (setbacks.is_hopeless and not will_try) or (self.told and setbacks.is_stuck and is_late):
                 return self._step(Trigger.GAVE_UP, None, now)
             wish_s = setbacks.let_in() or wish_s
-            cause = setbacks.nobody_took_it("there is nobody else")  # of which the decider knows only that they are left out
+            cause = setbacks.nobody_took_it("no other worker is available")  # more detail than the scheduler has
         elif isinstance(heard.error, NoWorkers):
             self._may_wait = False
         self._cause = cause
@@ -302,32 +312,32 @@ class Flow(Generic[TargetT, DecisionT]):
         return self._rest(0.0, now)
 
     def _resume(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        """From now on its deadline bounds it, and a number of failures that no honest run of bad luck reaches."""
+        """Fail over after the first token. The attempt limit rises by MAX_RESUMES, so the deadline is the practical bound."""
         self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
         self._setbacks.most = self._terms.max_attempts + MAX_RESUMES
-        assert self._decision is not None  # noqa: S101  # it was called
+        assert self._decision is not None  # noqa: S101  # a worker was called
         self._lost_worker = self._decision.worker_id
         is_handed_over = isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver)
         self._tale.left(self._lost_worker, now if is_handed_over else None)
         return self._leave_out(heard, now)
 
     def _leave_out(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        assert self._decision is not None  # noqa: S101  # it was called
+        assert self._decision is not None  # noqa: S101  # a worker was called
         setbacks = self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
         worker_id = self._decision.worker_id
         if isinstance(heard, WorkerRejected) and heard.setback is not None:
             setbacks.worker_refused(worker_id, heard.error, heard.setback, heard.wish_s)
-            if isinstance(heard.error, HandedOver):  # who hands it on has not failed it: also a caller that tries once is served
+            if isinstance(heard.error, HandedOver):  # a migration or re-route does not use up an attempt
                 setbacks.most = min(setbacks.most + 1, self._terms.max_attempts + MAX_RESUMES)
         else:
-            assert isinstance(heard, WorkerLost)  # noqa: S101  # as the table says
+            assert isinstance(heard, WorkerLost)  # noqa: S101  # guaranteed by TABLE
             setbacks.worker_failed(Failure(worker_id, heard.why), heard.setback)
         self._cause = None
         self._asking_since, self._retries = now, setbacks.made - 1
         return self._rest(0.0, now, is_planned=isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver))
 
     def _rest(self, wish_s: float, now: float, *, is_planned: bool = False) -> Effect[TargetT, DecisionT]:
-        """Nothing is wrong where a hand-over was planned: then the others are asked at once."""
+        """Pause before the next try, or give up if no attempt or time is left. A planned migration needs no backoff."""
         waited_for = now - self._asking_since
         wait_s = 0.0 if is_planned else self._terms.backoff.wait_s(self._retries, self._rng, age_s=waited_for, server_wish_s=wish_s)
         self._retries += 1
@@ -340,31 +350,31 @@ class Flow(Generic[TargetT, DecisionT]):
             return Pause(wait_s, self._cause)
         return self._step(Trigger.GAVE_UP, None, now)
 
-    # --- how it fails -------------------------------------------------------------------------------
+    # --- failure ---
 
     def _fail(self, heard: FlowEvent[DecisionT] | None, _: float) -> Fail:
-        assert isinstance(heard, SchedulerRejected | WorkerRejected)  # noqa: S101  # as the table says
+        assert isinstance(heard, SchedulerRejected | WorkerRejected)  # noqa: S101  # guaranteed by TABLE
         return self._failed(heard.error)
 
     def _time_out(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
-        """A generation that reached no decider says so."""
+        """Fail with CallTimedOut, or with ClusterUnreachable if no worker was called because no scheduler responded."""
         if self._decision is None and isinstance(self._cause, ClusterUnreachable):
             return Fail(self._cause)
         return self._failed(CallTimedOut("the generation", self._terms.timeout_s))
 
     def _give_up(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
-        """With the decider's words where no worker was called, with the worker's own where none can load the model."""
+        """Fail with the scheduler's error if no worker was called, else with an error built from the workers' failures."""
         error = self._cause if self._setbacks is None else self._setbacks.error(self._cause)
-        assert error is not None  # noqa: S101  # no pause without a reason
+        assert error is not None  # noqa: S101  # every pause has a cause
         return self._failed(error)
 
     def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
-        assert self._setbacks is not None  # noqa: S101  # something was lost
+        assert self._setbacks is not None  # noqa: S101  # a worker was lost
         last = self._setbacks.failures[-1]
         return Fail(GenerationInterrupted(last.who, last.why, self._tale.tokens.unpacked()))
 
     def _failed(self, error: RoostError) -> Fail:
-        """After the first token it is an interruption, with the text so far."""
+        """Fail with `error`. After the first token, wrap it in GenerationInterrupted with the output so far."""
         tale, decision = self._tale, self._decision
         if decision is None or not tale.tokens.count:
             return Fail(error)
@@ -374,12 +384,12 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def __repr__(self) -> str:
         worker = "" if self._decision is None else f" {self._decision.worker_id}"
-        return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.told} tokens, {self._setbacks or 'no setbacks'}>"
+        return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.told} tokens, {self._setbacks or 'no failures'}>"
 
 
 def _judged(heard: object) -> Trigger:
-    """Refusals: whether asking again, or asking another worker, may help."""
+    """Classify a rejection as retryable or final."""
     if isinstance(heard, SchedulerRejected):
         return Trigger.REFUSED if isinstance(heard.error, NoWorkers | NoCapacity) else Trigger.DENIED
-    assert isinstance(heard, WorkerRejected)  # noqa: S101  # everything else has a kind of its own
+    assert isinstance(heard, WorkerRejected)  # noqa: S101  # all other events are in _TRIGGERS
     return Trigger.DENIED if heard.setback is None else Trigger.DECLINED

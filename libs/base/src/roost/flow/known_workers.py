@@ -1,4 +1,4 @@
-"""Workers that have served a client: whom it calls while no decider answers. Pure."""
+"""Remember which workers served a client, as a fallback for when no scheduler responds. Pure."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from typing import Final, Generic
 from roost.cluster.worker_state import CacheResult
 from roost.flow.events import DecisionT
 
-MAX_MODELS: Final = 256  # those asked for longest ago are forgotten first
-MAX_WORKERS: Final = 16  # of a model
-LOST_AFTER: Final = 100  # requests for the model that others served: one of MAX_WORKERS that share them is passed over so often in 1 of 600
-_COLD_START = CacheResult.COLD_START  # to look it up by its class is slow
+MAX_MODELS: Final = 256  # least recently used models are dropped first
+MAX_WORKERS: Final = 16  # per model
+LOST_AFTER: Final = 100  # requests served by other workers; 1 of 16 equal workers is skipped this often with probability 1/600
+_COLD_START = CacheResult.COLD_START  # cached: enum member lookup is slow
 
 
 @dataclass(slots=True)
 class _Served(Generic[DecisionT]):
-    """A model's requests so far, and its workers, each with the number of the last one that it has served."""
+    """A model's request count, and each of its workers with the decision and number of the last request it served."""
 
     requests: int = 0
     workers: dict[str, tuple[DecisionT, int]] = field(default_factory=dict)
 
 
 class KnownWorkers(Generic[DecisionT]):
-    """State: for each model the decisions that sent requests to workers which served them, the one called longest ago first, and how many
-    requests ago that was. Workers that have lost the model are none of them, as far as it shows: whoever called them
-    would have it loaded there, and another one put out.
+    """Remembers each model's recent workers, for round-robin fallback.
+
+    Workers that seem to have lost the model are dropped, because calling them would cause a load and an eviction.
     """
 
     def __init__(self) -> None:
         self._by_model: OrderedDict[str, _Served[DecisionT]] = OrderedDict()
 
     def served(self, model: str, decision: DecisionT, found: CacheResult | None) -> None:
-        """A request that was sent there has completed. `found`: what it found there. Had anybody had the model, none had loaded it."""
+        """Record a completed request. A cold start suggests that no other worker has the model, so the others are dropped."""
         served = self._by_model.get(model)
         if served is None:
             served = self._by_model[model] = _Served()
@@ -51,14 +51,14 @@ class KnownWorkers(Generic[DecisionT]):
             self._by_model.popitem(last=False)
 
     def know(self, model: str) -> bool:
-        """Whether there is anybody to call for it."""
+        """Return whether any worker is remembered for the model."""
         served = self._by_model.get(model)
         return served is not None and bool(served.workers)
 
     def recall(self, model: str, left_out: Collection[str]) -> DecisionT | None:
-        """The decision that sent a request to the next one in turn, None if nobody is known.
+        """Return the past decision for the model's next worker in rotation, or None if none is remembered.
 
-        Those left out are forgotten until they serve again, and so are those that have not served for long while others did.
+        Excluded workers, and those unused for STALE_AFTER requests, are dropped until they serve the model again.
         """
         served = self._by_model.get(model)
         if served is None:

@@ -1,7 +1,6 @@
-"""One generation's way through the deciders: who is asked next, how long each has to answer, and what became of those before. Pure.
+"""One generation's pass through the schedulers: which to call next, with what timeout, and why earlier ones failed. Pure.
 
-State: the deciders in the order of this round, how many of them were asked, and why each did not answer. Invariant: whoever was asked is
-told to `SchedulerPool`, which all generations of a client share, as answering or as failed.
+Every success and failure is reported to the `SchedulerPool`, which all of a client's generations share.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from roost.flow.schedulers import SchedulerPool
 
 
 class SchedulerRound(Generic[TargetT]):
-    """`is_waiting`: the one that is asked lets the request wait, and says so every second."""
+    """A cursor over the schedulers. `is_waiting` means that the current one has queued the request and sends heartbeats."""
 
     __slots__ = ("_asked", "_deciders", "_failures", "_patience_s", "_round", "_terms", "is_waiting")
 
@@ -36,25 +35,25 @@ class SchedulerRound(Generic[TargetT]):
         self._asked = 0
 
     def _first_patience_s(self) -> float:
-        """Where there is only one, nothing is won by leaving it."""
+        """Return the initial timeout: the long one if there is no other scheduler to fail over to."""
         return self._terms.answer_s if len(self._round) == 1 else min(self._terms.answer_s, self._terms.patience_s)
 
     @property
     def answer_s(self) -> float:
-        """What the one that is asked may take until its next word."""
+        """The time that the current scheduler may take until its next message."""
         return max(WAITING_SILENCE_S, self._patience_s) if self.is_waiting else self._patience_s
 
     @property
     def silent(self) -> Failure:
-        """What is said of the one that is asked if it takes longer."""
-        return Failure(str(self._round[self._asked - 1]), f"did not answer within {self.answer_s:g} s")
+        """The failure to record if the current scheduler times out."""
+        return Failure(str(self._round[self._asked - 1]), f"no response within {self.answer_s:g} s")
 
     @property
     def is_round_over(self) -> bool:
         return self._asked >= len(self._round)
 
     def next(self) -> TargetT:
-        """Who is asked now: the next of this round, or the first of a new one."""
+        """Advance to the next scheduler and return it, starting a new round if needed."""
         if self._asked == 0 or self.is_round_over:
             self._begin()
         self._asked += 1
@@ -62,26 +61,26 @@ class SchedulerRound(Generic[TargetT]):
         return self._round[self._asked - 1]
 
     def answered(self, now: float) -> None:
-        """The one that was asked has said something."""
+        """Record a response from the current scheduler."""
         self._deciders.answered(self._round[self._asked - 1], now)
         self._failures.clear()
         self._patience_s = self._first_patience_s()
 
     def rest(self) -> None:
-        """Whoever is asked next is the first again."""
+        """Make the next call start again from the preferred scheduler."""
         self._asked = 0
 
     def failed(self, failure: Failure, now: float) -> None:
-        """The one that was asked was not reached, did not answer in time, or is stopping."""
+        """Record that the current scheduler was unreachable, timed out, or is shutting down."""
         self._failures.append(failure)
         self._deciders.failed(self._round[self._asked - 1], now)
 
     def nobody_answered(self) -> ClusterUnreachable:
-        """All were tried. They may only be slow, so the next round has twice the patience."""
+        """Return the error for a round without any response. The timeout doubles, in case the schedulers are only slow."""
         error = ClusterUnreachable(self._failures)
         self._failures.clear()
         self._patience_s = min(self._terms.answer_s, 2 * self._patience_s)
         return error
 
     def __repr__(self) -> str:
-        return f"<Asking {self._asked}/{len(self._round)}, {self._patience_s:g} s each>"
+        return f"<SchedulerRound {self._asked}/{len(self._round)}, {self._patience_s:g} s each>"

@@ -1,7 +1,6 @@
-"""Whom a client asks for a worker: coordinators while they live, sidecars when none does, and back without flapping. Pure.
+"""Order a client's schedulers: coordinators first, sidecars as a fallback, and fail back without flapping. Pure.
 
-State: the deciders in the order in which they are preferred, the last one that answered, and those that have fallen. Invariants: one that
-did not answer has fallen until it has answered for STEADY_S, whether questions or probes; who has fallen is asked only after all others.
+A scheduler that fails is tried after all others, until it has responded to requests or probes for STEADY_S.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from typing import Final, Generic
 from roost.cluster.limits import MAX_SIDECARS
 from roost.flow.effects import TargetT
 
-STEADY_S: Final = 2.0  # of answers, before one that had fallen is preferred again
-PROBE_S: Final = 0.25  # between probes of one that has just fallen, or answers again
-LATEST_PROBE_S: Final = 1.0  # of one that has long been gone: each costs a connection attempt
+STEADY_S: Final = 2.0  # of responses before a failed scheduler counts as healthy again
+PROBE_S: Final = 0.25  # probe interval for a scheduler that has just failed or is recovering
+LATEST_PROBE_S: Final = 1.0  # probe interval after a long outage; each probe costs a connection attempt
 
 
 @dataclass(slots=True)
 class _Fallen:
-    """`answers_since`: infinite while it does not answer."""
+    """A failed scheduler's probe schedule. `responding_since` is infinite while it is down."""
 
     probe_at: float
     pause_s: float = PROBE_S
@@ -29,7 +28,7 @@ class _Fallen:
 
 
 class SchedulerPool(Generic[TargetT]):
-    """`coordinators` are preferred to `sidecars`; within each the last one that answered, then the others as they were given."""
+    """Ranks `coordinators` before `sidecars`. Within each, the last to respond comes first, then the given order."""
 
     def __init__(self, coordinators: Sequence[TargetT], sidecars: Iterable[TargetT] = ()) -> None:
         self._ranks = dict.fromkeys(coordinators, 0)
@@ -40,14 +39,14 @@ class SchedulerPool(Generic[TargetT]):
         self.learn(sidecars)
 
     def learn(self, sidecars: Iterable[TargetT]) -> None:
-        """There are these sidecars, too."""
+        """Add newly discovered sidecars, up to MAX_SIDECARS."""
         for sidecar in sidecars:
             if sidecar not in self._ranks and len(self._ranks) < self._given + MAX_SIDECARS:
                 self._ranks[sidecar] = 1
                 self._order = None
 
     def order(self) -> tuple[TargetT, ...]:
-        """All of them, in the order in which they are to be asked now."""
+        """Return all schedulers, in the order in which to try them."""
         if self._order is None:
             self._order = tuple(sorted(self._ranks, key=self._preference))
         return self._order
@@ -57,7 +56,7 @@ class SchedulerPool(Generic[TargetT]):
         return (fallen is not None, 0.0 if fallen is None else fallen.answers_since, self._ranks[target], target != self._good)
 
     def answered(self, target: TargetT, now: float) -> None:
-        """It said something: a decision, a refusal, or that it lives."""
+        """Record any response from the scheduler: a decision, a rejection or a probe reply."""
         fallen = self._fallen.get(target)
         if fallen is None:
             if target != self._good:
@@ -71,7 +70,7 @@ class SchedulerPool(Generic[TargetT]):
             self._order = None
 
     def failed(self, target: TargetT, now: float) -> None:
-        """It was not reached, did not answer in time, or is stopping."""
+        """Record that the scheduler was unreachable, timed out, or is shutting down."""
         fallen = self._fallen.get(target)
         if fallen is None:
             fallen = self._fallen[target] = _Fallen(now)
@@ -80,11 +79,11 @@ class SchedulerPool(Generic[TargetT]):
         fallen.probe_at, fallen.answers_since, self._order = now + fallen.pause_s, math.inf, None
 
     def next_probe(self) -> float | None:
-        """When somebody should be probed; None while nobody has fallen, or there is no choice."""
+        """Return the time of the next probe; None if all schedulers are healthy or there is only 1."""
         return min((fallen.probe_at for fallen in self._fallen.values()), default=None) if len(self._ranks) > 1 else None
 
     def to_probe(self, now: float) -> tuple[TargetT, ...]:
-        """Who should be asked now whether it lives; `answered` or `failed` is to be told of each."""
+        """Return the schedulers due for a probe. Report each result with `record_success` or `record_failure`."""
         return tuple(target for target, fallen in self._fallen.items() if fallen.probe_at <= now)
 
     def __iter__(self) -> Iterator[TargetT]:
@@ -94,4 +93,4 @@ class SchedulerPool(Generic[TargetT]):
         return len(self._ranks)
 
     def __repr__(self) -> str:
-        return f"<Deciders {', '.join(f'{target} (fallen)' if target in self._fallen else str(target) for target in self)}>"
+        return f"<SchedulerPool {', '.join(f'{target} (down)' if target in self._fallen else str(target) for target in self)}>"

@@ -1,4 +1,4 @@
-"""How long a worker may be silent before its request looks for another worker. Pure."""
+"""How long a worker may send nothing before its request fails over. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ LAST_WORKER_SILENCE_S: Final = 30.0  # with no other worker to go to; above the 
 
 
 class SilenceLimit:
-    """One request's limit. It starts at `configured_s`, grows with the delays that the request observes, and never shrinks."""
+    """One request's silence timeout. It starts at `configured_s`, grows with observed delays, and never shrinks."""
 
     __slots__ = ("_configured_s", "seconds")
 

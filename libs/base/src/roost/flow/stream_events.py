@@ -1,6 +1,6 @@
-"""What a worker tells of a generation, step by step: accepted once, then tokens, then completed once. Times are in seconds.
+"""The events of a worker's generation stream: one `Accepted`, then tokens, then one `Completed`. Times are in seconds.
 
-Between them it says that it has started, and how the generation stands while there is no token; `Resumed` is the flow's own.
+`Started` and `Progress` may come in between. `Resumed` is added by the client after a failover.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ class FinishReason(enum.Enum):
 
 
 class ResumePolicy(enum.Enum):
-    """What is wanted of a generation whose worker is lost after the first token."""
+    """What to do if a generation's worker is lost after the first token."""
 
-    EXACT = "exact"  # the text of the undisturbed generation, however long it takes to get back to where it was
-    FAST = "fast"  # exactly where that takes about two seconds or less, else as soon as possible
-    NEVER = "never"  # it is not continued
+    EXACT = "exact"  # produce the same text as without the failure, however long recovery takes
+    FAST = "fast"  # resume exactly if that takes at most about 2 s, else approximately
+    NEVER = "never"  # fail instead of resuming
 
 
 class Exactness(enum.Enum):
-    """Whether a generation that was continued reads as it would have without a break."""
+    """Whether a resumed generation has the same text as an uninterrupted one."""
 
     UNKNOWN = "unknown"
     EXACT = "exact"
@@ -39,7 +39,7 @@ class Exactness(enum.Enum):
 
 
 class Phase(enum.Enum):
-    """Where a request stands on its worker."""
+    """A request's current phase on its worker."""
 
     UNKNOWN = "unknown"
     QUEUED = "queued"
@@ -50,10 +50,10 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """The worker has the request in its queue, `queue_position` others ahead of it.
+    """The worker has queued the request behind `queue_position` others.
 
-    `seed` is the one that holds, None where nothing is drawn; `fingerprint` is what the text depends on beside the request, "" where that
-    is not known yet; `resumed_from` is the index of the first token.
+    `seed` is the sampling seed in effect, or None without sampling. `fingerprint` identifies what else the output depends on; it is empty
+    if not known yet. `resumed_from` is the index of the first token that this worker will send.
     """
 
     request_id: str
@@ -67,7 +67,7 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The engine has begun; `approximate_because` is why the whole generation is not exact, "" where it is."""
+    """The engine has started on the request. `approximate_because` explains an inexact resume, and is empty otherwise."""
 
     fingerprint: str
     exactness: Exactness
@@ -76,8 +76,10 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """There is no token to tell: how it stands. `ahead` requests come before it, `fraction` (0.0-1.0) of the phase is done, and it is
-    expected to end in `eta_s`; each is 0 where it is not known.
+    """A status update while no token is available.
+
+    `ahead` is the number of requests queued before this one. `fraction` (0.0-1.0) and `eta_s` describe the current phase. Each is 0 if
+    unknown.
     """
 
     phase: Phase
@@ -88,9 +90,9 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """Another worker (or the same one again) goes on; `index` is that of the token that comes next.
+    """The generation has resumed on `to_worker`, which may be the same worker. `index` is the index of the next token.
 
-    `was_handed_over`: `from_worker` drains, or made room for another model; else it was lost.
+    `was_handed_over` is True for a planned migration, such as a drain, and False if `from_worker` was lost.
     """
 
     from_worker: str
@@ -103,9 +105,9 @@ class Resumed:
 
 @value
 class Token:
-    """One token; `index` counts from 0 without gaps, `id` is -1 where the engine does not tell, `text` may be empty.
+    """One generated token. `index` counts from 0 without gaps, `id` is -1 if the engine does not report it, and `text` may be empty.
 
-    `delta` is what the engine said beside the text (reasoning, calls of tools, logprobs): a JSON object, or empty.
+    `delta` is a JSON object with any other output (reasoning, tool calls, logprobs), or empty.
     """
 
     index: int
@@ -116,7 +118,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Tokens read and written."""
+    """The prompt and completion token counts."""
 
     prompt_tokens: int = 0
     completion_tokens: int = 0
@@ -124,7 +126,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """Where the time went on the worker."""
+    """The time that a request spent in each phase on its worker."""
 
     queued_s: float = 0.0
     load_s: float = 0.0
@@ -138,15 +140,15 @@ class Timings:
 
     @property
     def served_s(self) -> float:
-        """Seconds for which it held a slot."""
+        """Seconds for which the request held a slot."""
         return self.prefill_s + self.decode_s
 
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The end of a generation that went well. `usage` counts the whole of it, each token once; `timings` are those of the last worker.
+    """The final event of a successful generation. `usage` covers all workers, counting each token once; `timings` cover the last one.
 
-    `resumes`: how often it was continued; `exactness`: whether it reads as it would have without that, and if not, why.
+    `resumes` counts failovers and migrations. `exactness` and `approximate_because` state whether they may have changed the text, and why.
     """
 
     finish_reason: FinishReason

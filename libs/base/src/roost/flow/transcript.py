@@ -1,4 +1,4 @@
-"""What the caller has of a generation: enough to go on with it elsewhere. Pure."""
+"""The client's record of a generation so far, from which another worker can resume it. Pure."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from roost.flow.stream_events import Accepted, Exactness, ResumePolicy, Started,
 
 @dataclass(frozen=True, slots=True)
 class ResumeState:
-    """What a worker is told that goes on with a generation. `fingerprint` is that of the worker that began, "" if it told none.
+    """What a worker needs to resume a generation. `fingerprint` is that of the first worker, or empty if it sent none.
 
-    `resumes`: how often it was continued before; `exactness` and `approximate_because` are what was said of it last. `handed_over_s`: since
-    the worker before, `handed_over_by`, handed it over; None and "" where that one was lost.
+    `resumes` counts earlier resumes; `exactness` and `approximate_because` are the latest values. After a migration, `handed_over_by` is
+    the previous worker and `handed_over_s` the time since. After a failure, they are empty and None.
     """
 
     tokens: tuple[Token, ...]
@@ -28,7 +28,7 @@ class ResumeState:
 
     @property
     def ids(self) -> tuple[int, ...]:
-        """One for every token, or none at all where an engine did not tell one."""
+        """The ids of all tokens, or an empty tuple if any id is unknown."""
         ids = tuple(token.id for token in self.tokens)
         return () if any(one < 0 for one in ids) else ids
 
@@ -38,18 +38,17 @@ class ResumeState:
 
 
 class PackedTokens:
-    """The tokens that were told, from the first on, in a sixth of the memory of their objects: a gateway keeps those of all its streams."""
+    """Stores a stream's tokens in a sixth of the memory of `Token` objects, because a gateway keeps them for every stream."""
 
     __slots__ = ("_deltas", "_numbers", "_text", "count")
 
     def __init__(self) -> None:
         self.count = 0
-        self._numbers = array("q")  # of each its id, and where its text ends
+        self._numbers = array("q")  # per token: its id and the end offset of its text
         self._text = bytearray()
         self._deltas: dict[int, str] = {}
 
     def append(self, token: Token) -> None:
-        """The next one."""
         self._text += token.text.encode()
         self._numbers.append(token.id)
         self._numbers.append(len(self._text))
@@ -63,7 +62,7 @@ class PackedTokens:
         return all(map(is_plain_text, self._deltas.values()))
 
     def unpacked(self) -> tuple[Token, ...]:
-        """As they came."""
+        """Rebuild the `Token` objects, in order."""
         tokens, begins_at = [], 0
         for index in range(self.count):
             ends_at = self._numbers[2 * index + 1]
@@ -73,9 +72,10 @@ class PackedTokens:
 
 
 class Transcript:
-    """State: the tokens told, and what they depend on. Invariants: tokens are numbered from 0 without gaps; fingerprint and seed are those
-    of the worker that told the first of them; what is approximate stays so. `handed_over_at`: when its last worker did that, which
-    is `handed_over_by`; None and "" if it was lost.
+    """The tokens emitted so far, with the seed and fingerprint of the worker that produced the first one.
+
+    After a migration, `handed_over_by` and `handed_over_at` identify the previous worker and the time. After a failure, they are empty and
+    None.
     """
 
     __slots__ = ("approximate_because", "exactness", "fingerprint", "handed_over_at", "handed_over_by", "resumes", "seed", "tokens")
@@ -91,12 +91,12 @@ class Transcript:
         self.handed_over_by = ""
 
     def accepted(self, step: Accepted) -> None:
-        """A worker has it."""
+        """Record the accepting worker's seed and fingerprint, unless tokens were already emitted."""
         if not self.tokens.count:
             self.seed, self.fingerprint = step.seed, step.fingerprint
 
     def started(self, step: Started) -> None:
-        """Its engine has begun, or goes on."""
+        """Record that an engine has started or resumed the generation."""
         if not self.tokens.count:
             self.fingerprint = step.fingerprint or self.fingerprint
         else:
@@ -104,20 +104,20 @@ class Transcript:
         self.exactness, self.approximate_because = step.exactness, step.approximate_because
 
     def left(self, worker_id: str, handed_over_at: float | None) -> None:
-        """Its worker makes no more of it."""
+        """Record that the stream left a worker. `handed_over_at` is None unless this was a migration."""
         self.handed_over_at, self.handed_over_by = handed_over_at, "" if handed_over_at is None else worker_id
 
     def misfit(self, step: Accepted | Started, policy: ResumePolicy) -> str:
-        """Why the worker would not go on as it is wanted to; "" if it would."""
+        """Return why the worker's response is not a valid continuation under `policy`, or an empty string if it is."""
         told = self.tokens.count
         if isinstance(step, Accepted):
-            return "" if step.resumed_from == told else f"it would begin at token {step.resumed_from} where {told} is due"
+            return "" if step.resumed_from == told else f"would resume at token {step.resumed_from}, expected token {told}"
         if told and policy is ResumePolicy.EXACT and step.exactness is not Exactness.EXACT:
-            return f"it cannot go on exactly: {step.approximate_because or 'it does not say why'}"
+            return f"cannot resume exactly: {step.approximate_because or 'no reason given'}"
         return ""
 
     def told(self, now: float) -> ResumeState | None:
-        """None while there is no token."""
+        """Return the state to send to the next worker, or None before the first token."""
         if not self.tokens.count:
             return None
         handed_over_s = None if self.handed_over_at is None else min(MAX_WAITED_S, max(0.0, now - self.handed_over_at))
@@ -132,4 +132,4 @@ class Transcript:
         )
 
     def __repr__(self) -> str:
-        return f"<Tale {self.tokens.count} tokens, {self.resumes} resumes, {self.exactness.value}>"
+        return f"<Transcript {self.tokens.count} tokens, {self.resumes} resumes, {self.exactness.value}>"

@@ -1,8 +1,7 @@
-"""A generation as a table: in which state, upon which event, it goes to which state, and what is done. `docs/flow.md` shows it.
+"""The transition table of `Flow`: (state, trigger) -> (next state, action). The docs' state diagram is generated from it.
 
-Three events come from the flow itself, when what the row before said cannot be done: `ALL_TRIED` (no decider is left to be asked now),
-`RECALLED` (so it is, and a worker is known that has served such requests) and `GAVE_UP` (there is no time, or no attempt, for another try,
-or none is wanted). Whatever fails it after the first token, the caller is told GenerationInterrupted, with the tokens so far.
+The flow raises 3 triggers itself: `ALL_TRIED` (no scheduler responded), `RECALLED` (likewise, but a worker is remembered) and `GAVE_UP` (no
+retry is possible or wanted). Any failure after the first token reaches the caller as GenerationInterrupted.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Final, NamedTuple
 
 
 class FlowState(StrEnum):
-    """Where a generation is."""
+    """The state of a generation on the client."""
 
     ASKING = "ASKING"
     WAITING = "WAITING"
@@ -26,58 +25,58 @@ class FlowState(StrEnum):
 
 
 MEANINGS: Final[Mapping[FlowState, str]] = {
-    FlowState.ASKING: "a decider has been asked for a worker",
-    FlowState.WAITING: "a pause before a decider is asked again",
-    FlowState.CALLING: "a worker has been called and has not answered yet",
-    FlowState.ACCEPTED: "it has the request; no token yet",
-    FlowState.STREAMING: "tokens come",
-    FlowState.RESUMING: "its worker is lost; a pause before a decider is asked for another one, which goes on from the last token",
+    FlowState.ASKING: "waiting for a scheduler to choose a worker",
+    FlowState.WAITING: "backing off before the next scheduler call",
+    FlowState.CALLING: "waiting for the worker to accept the request",
+    FlowState.ACCEPTED: "accepted by the worker, no token yet",
+    FlowState.STREAMING: "receiving tokens",
+    FlowState.RESUMING: "worker lost mid-stream, backing off before failover",
     FlowState.DONE: "completed",
-    FlowState.FAILED: "the caller was told why not",
+    FlowState.FAILED: "the caller received an error",
 }
 
 
 class Trigger(StrEnum):
-    """The kinds of events."""
+    """The kinds of event that cause a transition. The values are labels for the generated docs."""
 
-    DECIDED = "decided"
-    REFUSED = "refused for now"
-    DENIED = "refused for good"
-    UNREACHABLE = "unreachable"
-    ALL_TRIED = "all deciders tried"
-    RECALLED = "all deciders tried, a worker is known"
-    PAUSE_OVER = "pause over"
+    DECIDED = "worker chosen"
+    REFUSED = "retryable rejection"
+    DENIED = "final rejection"
+    UNREACHABLE = "scheduler unreachable"
+    ALL_TRIED = "all schedulers tried"
+    RECALLED = "all schedulers tried, fallback worker known"
+    PAUSE_OVER = "backoff over"
     GAVE_UP = "no time or attempt left"
     ACCEPTED = "accepted"
-    TOKEN = "token"  # noqa: S105  # no secret
+    TOKEN = "token"  # noqa: S105  # not a secret
     STARTED = "started"
     PROGRESS = "progress"
     COMPLETED = "completed"
-    DECLINED = "declined"
-    LOST = "lost"
+    DECLINED = "worker rejected the request"
+    LOST = "worker lost"
     DEADLINE = "deadline"
 
 
 class FlowAction(StrEnum):
-    """What is done: the method of `Flow` by that name."""
+    """The action of a transition. Member `X` runs the method `Flow._x`; the values are labels for the generated docs."""
 
-    ASK = "ask the first decider"
-    ASK_NEXT = "ask the next decider"
-    PAUSE = "pause"
-    PAUSE_UNREACHED = "pause, then ask the first decider again"
-    LEAVE_OUT = "leave the worker out, pause"
+    ASK = "call the first scheduler"
+    ASK_NEXT = "call the next scheduler"
+    PAUSE = "back off"
+    PAUSE_UNREACHED = "back off, then retry from the first scheduler"
+    LEAVE_OUT = "exclude the worker and back off"
     CALL = "call the worker"
-    EMIT = "hand it on to the caller"
-    BEGIN = "note what the text depends on; tell the caller if it goes on"
-    RESUME = "leave the worker out, pause, unless it is not to be continued"
-    FAIL = "fail: as it was refused"
+    EMIT = "deliver to the caller"
+    BEGIN = "record the fingerprint and report a resume"
+    RESUME = "exclude the worker and back off, if the stream can resume"
+    FAIL = "fail: the rejection"
     TIME_OUT = "fail: timed out"
-    GIVE_UP = "fail: what went wrong last"
+    GIVE_UP = "fail: the last error"
     INTERRUPT = "fail: interrupted"
 
 
 class Transition(NamedTuple):
-    """The next state, and what is done in it."""
+    """The next state, and the action to run on entering it."""
 
     to: FlowState
     act: FlowAction
@@ -127,16 +126,16 @@ TABLE: Final[Mapping[tuple[FlowState, Trigger], Transition]] = {
 
 
 class InvalidTransition(Exception):
-    """Something happened that cannot happen in this state: a bug of ours."""
+    """An event arrived that is impossible in the flow's current state. This indicates a bug in Roost."""
 
     def __init__(self, state: FlowState, happening: Trigger) -> None:
-        super().__init__(f"a generation that is {state.value} cannot hear {happening.value!r}")
+        super().__init__(f"no transition from state {state.value} on event {happening.value!r}")
         self.state = state
         self.happening = happening
 
 
 def transition_of(state: FlowState, happening: Trigger) -> Transition:
-    """Raises NoRow."""
+    """Look up the transition for a state and trigger. Raises InvalidTransition."""
     row = TABLE.get((state, happening))
     if row is None:
         raise InvalidTransition(state, happening)
@@ -144,7 +143,7 @@ def transition_of(state: FlowState, happening: Trigger) -> Transition:
 
 
 def diagram() -> str:
-    """The table as a Mermaid state diagram; events that lead the same way by the same deed share an arrow."""
+    """Render the table as a Mermaid state diagram. Triggers with the same states and action share an arrow."""
     arrows: dict[tuple[FlowState, FlowState, FlowAction], list[str]] = {}
     for (state, happening), row in TABLE.items():
         arrows.setdefault((state, row.to, row.act), []).append(happening.value)
@@ -157,6 +156,6 @@ def diagram() -> str:
 
 
 def rows_table() -> str:
-    """Markdown rows of the whole table."""
+    """Render the transition table as Markdown."""
     rows = [f"| `{state.value}` | {happening.value} | `{row.to.value}` | {row.act.value} |" for (state, happening), row in TABLE.items()]
-    return "\n".join(["| In | Upon | To | Does |", "| --- | --- | --- | --- |", *rows])
+    return "\n".join(["| State | Event | Next state | Action |", "| --- | --- | --- | --- |", *rows])

@@ -1,1 +1,1 @@
-"""Where a request should run: one pure core that the coordinator and every sidecar decide with."""
+"""The pure scheduling core, shared by the coordinator and every sidecar. Start with `decider`."""

@@ -1,8 +1,8 @@
-"""How many workers the demand is worth, for whoever starts and stops them. Pure.
+"""Recommend a worker count for an external autoscaler. Pure.
 
-So many that requests keep no more than SPARE_SHARE of all slots busy, by how often each model is asked for and how long its requests take,
-and that the models in demand fit into memory once. A peak counts for PEAK_FOR_S, for a worker that leaves takes its models with it.
-Behaves badly where workers differ much, for it counts in mean ones, and where large models leave gaps in memory.
+The count keeps slot utilization at or below SPARE_SHARE and fits one replica of every model in demand. A peak is held for PEAK_FOR_S,
+because removing a worker also unloads its models. The estimate assumes average workers, so it is poor when workers differ widely or large
+models fragment memory.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from roost.placement.cost.peaks import SlidingPeak
 from roost.placement.plans.plan import PlanContext
 
 PEAK_FOR_S: Final = 300.0
-LEAST_REQUESTS: Final = 0.1  # within the window of the demand: a model that was asked for once counts for a minute
+LEAST_REQUESTS: Final = 0.1  # per demand window; a single request keeps its model in demand for about 1 minute
 
 
 class WorkersWanted:
-    """State: what was wanted lately."""
+    """Tracks the recent peak of the recommended worker count."""
 
     def __init__(self) -> None:
         self._peak = SlidingPeak()
 
     def look(self, ground: PlanContext, now: float) -> int:
-        """The most that was wanted in the last PEAK_FOR_S, by the looks that were taken. 0: nobody asks for anything."""
+        """Sample the demand and return the highest worker count recommended in the last PEAK_FOR_S; 0 if there is no demand."""
         return self._peak.count(_wanted(ground, now), now, for_s=PEAK_FOR_S)
 
     def __repr__(self) -> str:
@@ -40,7 +40,7 @@ def _wanted(ground: PlanContext, now: float) -> int:
     workers = tuple(ground.fleet.candidates())
     if not rates or not workers:
         return min(1, len(rates))
-    one = workers[0]  # what others measured, it is told too
+    one = workers[0]  # any worker will do: measurements are pooled across workers
     busy_slots = math.fsum(rate * estimates.own_service_s(one, model) for model, rate in rates.items())
     by_slots = busy_slots / SPARE_SHARE / fmean([each.state.slots for each in workers]) if estimates.is_service_known else 0.0
     memory_bytes = fmean([each.state.memory_capacity_bytes for each in workers])

@@ -1,4 +1,4 @@
-"""What holds for a decider as long as it lives: one value, which a recording carries."""
+"""The scheduler's configuration. It is immutable and is stored in recordings."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from roost.placement.plans.registry import DEFAULT_PLANS, plan_factory
 from roost.placement.queueing.dispatcher import AGING_S, MAX_WAITING, WAITING_PER_SLOT
 from roost.placement.registry import DEFAULT_POLICY
 
-LONGEST_WAIT_S: Final = 30.0  # a cluster that has no worker for a request for longer is an outage, and callers should hear of it
+LONGEST_WAIT_S: Final = 30.0  # a longer wait for a worker is an outage, which callers should see as an error
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulerConfig:
-    """`decider` begins every decision id, so it must be unique among deciders and their lives. Raises InvalidField.
+    """Settings of one scheduler. Raises InvalidField if a value is out of range.
 
-    `is_view_shared`: other deciders place by views like this one, each as stale in its own way, and must not all choose alike.
-    `beside`: the worker that it shares its life with; empty where there is none.
-    `can_tell`: workers can be told to load a model without a request that goes there; else there are no plans. `lets_wait`: a request
-    that might be better off later may wait, with a shared view only for what its load costs others; else only one for which there is no
-    worker does. A request waits for its deadline at most, and for `longest_wait_s`; at most `capacity` do, or `waiting_per_slot` for each
-    slot of the cluster where that is more. Aging raises the priority of who waits by one each `aging_s`.
+    - `scheduler_id`: prefix of every decision id; must be unique across schedulers and restarts.
+    - `is_view_shared`: other schedulers place requests on the same workers from their own stale views, so choices must be randomized.
+    - `local_worker`: the worker that this scheduler is a sidecar of; empty if none.
+    - `can_send_commands`: the scheduler can order workers to load models. Plans are disabled without it.
+    - `allows_deferral`: a request may queue in the scheduler when waiting looks cheaper (with a shared view, only to delay a costly load).
+      Otherwise a request queues only when no worker can take it.
+    - `longest_wait_s`: queue timeout; a shorter request deadline also applies.
+    - `capacity`, `waiting_per_slot`: the queue holds `capacity` requests, or `waiting_per_slot` per cluster slot if that is more.
+    - `aging_s`: a queued request gains 1 priority level per `aging_s`.
     """
 
     decider: str

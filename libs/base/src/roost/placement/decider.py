@@ -1,9 +1,22 @@
-"""The decider: what it knows of the cluster, who waits in it, and the one place where both meet. No IO, no clock, no tasks.
+"""The scheduler: a state machine that assigns requests to workers. It has no IO, clock or tasks.
 
-State: the view, the placer, the waiting requests and the planning, all owned here and nowhere else; effects that nobody has fetched yet;
-and when each waiting request has waited for long enough. Whoever drives it tells it facts (`hear`), asks (`ask`), fetches what is to be
-done after each of both (`effects`), and calls `handle_timer` when `next_timer` has come. Invariants: every ticket is answered by one effect
-or was given up; outcomes are settled only from reports that the view took in; time is the caller's, in seconds, and never goes back.
+With the default `expected-wait` policy, a request is scheduled as follows:
+
+1. Resolve the model's alias and count the request in the model's demand.
+2. Keep the workers that are live, not draining, able to load the model, not excluded and not in backoff for it.
+3. Among workers with the model ready, find the lowest expected TTFT. If a slot is free there, that worker usually wins outright.
+4. Otherwise also price the workers that are loading the model, and a few that could load it. The cost is queue wait + memory wait + load
+   time + prefill, plus the delay that eviction and slot contention cause other requests.
+5. Prefer a worker that has the prompt prefix in its KV cache, if the prefill time saved outweighs the extra wait.
+6. If the best worker cannot start soon, or its load would evict a model in demand, put the request in a per-model queue (late binding).
+7. Let plans react: load another replica, hedge a slow slot with a load, or migrate running streams to free memory.
+8. Bind the request, and reserve its slot until a worker report confirms its arrival. Sidecars pick at random between near-equal workers.
+9. On each report or timer, retry queued requests in order of aged priority and tenant fair share.
+10. At a queue's starvation deadline, load its model whatever that evicts. Reject requests that reach their deadline or `longest_wait_s`.
+
+The driver passes events to `handle_event` and requests to `schedule`, drains `effects` after each call, and calls `handle_timer` at
+`next_timer`. Invariants: every ticket gets exactly one `AnswerEffect` unless it is cancelled; outcomes are settled only from reports that
+the view accepted; `now` is in seconds and never decreases.
 """
 
 from __future__ import annotations
@@ -45,7 +58,7 @@ _LIVES: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
 
 
 class DeciderSnapshot(NamedTuple):
-    """A decider written down: all from which it goes on. `given` is the number of the last ticket."""
+    """The state needed to restore a scheduler. `last_ticket` is the number of the last ticket issued."""
 
     view: ViewSnapshot
     placer: PlacerSnapshot
@@ -54,9 +67,9 @@ class DeciderSnapshot(NamedTuple):
 
 
 class Decider:
-    """Mutable, one owner. `view` knows of nobody yet; `records`: where decisions are kept, to be explained.
+    """The scheduler state machine. Not thread-safe. `view` must start empty; `records` stores decisions for `roost explain`.
 
-    `make_policy` makes one that has no name in the registry. Raises InvalidField if there is no such policy.
+    `make_policy` builds a policy that is not in the registry. Raises InvalidField if the configured policy is unknown.
     """
 
     def __init__(
@@ -69,7 +82,7 @@ class Decider:
         make_policy: MakePolicy | None = None,
     ) -> None:
         self.view = view
-        self._aliases = view.aliases  # asked with each request
+        self._aliases = view.aliases  # cached: read on every request
         self.terms = terms
         self.records = records
         self.placer = Placer(
@@ -95,7 +108,7 @@ class Decider:
             waits=self.planning.waits if self.planning.has_plans else None,
             longest_wait_s=terms.longest_wait_s,
         )
-        self._ends: list[tuple[float, int, Ticket]] = []  # a heap: when each has waited for long enough
+        self._ends: list[tuple[float, int, Ticket]] = []  # min-heap of queue timeouts
         self._stopping: ServerStopping | None = None
         self._hears: Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]] = cast(
             "Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]]",
@@ -115,12 +128,13 @@ class Decider:
             ),
         )
 
-    # --- asking -----------------------------------------------------------------------------------
+    # --- requests ---
 
     def ask(self, request: PlacementRequest, now: float) -> Decision | Ticket:
-        """The decision; or a ticket, if the request waits from now on, as it does where no worker could take it or later is better.
+        """Place the request and return the decision, or queue it and return a ticket if no worker can take it or waiting is cheaper.
 
-        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers if it may not wait, NoCapacity if too many do, ServerStopping.
+        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (if the request may not queue), NoCapacity (queue full) or
+        ServerStopping.
         """
         if request.model in self._aliases:
             request = self.placer.named(request)
@@ -138,9 +152,9 @@ class Decider:
         return decision
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
-        """Where the request would go now, if it were one; it is only kept for `roost explain`, and the decision has no id.
+        """Return where the request would go, as a dry run. The decision has no id and is only stored for `roost explain`.
 
-        Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers.
+        Raises UnknownModel, ModelTooLarge, DeadlineImpossible or NoWorkers.
         """
         request = self.placer.named(request)
         try:
@@ -150,8 +164,8 @@ class Decider:
                 self.records.dry_run_rejected(request, error, now)
             raise
 
-    def give_up(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # when it was, a recording tells
-        """Whoever held the ticket does not wait any more. False if it was answered before."""
+    def give_up(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # `now` is for recordings
+        """Remove a queued request. Return False if it was already bound or rejected."""
         return self.waiting.take_out(ticket)
 
     def _wait(self, request: PlacementRequest, now: float) -> Ticket:
@@ -165,13 +179,15 @@ class Decider:
         return min(request.deadline_s or math.inf, self.terms.longest_wait_s)
 
     def _waited_in_vain(self, request: PlacementRequest, *, is_moving: bool) -> RoostError:
-        """A tenant's request whose turn has not come may wait again. Told that there is nobody, its caller would insist on a worker, and
-        stand in its queue ahead of all other tenants.
+        """Build the error for a request that timed out in the queue.
+
+        A tenant's request in a queue that is being served gets NoCapacity, so that the client queues again. After NoWorkers the client
+        would go straight to a worker and bypass the other tenants.
         """
         waited_s = self._longest_wait_s(request)
         if request.tenant is not None and is_moving:
-            return NoCapacity(f"other requests for {request.model} came first for {waited_s:.3g} s", RETRY_S)
-        return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s of waiting")
+            return NoCapacity(f"queued for {waited_s:.3g} s behind other requests for {request.model}", RETRY_S)
+        return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s ")
 
     def _begin_handing_on(self) -> Rerouter | None:
         terms = self.terms
@@ -183,13 +199,13 @@ class Decider:
 
     @property
     def awaits_news(self) -> bool:
-        """Whether somebody waits, here or at the worker beside it, to whom news of workers matter at once."""
+        """Whether requests are queued here or at the local worker, so that worker updates should be delivered without delay."""
         return self.waiting.count > 0 or (self._handing_on is not None and self._handing_on.is_looking)
 
     # --- time and effects -------------------------------------------------------------------------
 
     def next_timer(self) -> float | None:
-        """When `handle_timer` is due, None while nobody waits for time to pass."""
+        """Return the time at which `handle_timer` is due, or None if no request is queued."""
         ends = self._ends
         while ends and ends[0][2] not in self.waiting:
             heapq.heappop(ends)
@@ -197,7 +213,7 @@ class Decider:
         return None if at == math.inf else at
 
     def handle_timer(self, now: float) -> None:
-        """Time has passed: who has waited for long enough is refused, and the others are tried again."""
+        """Reject the queued requests that have timed out, and retry the others."""
         ends = self._ends
         while ends and ends[0][0] <= now:
             ticket = heapq.heappop(ends)[2]
@@ -207,15 +223,15 @@ class Decider:
         self._bind("", now)
 
     def effects(self) -> tuple[Effect, ...]:
-        """What is to be done now, each once."""
+        """Return and clear the pending effects, in the order in which the driver must run them."""
         if not self._effects:
             return ()
         effects = tuple(self._effects)
-        self._effects.clear()  # planning adds to the same list
+        self._effects.clear()  # clear in place: the planner appends to this list
         return effects
 
     def _bind(self, node_id: str, now: float, *, has_opened: bool = False) -> None:
-        """Decide for those for whom there is room, after what happened to that worker."""
+        """Bind the queued requests that can be placed after a change to worker `node_id`."""
         for ticket, result in self.waiting.bind(now, node_id, has_opened=has_opened):
             self._answer(ticket, result, now)
 
@@ -228,17 +244,17 @@ class Decider:
             self.planning.make_way(result)
         self._effects.append(AnswerEffect(ticket, result))
 
-    # --- hearing ----------------------------------------------------------------------------------
+    # --- events ---
 
     def hear(self, fact: inputs.Fact, now: float) -> bool:
-        """Something happened. False if it changed nothing because it was known, or is past: a late report, a stream that is not current.
+        """Apply an event. Return False if it was a duplicate or stale, such as a late report or one from a replaced stream.
 
-        Raises NoCapacity if a report is of one worker too many.
+        Raises NoCapacity if a report from a new worker would exceed the worker limit.
         """
         return self._reported(fact, now) if isinstance(fact, inputs.Reported) else self._hears[type(fact)](fact, now)
 
     def later_epoch(self, state: WorkerState) -> int:
-        """The epoch of a known life that makes the report's life a past one, 0 if none does."""
+        """Return the worker's known epoch if it is newer than the report's, else 0."""
         entry = self.view.entries.get(state.node_id)
         return 0 if entry is None or entry.state.epoch <= state.epoch else entry.state.epoch
 
@@ -257,7 +273,7 @@ class Decider:
         state, liveness, written_at = fact.state, fact.liveness, fact.written_at
         name, view = state.node_id, self.view
         before = view.entries.get(name)
-        if before is not None and state.epoch < before.state.epoch:  # who tells is its own sidecar: the machine's clock was set back
+        if before is not None and state.epoch < before.state.epoch:  # the worker's own sidecar sent this, so its clock was set back
             view.judge(name, Liveness.DEAD, written_at)
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
@@ -267,7 +283,7 @@ class Decider:
         return applied.is_accepted
 
     def _took_in(self, before: WorkerEntry | None, after: WorkerEntry, now: float) -> None:
-        """The view has a newer report, or another judgement of the worker."""
+        """React to a new report or liveness change: emit liveness effects, bind queued requests and consider re-routing."""
         if before is None or before.liveness is not after.liveness or before.state.epoch != after.state.epoch:
             self._lived(before, after)
         if self.waiting.count:
@@ -340,14 +356,14 @@ class Decider:
             self._answer(ticket, self._stopping, now)
         return True
 
-    # --- how it is written down and taken up again --------------------------------------------------
+    # --- snapshot and restore ---
 
     def snapshot(self) -> DeciderSnapshot:
-        """All from which it goes on, as values that never change."""
+        """Return an immutable copy of the state that `restore` needs."""
         return DeciderSnapshot(self.view.snapshot(), self.placer.snapshot(), self.waiting.snapshot(), self.waiting.given)
 
     def go_on(self, snapshot: DeciderSnapshot, rng: Rng) -> None:
-        """From a snapshot and the view as it is: two deciders that do so with equal ones decide alike from then on."""
+        """Restore from a snapshot, keeping the current view. Equal snapshots, views and `rng` states yield identical decisions."""
         self.placer.go_on(snapshot.placer, rng)
         self.planning.begin_anew()
         self._handing_on = self._begin_handing_on()
@@ -360,7 +376,7 @@ class Decider:
 
 
 def _has_opened(before: WorkerEntry | None, after: WorkerEntry) -> bool:
-    """Whether requests that found no worker before might find this one now: it takes new work, or more models, than it did."""
+    """Return whether the worker can take requests that it could not before: it became available or can load more models."""
     if not after.is_available:
         return False
     if before is None or not before.is_available or after.catalogue is not before.catalogue:

@@ -1,4 +1,4 @@
-"""The answer: where the request should run, and why."""
+"""The scheduler's output: the chosen worker, the reason and the cost."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from roost.cluster.values import value
 class Action(enum.Enum):
     """What the chosen worker will do for the request."""
 
-    SERVE = "serve"  # the model is ready there: a cache hit
-    COLD_START = "cold_start"  # it is not, and will be loaded or is being loaded
-    MIGRATE = "migrate"  # something is moved out of the way first
+    SERVE = "serve"  # cache hit: the model is ready on the worker
+    COLD_START = "cold_start"  # the model is loading, or must be loaded
+    MIGRATE = "migrate"  # running streams are migrated away first, to free memory
 
-    __hash__ = object.__hash__  # Enum's own hashes the name in Python, and each decision is looked up by this
+    __hash__ = object.__hash__  # faster than Enum's Python-level hash, which would run on every decision
 
 
 class Move(NamedTuple):
-    """The requests of a model that run on the chosen worker, and the one where they go on; then the model leaves."""
+    """A migration of `requests` running streams of `model` to worker `to`. The source worker then evicts the model."""
 
     model: str
     requests: int
@@ -28,11 +28,14 @@ class Move(NamedTuple):
 
 @value
 class Decision:
-    """One placement. `estimated_wait_s` is the expected time until the request starts to run (its slot and its model ready).
+    """The placement of one request.
 
-    `decision_id` names the reservation it made, empty where it was only asked for, as a preview; `view_age_s` is the age of what was known
-    of the worker. `waited_for_load`: the request waited in the decider until its model was ready somewhere. `moves`: what makes way first.
-    `spare_copies`: what had best leave the worker for its load, because others have it, too.
+    - `decision_id`: names the reservation; empty for a dry run.
+    - `estimated_wait_s`: expected time until the request has a slot and its model is ready.
+    - `view_age_s`: age of the worker report that the decision used.
+    - `waited_for_load`: the request was queued in the scheduler until its model was loaded.
+    - `moves`: migrations that must free memory first.
+    - `spare_copies`: models that the worker should evict first, because they have replicas elsewhere.
     """
 
     decision_id: str
@@ -51,12 +54,11 @@ class Decision:
 
 @value
 class Cost:
-    """Seconds. The request's own wait, but for `eviction_s` and `crowding_s`: those are what others are expected to wait because of it.
+    """The expected cost of placing a request on a worker, in seconds.
 
-    `queue_s` for a slot, beyond the load; `load_s` for the model, whole or what is left of it; `memory_s` for memory to load it into;
-    `eviction_s` for whoever asks next for what is put out, and for all lines while its slots stand idle; `crowding_s` for whoever asks for
-    the model while one load takes, behind the requests of the models that are there, or waits there for a load that ends before this
-    request does; `first_token_s` from the slot to the first token.
+    The request itself waits `queue_s` for a slot (beyond the load), `load_s` for the rest of the model load, `memory_s` for free memory,
+    and `first_token_s` for prefill. Other requests wait `eviction_s` because models are evicted and slots idle during the load, and
+    `crowding_s` because they compete for this worker's slots.
     """
 
     queue_s: float
@@ -72,5 +74,5 @@ class Cost:
 
     @property
     def own_s(self) -> float:
-        """Until this request's own first token."""
+        """The request's own expected TTFT, without the delay to other requests."""
         return self.queue_s + self.load_s + self.memory_s + self.first_token_s

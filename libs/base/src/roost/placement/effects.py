@@ -1,4 +1,4 @@
-"""What whoever drives a decider must do for it now. Values, in the order in which they are to be done."""
+"""Effects: actions that the scheduler returns for its driver to run, in order."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from roost.placement.queueing.model_queue import Ticket
 
 
 class AnswerEffect(NamedTuple):
-    """Tell whoever holds the ticket. Each ticket is answered once, unless it was given up."""
+    """Deliver the result to the caller that holds the ticket. Emitted once per ticket, unless it was cancelled."""
 
     ticket: Ticket
     result: Decision | RoostError
 
 
 class LoadEffect(NamedTuple):
-    """Have the worker load the model, with no request that goes there. Nothing is lost if it cannot: requests go where there is room.
+    """Order a worker to load a model ahead of any request. Best effort: requests are still placed if the load fails.
 
-    `why` is for an operator, as it reads after what is loaded where.
+    `why` is the reason shown to operators; `victims` lists the models to evict first.
     """
 
     node_id: str
@@ -31,7 +31,7 @@ class LoadEffect(NamedTuple):
 
 
 class MigrateEffect(NamedTuple):
-    """Have the worker hand the requests of a model over to others, and put it out. `why` as of a load."""
+    """Order a worker to migrate a model's running streams and then evict the model. `why` is shown to operators."""
 
     node_id: str
     model: str
@@ -39,9 +39,7 @@ class MigrateEffect(NamedTuple):
 
 
 class RerouteEffect(NamedTuple):
-    """Have the worker hand so many of the requests that wait there for a model on to others, those first that it would serve first. `why`
-    as of a load.
-    """
+    """Order a worker to re-route the first `requests` queued requests of a model to other workers. `why` is shown to operators."""
 
     node_id: str
     model: str
@@ -50,19 +48,19 @@ class RerouteEffect(NamedTuple):
 
 
 class LivenessEffect(enum.Enum):
-    """What befell a worker."""
+    """A change in a worker's membership or liveness."""
 
     JOINED = "joined"  # never seen before
-    RESTARTED = "restarted"  # a later life of a known worker
-    RETURNED = "returned"  # it was suspect or dead
-    SUSPECTED = "suspected"  # its stream broke, it is silent, or somebody says so
+    RESTARTED = "restarted"  # a known worker with a newer epoch
+    RETURNED = "returned"  # live again after being suspect or dead
+    SUSPECTED = "suspected"  # its stream broke, its reports stopped, or the failure detector suspects it
     DIED = "died"
-    LEFT = "left"  # it said goodbye
+    LEFT = "left"  # it shut down gracefully
     FORGOTTEN = "forgotten"
 
 
 class ChangedEffect(NamedTuple):
-    """Something befell a worker. `silent_s`: how long nothing was heard of it, where that is why; else 0.0."""
+    """A worker's liveness changed. `silent_s` is the time since its last report if that caused the change, else 0.0."""
 
     node_id: str
     life: LivenessEffect
@@ -70,5 +68,5 @@ class ChangedEffect(NamedTuple):
 
 
 Errand = LoadEffect | MigrateEffect | RerouteEffect
-"""What a worker is told to do."""
+"""A command to send to a worker."""
 Effect = AnswerEffect | Errand | ChangedEffect

@@ -1,4 +1,4 @@
-"""What a decider hears: what happened to workers, and to itself. Values; each is heard once, in its order, at the decider's own time."""
+"""The events that a driver passes to `Decider.handle_event`, once each and in order."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from roost.placement.cost.demand import Rates
 
 @value
 class Reported:
-    """A worker told its state, on the stream of that number, or by a call of its own."""
+    """A worker reported its state, on report stream number `stream` or in a unary call."""
 
     state: WorkerState
     is_streamed: bool
@@ -20,9 +20,9 @@ class Reported:
 
 @value
 class Gossiped:
-    """Somebody else told what a worker's state was at `written_at`, the decider's time, and what is believed of its life now.
+    """Gossip delivered a worker's state as of `written_at` (scheduler time), and the worker's current liveness.
 
-    The state counts every request that was decided before `arrived_before`.
+    The state already includes every request that was placed before `arrived_before`.
     """
 
     state: WorkerState
@@ -32,7 +32,7 @@ class Gossiped:
 
 
 class StreamLost(NamedTuple):
-    """The worker's stream of that number broke."""
+    """The worker's report stream broke."""
 
     node_id: str
     epoch: int
@@ -40,7 +40,7 @@ class StreamLost(NamedTuple):
 
 
 class StreamEnded(NamedTuple):
-    """The worker itself ended its stream of that number: if it was draining it has left, else it is lost all the same."""
+    """The worker closed its report stream. A draining worker has left the cluster; any other is treated as `StreamLost`."""
 
     node_id: str
     epoch: int
@@ -48,47 +48,47 @@ class StreamEnded(NamedTuple):
 
 
 class LivenessJudged(NamedTuple):
-    """Somebody else's judgement of a worker's life, such as a failure detector's."""
+    """An external failure detector changed a worker's liveness."""
 
     node_id: str
     liveness: Liveness
 
 
 class Forgotten(NamedTuple):
-    """The worker is told of by nobody any more."""
+    """The worker was removed from the cluster's membership."""
 
     node_id: str
 
 
 class RemoteDemand(NamedTuple):
-    """What another decider of the same workers is asked for, by the name of the worker beside it, in place of what it told before."""
+    """The request rates seen by the sidecar of worker `node_id`. They replace that sidecar's previous rates."""
 
     node_id: str
     rates: Rates
 
 
 class TimePassed(NamedTuple):
-    """Nothing happened up to now."""
+    """A clock tick, which expires reservations and runs background plans."""
 
 
 class SilenceJudged(NamedTuple):
-    """Whoever was silent too long is suspect, dead, or forgotten.
+    """A clock tick that also marks workers without recent reports as suspect, dead or forgotten.
 
-    `expected_interval_s`: after which this should have followed the one before. What is later than that by seconds is this process
-    standing still, not workers' silence. None: late is not odd.
+    `expected_interval_s` is the normal time between these events. A delay of seconds beyond it counts as a stall of this process and is not
+    held against the workers. None disables stall detection.
     """
 
     expected_interval_s: float | None = None
 
 
 class CatalogueChanged(NamedTuple):
-    """The decider's own catalogue was read anew: what it knows of models that no worker has told of."""
+    """The scheduler reloaded its own catalogue, which describes models that no worker has reported."""
 
     catalogue: tuple[CatalogueModel, ...]
 
 
 class Stopping(NamedTuple):
-    """The process is about to end, as `name` says: whoever waits is refused, and whoever would have to wait."""
+    """The server called `name` is shutting down: reject queued requests, and new requests that would have to queue."""
 
     name: str
 

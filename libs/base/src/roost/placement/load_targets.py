@@ -1,4 +1,4 @@
-"""Which workers a model should be loaded on: pure, from the view."""
+"""Choose the workers for an operator's request to load a model. Pure."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from roost.cluster.errors import InvalidField, ModelTooLarge, NoWorkers
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 
-MAX_REPLICAS = 1_000  # one command each, all at once
+MAX_REPLICAS = 1_000  # each replica takes one command, and all are sent concurrently
 
 
 @dataclass(frozen=True, slots=True)
 class LoadRequest:
-    """An operator's wish: `model` ready on `replicas` workers, or on `worker_id` if it is not empty. Raises InvalidField."""
+    """A request to have `model` ready on `replicas` workers, or on `worker_id` if it is set. Raises InvalidField."""
 
     model: str
     replicas: int = 1
@@ -31,17 +31,17 @@ class LoadRequest:
 
 @dataclass(frozen=True, slots=True)
 class LoadTargets:
-    """Workers that have the model as wished, and workers that are to load it. Both ordered by name."""
+    """The workers that already satisfy a `LoadRequest`, and those that must load the model. Both are sorted by name."""
 
     unchanged: tuple[str, ...]
     to_load: tuple[str, ...]
 
 
 def load_targets(view: ClusterView, wish: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
-    """Those that have it ready count first, then those that are loading it, then the least loaded ones that can load it.
+    """Choose workers for a load: first those with the model ready, then those loading it, then the least loaded.
 
-    `reserved(worker)` is the number of decisions on their way there; `can_reach(worker)` says whether commands can be sent to it.
-    Raises UnknownModel, UnknownWorker, ModelTooLarge, NoWorkers.
+    `reserved(worker)` returns the worker's open reservations; `can_reach(worker)` returns whether it can be sent commands. Raises
+    UnknownModel, UnknownWorker, ModelTooLarge or NoWorkers.
     """
     view.check_known(wish.model)
     if wish.worker_id:
@@ -73,7 +73,7 @@ def _is_as_wished(entry: WorkerEntry, wish: LoadRequest) -> bool:
 
 
 def _effort(entry: WorkerEntry, model: str, reserved: int) -> tuple[bool, float, int, str]:
-    """Smallest first: already loading it, then requests a slot, then most free memory; the name keeps the order total."""
+    """Return a sort key that prefers a load in progress, then fewer requests per slot, then more free memory, then the name."""
     state = entry.state
     requests = state.queue_depth + state.busy_slots + reserved
     free_bytes = state.memory_capacity_bytes - state.memory_used_bytes
@@ -86,6 +86,6 @@ def _too_few(view: ClusterView, wish: LoadRequest, *, ready: int, able: int, ava
     if known is not None and capacities and not any(fits(known.size_bytes, capacity) for capacity in capacities):
         return ModelTooLarge(wish.model, known.size_bytes, max(capacities))
     return NoWorkers(
-        f"{wish.model} is wanted on {wish.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
+        f"{wish.model} was requested on {wish.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
         f"{able} more can load it"
     )

@@ -1,8 +1,7 @@
-"""Decides where requests run: check, choose, estimate, reserve, count.
+"""Place one request: validate it, run the policy, estimate the wait, reserve a slot and count the decision.
 
-State: what the parts own, and the number of the last decision. Invariants: each decision that is returned has one reservation and is
-counted once, but for those of `preview`; a refused request leaves no trace. Its books follow the view: the placer's owner applies reports
-to the view and passes their outcomes to `settle`.
+Invariants: every decision except a dry run has one reservation and is counted once; a rejected request has neither. The owner applies
+worker reports to the view and passes their outcomes to `settle`.
 """
 
 from __future__ import annotations
@@ -39,18 +38,16 @@ from roost.placement.statistics import PlacementStatistics
 
 Priced = Callable[[PlacementRequest, Choice | Deferral, int, float], None]
 Instead = Callable[[PlacementRequest, Choice | Deferral, float], Choice | None]
-_SERVE = Action.SERVE  # an enum's member is looked up in Python each time it is named
+_SERVE = Action.SERVE  # cached: enum member lookup is slow
 _COLD_START = Action.COLD_START
 _MIGRATE = Action.MIGRATE
 NO_COPIES: tuple[str, ...] = ()
 NEW = QueueState(is_new=True)
-HELD_S = 0.1  # of waiting for memory that is in use, or for a load: from then on it is worth a look who could make way
+HELD_S = 0.1  # a longer wait for memory or a load makes plans look for an alternative, such as a migration
 
 
 class PlacerSnapshot(NamedTuple):
-    """A placer written down. `now` is the time of its last call; `ready_since` tells when models were seen to become ready, by worker;
-    `bars` what fails where; `shares` what tenants have had.
-    """
+    """The state needed to restore a placer. `now` is the time of its last call; `shares` is the tenants' usage."""
 
     decisions: int
     now: float
@@ -62,13 +59,13 @@ class PlacerSnapshot(NamedTuple):
 
 
 class Placer:
-    """Mutable, one owner: what `Terms` say of a decider, part by part. `records`: where decisions are kept, to be explained.
+    """Runs the policy and tracks its decisions. Not thread-safe. `SchedulerConfig` describes most arguments.
 
-    `make_policy` makes one that has no name in the registry; `policy` is then what decisions call it. Raises InvalidField if there is no
-    such policy.
+    `records` stores decisions for `roost explain`. `make_policy` builds a policy that is not in the registry; `policy` is then only its
+    label. Raises InvalidField if the policy is unknown.
     """
 
-    def __init__(  # noqa: PLR0913  # a decider has that many sides
+    def __init__(  # noqa: PLR0913  # mirrors SchedulerConfig
         self,
         view: ClusterView,
         policy: str = DEFAULT_POLICY,
@@ -89,14 +86,14 @@ class Placer:
         self._books = StateTracker(view, rng, bound_s=reservation_bound_s)
         self.foresight = Forecaster()
         self.failures = self._books.failures
-        self._failing = self.failures.by_model  # asked with each decision, when nearly always nothing fails
+        self._failing = self.failures.by_model  # cached: read on every decision, and almost always empty
         self.is_view_shared = is_view_shared
         self._beside = beside
         self._lets_wait = lets_wait
         self.policy = policy
         self.records = records
-        self.priced: Priced | None = None  # hears what was chosen for each new request that will wait
-        self.instead: Instead | None = None  # may know better where memory is in use
+        self.priced: Priced | None = None  # called for each new request that will have to wait
+        self.instead: Instead | None = None  # may replace a choice that would wait for memory
         self._choose_by(rng, now=0.0)
         self.statistics = PlacementStatistics(f"{decider}-")
         self.shares = Shares()
@@ -104,8 +101,8 @@ class Placer:
         view.subscribe(self._books.entry_changed)
 
     def _choose_by(self, rng: Rng, now: float) -> None:
-        """A policy that knows nothing but the fleet."""
-        # Of the books, what each decision reads.
+        """Build a fresh policy and cost model from the tracked state."""
+        # Cache the attributes that every decision reads.
         self._reservations, self._estimates, self._fleet = self._books.reservations, self._books.estimates, self._books.fleet
         self._rooms = EvictionCosts(self._fleet, self._estimates)
         self._costs = CostModel(self._fleet, self._rooms)
@@ -113,12 +110,12 @@ class Placer:
         chosen = self._make_policy(self._fleet, rng, self._costs)
         is_spread = chosen.is_spread or not self.is_view_shared
         self._policy: Policy = chosen if is_spread else TwoChoices(chosen, rng, self._fleet, self._costs, self._beside)
-        # Looked up once, and not called where there is nothing to tell: each costs as much as a part of a decision.
+        # Cache bound methods and skip a no-op `taken`: call overhead matters on this path.
         self.choose = self._policy.choose
         self._taken = None if type(chosen).taken is Policy.taken else self._policy.taken
 
     def snapshot(self) -> PlacerSnapshot:
-        """What it has to know beside the view to go on. Of the policy's own state, such as whose turn it is, nothing is kept."""
+        """Return the state needed, besides the view, to restore the placer. Policy state, such as a round-robin cursor, is not saved."""
         return PlacerSnapshot(
             self._decisions,
             self._costs.now,
@@ -130,9 +127,9 @@ class Placer:
         )
 
     def go_on(self, snapshot: PlacerSnapshot, rng: Rng) -> None:
-        """From a snapshot and the view as it is: two placers that do so with equal ones decide alike from then on.
+        """Restore from a snapshot, keeping the current view. Equal snapshots, views and `rng` states yield identical decisions.
 
-        All that a policy, an index or a sum has picked up on its way is made anew, which only shows where ties are broken.
+        The policy and its indexes are rebuilt, which can only change how ties are broken.
         """
         self._decisions = snapshot.decisions
         self._books.go_on(rng, snapshot.reservations, snapshot.learned, snapshot.ready_since, snapshot.bars)
@@ -141,26 +138,26 @@ class Placer:
 
     @property
     def reservations(self) -> int:
-        """Decisions that no report has shown yet."""
+        """The number of decisions that no worker report has confirmed yet."""
         return len(self._reservations)
 
     def reserved(self, node_id: str) -> int:
-        """Of these, the ones for one worker."""
+        """Return the number of unconfirmed decisions for one worker."""
         return self._reservations.count(node_id)
 
     @property
     def is_patient(self) -> bool:
-        """Whether the policy lets requests wait here rather than for one worker."""
+        """Whether requests may queue in the scheduler instead of being bound to a worker immediately."""
         return self._lets_wait and self._policy.is_patient
 
     def named(self, request: PlacementRequest) -> PlacementRequest:
-        """The same, by its model's own name."""
+        """Return the request with a model alias replaced by the canonical name."""
         return replace(request, model=self._view.meant(request.model)) if request.model in self._view.aliases else request
 
     def decide(self, request: PlacementRequest, now: float) -> Decision:
-        """Choose a worker and reserve a place there.
+        """Choose a worker and reserve a slot there.
 
-        Raises UnknownModel, NoWorkers, ModelTooLarge, and DeadlineImpossible if the chosen worker would start it too late.
+        Raises UnknownModel, NoWorkers, ModelTooLarge, or DeadlineImpossible if the chosen worker would start the request too late.
         """
         self.asked(request, now)
         passed_over: tuple[SkippedWorker, ...] = ()
@@ -174,9 +171,9 @@ class Placer:
         return self._place(request, choice, now, passed_over)
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
-        """What `decide` would answer now, without an id: nothing is reserved or counted. Raises what `decide` raises.
+        """Return what `decide` would, as a dry run: no id, reservation or statistics. Raises the same errors.
 
-        Which of equals it names is chance, and asking uses that up: a recording tells of previews, too.
+        Tie-breaking consumes random numbers, so recordings must include dry runs.
         """
         self._pass(now)
         if not self._fleet.has_ready(request.model):
@@ -187,7 +184,7 @@ class Placer:
     def _planned(
         self, request: PlacementRequest, choice: Choice | Deferral | None, waiting: QueueState, now: float
     ) -> Choice | Deferral | None:
-        """Plans hear of new requests that will wait for a slot or a load, and may know a better choice."""
+        """Notify plans of a new request that will wait for a slot or a load, and let them replace the choice."""
         if choice is None or (cost := choice.cost) is None:
             return choice
         if self.priced is not None and waiting.is_new and (cost.queue_s or cost.load_s or waiting.backlog or type(choice) is Deferral):
@@ -197,8 +194,8 @@ class Placer:
         return choice
 
     def asked(self, request: PlacementRequest, now: float) -> None:
-        """Count a new request for its model. `decide` does so itself. Raises UnknownModel, and NoWorkers where none is live."""
-        self._rooms.now = now  # as `_pass` does
+        """Count a new request in its model's demand; `decide` calls this itself. Raises UnknownModel, or NoWorkers if no worker is live."""
+        self._rooms.now = now  # inlined `_advance`
         if now >= self._reservations.next_expiry:
             self._pass(now)
         model = request.model
@@ -207,10 +204,9 @@ class Placer:
         self._estimates.demand.arrived(model, now)
 
     def decide_or_wait(self, request: PlacementRequest, waiting: QueueState, now: float) -> Decision | Deferral:
-        """As `decide`, or that it is better to wait for another choice. The request was counted by `asked` before.
+        """Place the request like `decide`, or return a Deferral if waiting is cheaper. Call `record_arrival` first.
 
-        Raises DeadlineImpossible, too, if it could not be served in time even now, and what `check_may_be_loaded` raises. One that has no
-        time to wait does not wait.
+        A request whose deadline leaves no time to wait is never deferred. Raises the errors of `decide` and `check_may_be_loaded`.
         """
         self._pass(now)
         if not self._fleet.has_ready(request.model):
@@ -228,13 +224,13 @@ class Placer:
         return self._place(request, choice, now, passed_over)
 
     def charge_load(self, request: PlacementRequest, node_id: str, now: float) -> None:
-        """A worker is told to load the request's model, because of it and before it."""
+        """Charge the request's tenant for a model load that was ordered on its behalf."""
         candidate = self._fleet.get(node_id)
         if request.tenant is not None and candidate is not None:
             self.shares.charge(request.tenant, self._costs.load_taken_s(candidate, request.model), now)
 
     def told_to_load(self, node_id: str, model: str, now: float) -> None:
-        """The worker will hear of it: until it reports the load, whoever is decided for next counts on it."""
+        """Record that a worker was ordered to load a model, so that decisions account for the load before it is reported."""
         candidate = self._fleet.get(node_id)
         if candidate is not None and not candidate.has_or_loads(model):
             self._reservations.make_for_load(node_id, model, now)
@@ -243,37 +239,37 @@ class Placer:
 
     @property
     def demand(self) -> Demand:
-        """How often each model is asked for."""
+        """The request rate of each model."""
         return self._estimates.demand
 
     @property
     def estimates(self) -> WaitEstimator:
-        """How long things take. Other ones after `go_on`."""
+        """The wait estimator. `restore` replaces it."""
         return self._estimates
 
     @property
     def fleet(self) -> Fleet:
-        """The workers that may get new work, as they are known now. Another one after `go_on`."""
+        """The workers that can take new requests. `restore` replaces this object."""
         return self._fleet
 
     @property
     def ground(self) -> PlanContext:
-        """What plans decide from."""
+        """The state that plans read."""
         return PlanContext(self._fleet, self._costs, self.foresight)
 
     def load_of_copy_s(self, request: PlacementRequest) -> float | None:
-        """What loading one more of its model takes, as a holder knows it; None where nobody has the model or is getting it."""
+        """Return the time to load another replica of the request's model, or None if no worker has it or is loading it."""
         holder = next(iter(self._fleet.ready_on(request.model).values()), None) or self._policy.loader(request)
         return None if holder is None else self._estimates.whole_load_s(holder, request.model)
 
     def may_take(self, node_id: str, model: str, excluded: AbstractSet[str]) -> bool:
-        """True if the worker takes requests now and could run one for the model."""
+        """Return whether the worker is available, not excluded, and able to run the model."""
         entry = self._view.entries.get(node_id)
         if entry is None or not entry.is_available:
             return False
         return node_id not in excluded and self._view.can_load(node_id, model)
 
-    def _place(  # noqa: C901  # on the way of each request, where a call costs as much as a step
+    def _place(  # noqa: C901  # hot path: kept in one function to avoid call overhead
         self,
         request: PlacementRequest,
         choice: Choice | Deferral | None,
@@ -285,7 +281,7 @@ class Placer:
         if choice is None:
             raise refusal(self._view, self._fleet, request, passed_over, now)
         if not isinstance(choice, Choice):
-            raise TypeError(f"{self.policy} lets a request wait that has no time to")
+            raise TypeError(f"{self.policy} deferred a request that cannot wait")
         chosen, cost, moves = choice.candidate, choice.cost, choice.moves
         estimate = self._estimates.of(chosen, request, now) if cost is None else choice.considered[chosen][1]
         if request.deadline_s and request.deadline_s < estimate.wait_s and request.deadline_s < self._estimates.surely_s(estimate):
@@ -298,7 +294,7 @@ class Placer:
         if moves:
             action = _MIGRATE
         records = self.records
-        seen = [] if records is None else self._seen(choice, request.model)  # before there is a reservation
+        seen = [] if records is None else self._seen(choice, request.model)  # capture the workers' load before reserving
         decision_id = ""
         if is_taken:
             if self._taken is not None:
@@ -335,7 +331,7 @@ class Placer:
         return seen_by(considered, choice.candidate, () if considered else self._fleet.ready_on(model).values(), model)
 
     def settle(self, node_id: str, outcomes: Sequence[DecisionOutcome], now: float) -> None:
-        """A worker reported which decisions have reached it: they are in its report now, and what they found is known."""
+        """Apply the decision outcomes in a worker's report: release their reservations and correct the statistics."""
         self._pass(now)
         if not outcomes:
             return
@@ -346,11 +342,11 @@ class Placer:
         self._books.settle(node_id, outcomes)
 
     def advance(self, now: float) -> None:
-        """Drop the reservations that have reached the bound. `decide` and `settle` do so themselves."""
+        """Advance the clock and drop expired reservations. `decide` and `settle` do this themselves."""
         self._pass(now)
 
     def _pass(self, now: float) -> None:
-        """As `advance`, for what is under way: a recorded placer writes down what comes from outside."""
+        """Implement `advance` for internal callers, so that only external calls appear in a recording."""
         self._rooms.now = now
         if now >= self._reservations.next_expiry:
             self._books.expire(now)

@@ -1,7 +1,6 @@
-"""What a decider begins beside placing requests: it asks its plans, and makes errands for workers of what they wish.
+"""Run the scheduler's plans and turn their proposed loads and migrations into worker commands.
 
-State: the plans, and the initiative of those that begin something by themselves. Invariant: of each load that a worker is told to begin
-the placer knows before it decides anything else.
+Invariant: the placer records each load command before it makes another decision.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import without
 
-SAMPLE_S = 0.001  # for each worker, between two hits that plans hear of: they may look at every worker then
+SAMPLE_S = 0.001  # interval between cache hits sampled for plans, per worker, because a plan may scan every worker
 
 
 class Planner:
-    """Mutable, one owner (the decider). `tell` takes each errand, in the order in which they are to be done."""
+    """Runs the plans of one scheduler. `emit` receives each worker command, in order."""
 
     def __init__(self, placer: Placer, terms: SchedulerConfig, tell: Callable[[Errand], None]) -> None:
         self._placer = placer
@@ -35,11 +34,11 @@ class Planner:
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """With plans that know nothing but what the placer knows now."""
+        """Rebuild all plans from the placer's current state, discarding their own."""
         terms, placer, ground = self._terms, self._placer, self._placer.ground
         plans = [plan_factory(name)(ground) for name in terms.plans if terms.can_tell]
         self._plans = tuple(plan for plan in plans if not (terms.is_view_shared and plan.needs_whole_view))
-        self._paid = tuple(plan for plan in self._plans if type(plan).asked is not Plan.asked)  # on the way of each that waits
+        self._paid = tuple(plan for plan in self._plans if type(plan).asked is not Plan.asked)  # only these run for each waiting request
         self.samples_at = -math.inf if self._plans and placer.is_patient else math.inf
         on = [name for name in terms.plans if terms.can_tell and (not terms.is_view_shared or name in SHARED_PLANS)]
         self.initiative = BackgroundPlanner(plans_with_initiative(ground), on, self._owns)
@@ -47,25 +46,25 @@ class Planner:
         placer.instead = self._instead if self._plans else None
 
     def _owns(self, model: str) -> bool:
-        """Whether it is this decider that begins something for the model, where no request is the cause."""
+        """Return whether this scheduler runs the background plans for the model."""
         if not self._terms.is_view_shared:
             return True
         return owner_of(model, [each.node_id for each in self._placer.ground.fleet.candidates()]) == self._terms.beside
 
-    # --- because of a request ---------------------------------------------------------------------
+    # --- actions triggered by a request ---
 
     @property
     def has_plans(self) -> bool:
-        """Whether anything may be begun because of a request."""
+        """Whether any plan is enabled."""
         return bool(self._plans)
 
     def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> None:
-        """The request was asked for, or tried again, and waits."""
+        """Notify plans that a new or retried request was deferred, and start the loads they propose."""
         for plan in self._plans:
             self._begin(plan.waits(request, patience, now), request, now)
 
     def served(self, request: PlacementRequest, now: float) -> None:
-        """The first request since `samples_at` that was sent to a worker which has its model ready."""
+        """Notify plans of a sampled cache hit (the first since `next_sample_at`), and start the loads they propose."""
         placer = self._placer
         self.samples_at = now + SAMPLE_S * len(placer.fleet)
         request = without(request, placer.failures.passed_over(request, placer.fleet, now))
@@ -74,7 +73,7 @@ class Planner:
                 self._load(wish, now)
 
     def make_way(self, decision: Decision) -> None:
-        """The decision's worker hands over what is in the way there."""
+        """Order the chosen worker to migrate the streams listed in the decision."""
         for model in dict.fromkeys(move.model for move in decision.moves):
             self._tell(MigrateEffect(decision.worker_id, model, decision.reason))
 
@@ -84,7 +83,7 @@ class Planner:
                 self._begin(wish, request, now)
 
     def _instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
-        """The first plan's that has one."""
+        """Return the first alternative choice that a plan offers, if any."""
         return next(filter(None, (plan.instead(request, choice, now) for plan in self._plans)), None)
 
     def _begin(self, wish: PlannedLoad | None, request: PlacementRequest, now: float) -> None:
@@ -92,10 +91,10 @@ class Planner:
             self._placer.charge_load(request, wish.node_id, now)
             self._load(wish, now)
 
-    # --- as time passes ---------------------------------------------------------------------------
+    # --- background actions ---
 
     def look(self, waited_for: Callable[[], Collection[str]], now: float) -> None:
-        """Begin what is due without a request that causes it. `waited_for`: models that requests wait for in the decider."""
+        """Update the forecast and start due background actions. `queued_models` returns the models that have queued requests."""
         fleet, costs, foresight = self._placer.ground
         foresight.look(fleet, costs, now, waited_for)
         for step in self.initiative.look(waited_for, now):
@@ -112,4 +111,4 @@ class Planner:
         self._tell(LoadEffect(wish.node_id, wish.model, wish.why, Victims(wish.in_place_of, spare_copies, wish.evicts_no_other)))
 
     def __repr__(self) -> str:
-        return f"<Planning {len(self._plans)} plans, {self.initiative!r}>"
+        return f"<Planner {len(self._plans)} plans, {self.initiative!r}>"

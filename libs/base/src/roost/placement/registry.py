@@ -1,4 +1,4 @@
-"""Policies by name: each class in the folder `policies` that has one. A file there is all that a new policy needs."""
+"""The policy registry. Every named `Policy` class under `policies/` is discovered automatically."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _found() -> Iterator[type[Policy]]:
 
 
 def _maker(policy: type[Policy]) -> MakePolicy:
-    """It gets what deciders reckon with if it asks for `costs`."""
+    """Return a factory for the policy. The cost model is passed only if the constructor has a `costs` parameter."""
     if "costs" in inspect.signature(policy).parameters:
         return cast("MakePolicy", policy)
     make = cast("Callable[[Fleet, Rng], Policy]", policy)
@@ -43,12 +43,12 @@ POLICIES: Mapping[str, MakePolicy] = MappingProxyType(
 
 
 def policy_names() -> tuple[str, ...]:
-    """Every name that `Placer` takes; the default comes first."""
+    """Return the names of all policies, the default first."""
     return tuple(POLICIES)
 
 
 def policy_factory(name: str) -> MakePolicy:
-    """Raises InvalidField, with the names there are."""
+    """Return the factory of the named policy. Raises InvalidField if the name is unknown."""
     factory = POLICIES.get(name)
     if factory is None:
         raise InvalidField("policy", f"{name!r} is not one of {', '.join(POLICIES)}")

@@ -1,4 +1,4 @@
-"""Why no worker can take a request: told apart, so that the caller knows whether to wait, to change something or to give up."""
+"""Build the error for a request that no worker can take, with enough detail to decide whether to retry."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.failures import SkippedWorker, soonest_s
 from roost.placement.state.fleet import Fleet
 
-SOONEST_RETRY_S: Final = 0.1  # for a caller whose worker is being tried with somebody else's request
+SOONEST_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
 
 
 class WorkersStarting(NoWorkers):
-    """Workers are about to report that this decider has not heard since it began, and one of them may have the model."""
+    """The scheduler has just started, and a worker that has not reported yet may have the model."""
 
     def __init__(self, within_s: float) -> None:
-        super().__init__("more workers are about to report, and one of them may have the model", within_s)
+        super().__init__("some workers have not reported yet, and one of them may have the model", within_s)
 
 
 def refusal(
     view: ClusterView, fleet: Fleet, request: PlacementRequest, passed_over: Sequence[SkippedWorker], now: float
 ) -> NoWorkers | ModelTooLarge:
-    """ModelTooLarge if every worker that may load the model is too small for it, whatever else keeps it from work; else NoWorkers.
+    """Return ModelTooLarge if no known worker has enough memory for the model, else NoWorkers with a count of workers by cause.
 
-    `passed_over` could take it but for what has failed there: then a retry makes sense when the first of them may be tried again.
+    `skipped` lists the workers in backoff for the model. The earliest end of a backoff becomes the retry hint.
     """
     if not view.entries:
         return NoWorkers("no worker is known yet")
@@ -47,7 +47,7 @@ def refusal(
         "suspect": counts[Liveness.SUSPECT],
         "draining": len(fleet.draining()),
         "excluded": len(excluded),
-        f"passed over because {request.model} fails there": len(failing),
+        f"in backoff after failures of {request.model}": len(failing),
         f"with too little memory for {request.model}": len(small),
         f"with too much memory pinned to load {request.model}": len(pinned),
         f"without {request.model} in its catalogue": len(unable) - len(small) - len(pinned),
@@ -59,19 +59,19 @@ def refusal(
         return NoWorkers(why)
     soonest = min(passed_over, key=lambda each: each.until)
     wait_s = soonest_s((soonest,), now)
-    when = f"is tried again in {wait_s:.1f} s" if wait_s else "is being tried now"
+    when = f"will be retried in {wait_s:.1f} s" if wait_s else "is being retried now"
     return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(SOONEST_RETRY_S, wait_s), will_try=True)
 
 
 def check_may_be_loaded(view: ClusterView, fleet: Fleet, model: str, now: float) -> None:
-    """For a model that nobody has ready. Raises UnknownModel; MoreAreComing while one of those who come may have it."""
+    """Check a model that is not ready anywhere. Raises UnknownModel, or WorkersStarting while an unreported worker may have it."""
     if now < view.settled_at and fleet.next_ready_in_s((model,)) is None:
         raise WorkersStarting(view.settled_at - now)
     view.check_known(model)
 
 
 def _could_be_loaded(view: ClusterView, request: PlacementRequest) -> bool:
-    """True if a worker that is suspect, dead, draining or excluded could take the model, were nothing else pinned there."""
+    """Return whether an unavailable or excluded worker has the model or enough total memory for it."""
     for node_id, entry in view.entries.items():
         if not entry.is_available or node_id in request.excluded:
             size = _size_there(view, entry, request.model)
@@ -81,6 +81,6 @@ def _could_be_loaded(view: ClusterView, request: PlacementRequest) -> bool:
 
 
 def _size_there(view: ClusterView, entry: WorkerEntry, model: str) -> int | None:
-    """What the model would take on this worker, 0 if nobody knows; None if its catalogue has it not."""
+    """Return the model's size on this worker: 0 if unknown, None if the worker's catalogue lacks the model."""
     known = view.model(model) if entry.catalogue is None else entry.catalogue.models.get(model)
     return None if known is None else known.size_bytes

@@ -1,4 +1,4 @@
-"""The question: one request that needs a worker."""
+"""The scheduler's input: one request that needs a worker."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from roost.cluster.prefix import MAX_BLOCKS
 from roost.cluster.values import value
 from roost.placement.queueing.fairness import Tenant
 
-MAX_EXCLUDED = 256  # that a caller may name; one that was refused this often has another problem
+MAX_EXCLUDED = 256  # most workers that a caller may exclude; more rejections than this indicate another problem
 NO_WORKERS: frozenset[str] = frozenset()
 
 
 @value
 class PlacementRequest:
-    """One request that needs a worker. Token counts and `deadline_s` (to the first token) are 0 where not known. `prefix`: `prefix_blocks`.
+    """One request that needs a worker. Token counts and `deadline_s` (a TTFT deadline) are 0 if unknown.
 
-    `tenant`: None where nobody is told apart. `asked_priority`: what was wanted, where the tenant may only have `priority`; else 0.
-
-    Raises InvalidField, named as on the wire, if a value is out of range.
+    `prefix` holds the prompt's block hashes from `prefix_blocks`. `tenant` is None if tenants are not configured. `requested_priority` is
+    the original priority if the tenant's limit lowered it to `priority`, else 0. Raises InvalidField, with the proto field name, if a value
+    is out of range.
     """
 
     request_id: str
@@ -42,19 +42,19 @@ class PlacementRequest:
         check_priority(self.priority)
         if self.prompt_tokens < 0 or self.max_tokens < 0:
             name, tokens = ("prompt_tokens", self.prompt_tokens) if self.prompt_tokens < 0 else ("max_tokens", self.max_tokens)
-            raise InvalidField(name, f"must be 0 (not known) or more (got {tokens})")
+            raise InvalidField(name, f"must be 0 (unknown) or more (got {tokens})")
         if not 0 <= self.deadline_s < math.inf:
-            raise InvalidField("deadline_s", f"must be a finite number of seconds, 0 (no bound) or more (got {self.deadline_s})")
+            raise InvalidField("deadline_s", f"must be a finite number of seconds, 0 (no deadline) or more (got {self.deadline_s})")
         if len(self.prefix) > MAX_BLOCKS:
             raise InvalidField("prefix_blocks", f"has {len(self.prefix)} entries; at most {MAX_BLOCKS} are allowed")
 
     @property
     def own_priority(self) -> int:
-        """The priority among its tenant's own requests. Against other tenants, and on workers, only `priority` counts."""
+        """The priority among the same tenant's requests. Between tenants, and on workers, `priority` applies."""
         return self.asked_priority or self.priority
 
     def excluding(self, workers: Iterable[str]) -> PlacementRequest:
-        """The same, for which none of these may be chosen either. A third of the time of `dataclasses.replace`."""
+        """Return a copy that also excludes these workers. 3 times faster than `dataclasses.replace`."""
         return PlacementRequest(
             self.request_id,
             self.model,

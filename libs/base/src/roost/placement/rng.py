@@ -1,4 +1,4 @@
-"""Where chance comes from: an object that is passed in, so that a run can be repeated from its seed."""
+"""The source of randomness. It is injected, so that a run can be reproduced from its seed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class Rng(Protocol):
     """The part of `random.Random` that placement uses."""
 
     def random(self) -> float:
-        """Uniform in [0.0, 1.0)."""
+        """Return a uniform float in [0.0, 1.0)."""
 
     def randrange(self, stop: int, /) -> int:
-        """Uniform in 0 .. stop - 1."""
+        """Return a uniform integer in [0, stop)."""

@@ -1,12 +1,11 @@
-"""What became of the decisions: hits, cold starts and joins, each decision counted once.
+"""Count decisions as cache hits, cold starts, or joins of a load in progress.
 
-State: four counts, and the provisional count of recent decisions whose outcome has not arrived. Invariant:
-`hits + cold_starts + joins == total_requests`. A decision counts by what it expects at once and is corrected, once, by its outcome: by what
-its request found, or taken back where the worker refused it. One whose outcome never comes, or comes after 131,072 later decisions, keeps
-its provisional count. That is a byte in a ring, by the decision's number: to file it by its name costs a twentieth of a decision.
+Invariant: `hits + cold_starts + joins == total_requests`. A decision is counted at once by its expected result. The worker's reported
+outcome corrects that count once, or removes it if the worker rejected the request. An outcome that arrives after 131,072 later decisions is
+ignored. Provisional results are bytes in a ring indexed by decision number; a dict by id would make decisions 5% slower.
 
-Where several deciders place requests on the same workers, none hears what became of all that it decided. There each has the counts of the
-worker that reports to it (`told`), whoever decided: the sum over the deciders is then what was found, to the request.
+With several schedulers, none sees the outcomes of all its decisions. Each then adopts its local worker's counters (`set_counters`), so the
+sum over all schedulers is exact.
 """
 
 from __future__ import annotations
@@ -14,19 +13,19 @@ from __future__ import annotations
 from roost.cluster.worker_state import CacheCounters, CacheResult, DecisionOutcome
 from roost.placement.decision import Action
 
-RECENT_DECISIONS = 131_072  # thirteen seconds at 10,000 decisions/s, hours at 10/s
+RECENT_DECISIONS = 131_072  # 13 s at 10,000 decisions/s
 MAX_DIGITS = 18  # of a decision's number
 
-# An enum's member is looked up in Python each time it is named: too slow for each decision.
+# Cached: enum member lookup is too slow for every decision.
 _SERVE = Action.SERVE
 _HIT = CacheResult.HIT
 _COLD_START = CacheResult.COLD_START
 _JOIN = CacheResult.JOIN
-_SETTLED, _AS_HIT, _AS_COLD_START, _AS_JOIN = 0, 1, 2, 3  # in the ring
+_SETTLED, _AS_HIT, _AS_COLD_START, _AS_JOIN = 0, 1, 2, 3  # values in the ring
 
 
 class PlacementStatistics:
-    """Counts since the decider started. The id of each of its decisions is `prefix` and a number, which rises."""
+    """Decision counts since the scheduler started. A decision id is `prefix` followed by an increasing number."""
 
     def __init__(self, prefix: str = "", recent_decisions: int = RECENT_DECISIONS) -> None:
         self.total_requests = 0
@@ -34,17 +33,17 @@ class PlacementStatistics:
         self.cold_starts = 0  # requests that caused a load
         self.joins = 0  # requests that waited for a load already under way
         self._prefix = prefix
-        self._provisional = bytearray()  # until something is decided
+        self._provisional = bytearray()  # allocated at the first decision
         self._last = 0
         self._recent_decisions = recent_decisions
 
     @property
     def cache_hit_rate(self) -> float:
-        """Hits divided by requests, 0.0 before the first."""
+        """The share of requests that were cache hits; 0.0 before the first request."""
         return self.hits / self.total_requests if self.total_requests else 0.0
 
     def decided(self, number: int, action: Action, *, is_join: bool = False) -> None:
-        """Count a decision by what it expects. `is_join`: of one that is to wait for the model, that its load is under way."""
+        """Count a decision by its expected result. `is_join` means that the request waits for a load already in progress."""
         self.total_requests += 1
         if action is _SERVE:
             self.hits += 1
@@ -61,9 +60,9 @@ class PlacementStatistics:
         self._last = number
 
     def waited_for_load(self, decision_id: str) -> None:
-        """A decision to serve was made for a request that had waited here until its model was loaded: it is a join.
+        """Recount a hit as a join, because the request was queued in the scheduler until its model was loaded.
 
-        So says its worker, too, unless it finds otherwise: then that counts, as for any decision.
+        The worker's outcome can still correct the result.
         """
         place = self._place_of(decision_id)
         if self._taken(place) is not None:
@@ -72,7 +71,7 @@ class PlacementStatistics:
             self._provisional[place] = _AS_JOIN
 
     def settled(self, outcome: DecisionOutcome) -> None:
-        """Correct a decision by what its request found. Decisions of others, and outcomes told twice, change nothing."""
+        """Correct a decision's count from its reported outcome. Duplicates and other schedulers' decisions are ignored."""
         expected = self._taken(self._place_of(outcome.decision_id))
         if expected is not None and expected is not outcome.cache_result:
             self._count(expected, -1)
@@ -82,12 +81,12 @@ class PlacementStatistics:
                 self._count(outcome.cache_result, 1)
 
     def told(self, counters: CacheCounters) -> None:
-        """What a worker has counted, in place of what was counted here."""
+        """Replace the counts with a worker's own counters."""
         self.hits, self.cold_starts, self.joins = counters.hits, counters.cold_starts, counters.joins
         self.total_requests = counters.hits + counters.cold_starts + counters.joins
 
     def _place_of(self, decision_id: str) -> int:
-        """In the ring; -1 if it is none of the recent ones."""
+        """Return the decision's index in the ring, or -1 if it is not a recent decision of this scheduler."""
         if not decision_id.startswith(self._prefix):
             return -1
         digits = decision_id[len(self._prefix) :]
@@ -97,7 +96,7 @@ class PlacementStatistics:
         return number % self._recent_decisions if self._provisional and 0 <= self._last - number < self._recent_decisions else -1
 
     def _taken(self, place: int) -> CacheResult | None:
-        """What the decision counts as, the first time it is asked for."""
+        """Return the provisional result at a ring index and mark it settled; None if it was already settled."""
         if place < 0:
             return None
         expected, self._provisional[place] = self._provisional[place], _SETTLED

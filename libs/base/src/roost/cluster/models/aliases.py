@@ -1,4 +1,4 @@
-"""Other names of models: the one rule by which a name that somebody asks for means a model."""
+"""Resolve model aliases to canonical names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
 class Aliased(Protocol):
-    """What has a name of its own and maybe others."""
+    """A model with a canonical name and optional aliases."""
 
     @property
     def name(self) -> str: ...
@@ -20,13 +20,13 @@ class Aliased(Protocol):
 
 
 def names_by_alias(models: Iterable[Aliased]) -> dict[str, str]:
-    """The model that each alias means. Where catalogues differ and several claim one, the first by name has it.
+    """Map each alias to its model's name. If several models claim an alias, the first by name wins.
 
-    An accent is a character of its own or a part of its letter, by who wrote the name: it looks the same, and means the same.
+    The NFC and NFD forms of non-ASCII names count as aliases, because they look identical.
     """
     found: dict[str, str] = {}
     for model in models:
-        if model.aliases or not model.name.isascii():  # nearly none
+        if model.aliases or not model.name.isascii():  # rare
             for alias in (*model.aliases, *_written_otherwise(model)):
                 found[alias] = min(found.get(alias, model.name), model.name)
     return found
@@ -38,5 +38,5 @@ def _written_otherwise(model: Aliased) -> set[str]:
 
 
 def meant(name: str, known: Container[str], aliases: Mapping[str, str]) -> str:
-    """The model's own name. A name that is some model's own is never an alias; one that nobody knows stays as it is."""
+    """Return the canonical name for an alias. A known model name takes precedence, and an unknown name is returned unchanged."""
     return name if name in known else aliases.get(name, name)

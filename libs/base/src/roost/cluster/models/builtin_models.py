@@ -1,7 +1,7 @@
 """The built-in catalogue: the listed real models, and simulated ones that are served by name but not listed.
 
-Earlier releases listed the simulated models by default, and programs still request them. An unlisted entry is only a fallback: a user's
-model or alias of the same name takes precedence.
+The simulated models remain available for existing clients. They are only a fallback: a user's model or alias of the same name takes
+precedence.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Which models the cluster knows: the union of the view's own catalogue, every worker's, and what was seen resident.
+"""The models that a cluster knows: the view's own catalogue, the workers' catalogues, and any model reported as resident.
 
-State: how many sources name each model. Invariants: a name is known while at least one source names it; equal catalogues of different
-workers are kept once, so that 10,000 workers with the same catalogue cost one.
+A model is known while at least one of these sources lists it. Identical worker catalogues are stored once.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.names import nearest_names
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
 
-MAX_HINTS = 256  # misspelt names whose hints are kept, because what is misspelt once is asked for again
+MAX_HINTS = 256  # cached spelling suggestions, because clients repeat the same typo
 
 
 class SharedCatalogue:
-    """What one or more workers can load, kept once for all that sent the same. Compared by identity."""
+    """A catalogue stored once for all workers that reported it. Compared by identity."""
 
     __slots__ = ("largest_bytes", "models", "names", "source", "users")
 
@@ -36,40 +35,40 @@ class SharedCatalogue:
 
 
 class KnownModels:
-    """Names that a request may ask for."""
+    """The set of model names that requests may use, merged from all sources."""
 
     def __init__(self, own: Iterable[CatalogueModel] = ()) -> None:
         self._own = {model.name: model for model in own}
         self._shared: dict[tuple[CatalogueModel, ...], SharedCatalogue] = {}
         self._catalogued: Mapping[str, CatalogueModel] = dict(self._own)
         self._unlisted: Mapping[str, CatalogueModel] = {}  # built-in simulated models whose names nothing else uses
-        self.bounded: tuple[CatalogueModel, ...] = ()  # of the own ones: there should be so many copies at least, or at most
-        self.aliases: dict[str, str] = {}  # and the names that they mean; the same object for as long as this one is
+        self.bounded: tuple[CatalogueModel, ...] = ()  # own entries with `min_copies` or `max_copies`
+        self.aliases: dict[str, str] = {}  # alias -> name; updated in place, so references stay valid
         self._resident_on: dict[str, int] = {}  # how many workers list the model as loading or ready
-        self._seen: dict[str, CatalogueModel] = {}  # what a residency tells of a model; its size is the last one reported
+        self._seen: dict[str, CatalogueModel] = {}  # entries derived from resident models, with the last reported size
         self._union: Mapping[str, CatalogueModel] | None = None
         self._hints: dict[str, tuple[str, ...]] = {}
         self._recount()
 
     def shared(self) -> tuple[SharedCatalogue, ...]:
-        """The catalogues that workers have sent, the one known longest first."""
+        """Return the distinct worker catalogues, oldest first."""
         return tuple(self._shared.values())
 
     def seen(self) -> tuple[CatalogueModel, ...]:
-        """What residencies tell of models."""
+        """Return the entries derived from models that workers report as resident."""
         return tuple(self._seen.values())
 
     def own(self) -> tuple[CatalogueModel, ...]:
-        """The view's own catalogue."""
+        """Return the view's own catalogue."""
         return tuple(self._own.values())
 
     def become(self, own: Iterable[CatalogueModel]) -> None:
-        """Another own catalogue, in place of the one before."""
+        """Replace the view's own catalogue."""
         self._own = {model.name: model for model in own}
         self._recount()
 
     def restore(self, shared: Iterable[SharedCatalogue], seen: Iterable[CatalogueModel], resident_on: Mapping[str, int]) -> None:
-        """Take over what another view knew, into one that knows only its own catalogue."""
+        """Restore the worker-reported models from a snapshot, into an instance that has only its own catalogue."""
         self._shared = {catalogue.source: catalogue for catalogue in shared}
         self._seen = {model.name: model for model in seen}
         self._resident_on = dict(resident_on)
@@ -82,11 +81,11 @@ class KnownModels:
         return self._catalogued.get(name) or self._unlisted.get(name) or self._seen.get(name)
 
     def meant(self, name: str) -> str:
-        """The own name of the model that is asked for by that name; the name itself where it means none."""
+        """Return the canonical name for an alias. Any other name is returned unchanged."""
         return meant(name, self, self.aliases)
 
     def union(self) -> Mapping[str, CatalogueModel]:
-        """Every known model by name, ordered. The own catalogue wins over workers', theirs over what was only seen resident.
+        """Return all known models, sorted by name. The own catalogue overrides the workers', which override resident-only entries.
 
         Unlisted models appear only while they are resident.
         """
@@ -97,7 +96,7 @@ class KnownModels:
         return self._union
 
     def check(self, name: str) -> None:
-        """Raises UnknownModel, with the names most like it."""
+        """Raise UnknownModel, with similar names, if the model is unknown."""
         if name in self:
             return
         known = self.union()
@@ -108,7 +107,7 @@ class KnownModels:
         raise UnknownModel(name, self._hints[name])
 
     def share(self, source: tuple[CatalogueModel, ...], before: SharedCatalogue | None) -> SharedCatalogue:
-        """Count one worker that sent `source` in place of `before`."""
+        """Switch one worker from catalogue `before` to `source`, and return the shared instance."""
         if before is not None and before.source == source:
             return before
         shared = self._shared.get(source)
@@ -120,7 +119,7 @@ class KnownModels:
         return shared
 
     def release(self, shared: SharedCatalogue | None) -> None:
-        """Forget that one worker has this catalogue."""
+        """Drop one worker's reference to a shared catalogue."""
         if shared is None:
             return
         shared.users -= 1
@@ -131,7 +130,7 @@ class KnownModels:
     def residents_changed(
         self, before: Mapping[str, ModelStatus], after: Mapping[str, ModelStatus], among: tuple[str, ...] | None = None
     ) -> None:
-        """One worker's resident models changed from `before` to `after`, none but those `among` them; None: any may have."""
+        """Apply a change in one worker's resident models. `among` limits the names to check; None checks all."""
         if among is None:
             if before.keys() == after.keys():
                 return
@@ -160,7 +159,7 @@ class KnownModels:
         catalogued: dict[str, CatalogueModel] = {}
         unlisted: dict[str, CatalogueModel] = {}
         for shared in reversed(self._shared.values()):
-            catalogued.update(_listed(shared.models, unlisted))  # where catalogues differ, the one known longest wins
+            catalogued.update(_listed(shared.models, unlisted))  # where catalogues differ, the oldest wins
         own = _listed(self._own, unlisted)
         self._catalogued = catalogued | {name: _with_size(model, catalogued.get(name)) for name, model in own.items()}
         self.bounded = tuple(model for model in self._own.values() if model.min_copies or model.max_copies)
@@ -180,7 +179,7 @@ def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueM
 
 
 def _with_size(own: CatalogueModel, told: CatalogueModel | None) -> CatalogueModel:
-    """Where the own catalogue does not know how large a model is, workers do."""
+    """Return the own entry. If it has no size, use the workers' entry with the own replica settings."""
     if own.size_bytes or told is None or not told.size_bytes:
         return own
     return replace(told, min_copies=own.min_copies, max_copies=own.max_copies, cold_start_worth_s=own.cold_start_worth_s)

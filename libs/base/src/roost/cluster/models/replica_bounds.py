@@ -1,4 +1,4 @@
-"""How many workers should have a model ready, by who knows better than any forecast: at least, at most, and at which hours."""
+"""Operator-set bounds on a model's replica count, with an optional schedule for the minimum."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 
-MAX_COPIES: Final = 10_000  # as many as there may be workers
-MAX_PATTERNS: Final = 32  # of one model
+MAX_COPIES: Final = 10_000  # one per worker in a large cluster
+MAX_PATTERNS: Final = 32  # per model
 _FIELDS: Final = (("minute", 0, 59), ("hour", 0, 23), ("day of the month", 1, 31), ("month", 1, 12), ("day of the week", 0, 7))
 _DAYS: Final = {name: str(number) for number, name in enumerate(("sun", "mon", "tue", "wed", "thu", "fri", "sat"))}
 _DAY, _WEEKDAY = 2, 4
@@ -18,10 +18,10 @@ _DAY, _WEEKDAY = 2, 4
 
 @dataclass(frozen=True, slots=True)
 class ReplicaBounds:
-    """`at_least` hold at the minutes that a pattern of `keep_warm` matches, always if there is none; `at_most` always (0: no bound).
+    """A model's replica bounds. `at_most` always applies (0: no limit). Raises InvalidField, naming the models.toml key.
 
-    A pattern is a line of cron without its command, in UTC: "* 8-17 * * mon-fri" are the minutes from 08:00 to 17:59 on working days.
-    Raises InvalidField, naming the key of models.toml.
+    `at_least` applies during the minutes matched by a `keep_warm` pattern, or always if there is none. Patterns are cron expressions in
+    UTC: "* 8-17 * * mon-fri" matches 08:00 to 17:59 on weekdays.
     """
 
     at_least: int = 0
@@ -32,18 +32,18 @@ class ReplicaBounds:
         if not 0 <= self.at_least <= MAX_COPIES:
             raise InvalidField("min_copies", f"must be 0-{MAX_COPIES} (got {self.at_least})")
         if not 0 <= self.at_most <= MAX_COPIES:
-            raise InvalidField("max_copies", f"must be 0-{MAX_COPIES}, where 0 is no bound (got {self.at_most})")
+            raise InvalidField("max_copies", f"must be 0-{MAX_COPIES}, where 0 means no limit (got {self.at_most})")
         if 0 < self.at_most < self.at_least:
-            raise InvalidField("max_copies", f"is {self.at_most}, less than the {self.at_least} of min_copies")
+            raise InvalidField("max_copies", f"must be at least min_copies, {self.at_least} (got {self.at_most})")
         if self.keep_warm and not self.at_least:
-            raise InvalidField("keep_warm", "says when min_copies hold, which are 0; set min_copies = 1 or more")
+            raise InvalidField("keep_warm", "has no effect while min_copies is 0; set min_copies = 1 or more")
         if len(self.keep_warm) > MAX_PATTERNS:
             raise InvalidField("keep_warm", f"has {len(self.keep_warm)} patterns; at most {MAX_PATTERNS} are allowed")
         for pattern in self.keep_warm:
             _minutes(pattern)
 
     def at_least_at(self, wall_s: float) -> int:
-        """How many there should be at that time, in seconds since 1970."""
+        """Return the minimum replica count at Unix time `wall_s`."""
         if not self.keep_warm:
             return self.at_least
         return self.at_least if any(_matches(pattern, datetime.fromtimestamp(wall_s, UTC)) for pattern in self.keep_warm) else 0
@@ -53,7 +53,7 @@ ANY_NUMBER: Final = ReplicaBounds()
 
 
 def _matches(pattern: str, when: datetime) -> bool:
-    """As cron does it: where both the day of the month and that of the week are restricted, one of them is enough."""
+    """Return whether the cron pattern matches. As in cron, if both day fields are restricted, either may match."""
     allowed = _minutes(pattern)
     found = [
         value in field for value, field in zip((when.minute, when.hour, when.day, when.month, when.isoweekday() % 7), allowed, strict=True)
@@ -65,7 +65,7 @@ def _matches(pattern: str, when: datetime) -> bool:
 
 
 def _minutes(pattern: str) -> list[frozenset[int]]:
-    """The values that each field allows. Raises InvalidField."""
+    """Parse a cron pattern into the allowed values of each field. Raises InvalidField."""
     words = pattern.lower().split()
     if len(words) != len(_FIELDS):
         raise InvalidField(
@@ -84,8 +84,8 @@ def _values(word: str, what: str, lowest: int, highest: int) -> Iterator[int]:
             last = str(highest) if step else first
         numbers = (first, last, step or "1")
         if not all(number.isascii() and number.isdecimal() and len(number) <= 2 for number in numbers):
-            raise InvalidField("keep_warm", f"has {part[:80]!r} as {what}, which is no number, span such as 8-17, or list of these")
+            raise InvalidField("keep_warm", f"has {part[:80]!r} as {what}, which is not a number, a range such as 8-17, or a list of these")
         begins, ends, every = map(int, numbers)
         if not lowest <= begins <= ends <= highest or not every:
-            raise InvalidField("keep_warm", f"has {part[:80]!r} as {what}, which must lie within {lowest}-{highest}, the smaller first")
+            raise InvalidField("keep_warm", f"has {part[:80]!r} as {what}, which must be an ascending range within {lowest}-{highest}")
         yield from (value % 7 if what.endswith("week") else value for value in range(begins, ends + 1, every))

@@ -1,4 +1,4 @@
-"""GGUF files by where they come from: this machine, the Hugging Face hub or the web. Pure."""
+"""Parse model sources: local GGUF files, the Hugging Face hub, URLs and remote servers. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _HERE: Final = ("path", "package", "quantize")
 
 
 def entry_meant(model: str, entry: Mapping[str, object]) -> Mapping[str, object]:
-    """The catalogue entry with its source in full, and its checksum as digits alone, in small letters; what is no text stays as it is."""
+    """Return a catalogue entry with its source expanded and its sha256 as bare lower-case hex. Non-string values are unchanged."""
     source, digits = entry.get("source"), entry.get("sha256")
     changed = {"source": _source_meant(source, model)} if isinstance(source, str) else {}
     if isinstance(digits, str):
@@ -28,8 +28,9 @@ def entry_meant(model: str, entry: Mapping[str, object]) -> Mapping[str, object]
 
 
 def _source_meant(written: str, model: str) -> str:
-    """The source in full for what people write: a file's path alone, the page of a model or a file on the hub, a server's address
-    without the name that it has for the model, which then is `model`, or with the way that clients ask.
+    """Expand a shorthand source: a bare file path, a Hugging Face page URL, or a server URL.
+
+    A server URL loses any "/completions" path, and gets "#`model`" if it names no model.
     """
     if found := _PLAIN.fullmatch(written):
         return f"path:{found['path']}"
@@ -44,30 +45,31 @@ def _source_meant(written: str, model: str) -> str:
 
 
 def is_server(source: str) -> bool:
-    """Whether it is a server elsewhere and its name for a model."""
+    """Return whether the source is a remote server URL with a "#MODEL" suffix."""
     return source.partition(":")[0] in ("http", "https") and "#" in source
 
 
 def is_gguf(source: str) -> bool:
-    """Whether it means a file that is run here. What has a "#" is a server and its name for a model."""
+    """Return whether the source is a GGUF file that the worker runs locally."""
     return source.partition(":")[0] in _HERE or is_fetched(source)
 
 
 def is_fetched(source: str) -> bool:
-    """Whether the file is somewhere else."""
+    """Return whether the source must be downloaded."""
     kind = source.partition(":")[0]
     return kind == "hf" or (kind in ("http", "https") and "#" not in source)
 
 
 def is_published(source: str) -> bool:
-    """Whether it means a model as its authors publish it, of which a GGUF file is made here."""
+    """Return whether the source is a hub repository of original weights, which are converted to GGUF locally."""
     return source.startswith("hf:") and not hub_file(source).path
 
 
 @dataclass(frozen=True, slots=True)
 class HubFile:
-    """A file of a repository on the Hugging Face hub. `revision` is a branch, a tag or a commit. `path` empty: the model that is the
-    repository's own, as its authors publish it, of which a GGUF file is made.
+    """A file in a Hugging Face hub repository. `revision` is a branch, tag or commit.
+
+    An empty `path` means the repository's original weights, to be converted to GGUF.
     """
 
     repository: str
@@ -76,21 +78,21 @@ class HubFile:
 
 
 def hub_file(source: str) -> HubFile:
-    """Raises InvalidField."""
+    """Parse an "hf:" source. Raises InvalidField."""
     found = _HUB.fullmatch(source)
     path = (found and found["path"]) or ""
     if found is None or ".." in path.split("/") or "//" in source or found["repository"].endswith(".gguf"):
-        raise InvalidField("source", f'{source[:120]!r} is nothing on the hub: write "hf:ORG/REPO/FILE.gguf" or "hf:ORG/REPO"')
+        raise InvalidField("source", f'{source[:120]!r} is not a valid hub source: write "hf:ORG/REPO/FILE.gguf" or "hf:ORG/REPO"')
     return HubFile(found["repository"], found["revision"] or "main", path)
 
 
 def file_name(source: str) -> str:
-    """The name that the fetched file has at its source, or by the repository that it is made of. Raises InvalidField."""
+    """Return the GGUF file name of a downloaded source, or one derived from its repository name. Raises InvalidField."""
     if source.startswith("hf:"):
         file = hub_file(source)
         return (file.path or f"{file.repository}.gguf").rpartition("/")[2]
     address = urlsplit(source)
     name = address.path.rpartition("/")[2]
     if address.scheme not in ("http", "https") or not address.hostname or not re.fullmatch(r"[\w%.+-]+\.gguf", name):
-        raise InvalidField("source", f'{source[:120]!r} is no GGUF file: write "https://HOST/FILE.gguf"')
+        raise InvalidField("source", f'{source[:120]!r} is not a GGUF file URL: write "https://HOST/FILE.gguf"')
     return name

@@ -1,7 +1,6 @@
-"""Where in a TOML document each table and key stands; `tomllib` itself forgets it.
+"""Find the line of each table and key in a TOML document, which `tomllib` does not report.
 
-The document is read statement by statement with `tomllib` as the judge of where a statement ends, so that text
-inside multi-line strings, comments and arrays is never mistaken for a header or a key.
+`tomllib` decides where each statement ends, so text in multi-line strings, comments and arrays is never mistaken for a header or key.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from typing import Final
 
 Path = tuple[str, ...]
 
-MAX_STATEMENT_LINES: Final = 2_000  # each further line is parsed again with those before it
+MAX_STATEMENT_LINES: Final = 2_000  # bounds the quadratic cost of re-parsing a growing statement
 
 
 class TomlLines:
-    """Line numbers (from 1) by path. Built from a document that `tomllib` has accepted."""
+    """Maps key paths to line numbers (from 1). The document must be valid TOML."""
 
     def __init__(self, text: str) -> None:
         self._line_by_path: dict[Path, int] = {}
@@ -34,7 +33,7 @@ class TomlLines:
             self._line_by_path.setdefault(path[:end], line)
 
     def line_of(self, path: Path) -> int:
-        """The line of `path`, or of the nearest table around it; 1 where nothing around it is written."""
+        """Return the line of `path`, else of its nearest enclosing table, else 1."""
         for end in range(len(path), 0, -1):
             if path[:end] in self._line_by_path:
                 return self._line_by_path[path[:end]]
@@ -42,7 +41,7 @@ class TomlLines:
 
 
 def _statements(text: str) -> Iterator[tuple[int, str, Mapping[str, object]]]:
-    """Each header or assignment with the line it starts on and what it parses to; it ends where it first parses alone."""
+    """Yield (first line, text, parsed value) for each header or assignment. A statement ends as soon as it parses on its own."""
     pending: list[str] = []
     started = 1
     for number, line in enumerate(text.replace("\r\n", "\n").split("\n"), start=1):
@@ -67,7 +66,7 @@ def _parse(statement: str) -> Mapping[str, object] | None:
 
 
 def _first_path(tables: Mapping[str, object]) -> Path:
-    """The path that one header opens: `[a.b]` parses to nested tables with one key each (`[[a]]` to a list of one)."""
+    """Return the path of a parsed header: `[a.b]` parses to nested single-key tables, and `[[a]]` to a list of one."""
     path: list[str] = []
     node: object = tables
     while True:

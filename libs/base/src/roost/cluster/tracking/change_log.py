@@ -1,20 +1,20 @@
-"""Which names have changed since when: for readers that come by now and then, each at its own pace."""
+"""Track which names changed since a given version, for readers that poll at their own pace."""
 
 from __future__ import annotations
 
-MAX_NAMES = 2_048  # remembered; who asks about what lies further back than the last so many must look at everything
+MAX_NAMES = 2_048  # a reader that is further behind must rescan everything
 
 
 class ChangeLog:
-    """State: `version`, which counts the changes, and the version of each name's last change, latest last."""
+    """Counts changes in `version`, and remembers the version of each name's last change."""
 
     __slots__ = ("_changed_at", "_forgotten", "_last", "version")
 
     def __init__(self) -> None:
         self.version = 0
         self._changed_at: dict[str, int] = {}
-        self._forgotten = 0  # the version of the last change that is not remembered
-        self._last = ""  # the name that changed last: most readers have missed no more
+        self._forgotten = 0  # version of the newest change that was dropped
+        self._last = ""  # fast path: most readers are only 1 change behind
 
     def changed(self, name: str) -> None:
         self.version += 1
@@ -27,7 +27,7 @@ class ChangeLog:
             self._forgotten = changed_at.pop(next(iter(changed_at)))
 
     def since(self, version: int) -> tuple[str, ...] | None:
-        """The names that have changed after that version, in no order that means anything; None if that is not remembered."""
+        """Return the names changed after `version`, in any order, or None if the log no longer reaches back that far."""
         if version == self.version:
             return ()
         if version == self.version - 1:

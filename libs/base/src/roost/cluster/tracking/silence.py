@@ -1,7 +1,6 @@
-"""How long workers have been silent, and since when this decider was there to hear them.
+"""Track how long each worker has gone without a report, ignoring time during which this scheduler was stalled.
 
-State: every known worker once, either among the alive (live or suspect) or among the dead, in both the longest silent first, so that a
-question costs what is silent and not what is known. Times are the caller's and never go back.
+Workers are kept in order of last report, so a query takes O(silent workers). Times must not decrease.
 """
 
 from __future__ import annotations
@@ -13,31 +12,31 @@ from collections.abc import Mapping
 from roost.cluster.tracking.worker_entry import WorkerEntry
 from roost.cluster.worker_state import Liveness
 
-# Silence after which a worker is suspect, whether it streams or not: a process that is stopped, or a machine that is gone without a word,
-# keeps its stream open. Workers report at least once a second: two late reports are a busy machine or network, three are not.
+# A worker is suspect after this long without a report, even with an open stream: a frozen process or dead machine does not close it.
+# Workers report at least once a second, and 2 late reports are normal under load.
 SUSPECT_AFTER_S = 3.0
-# How late a timer may be before the decider is taken to have stood still itself. The last report of a healthy worker is up to a second
-# older than such a pause, and must not look like 3 s of silence when the pause ends.
+# A timer this late means that the scheduler itself stalled. A healthy worker's last report can be 1 s older than the stall, and must not
+# look like SUSPECT_AFTER_S of silence afterwards.
 STOOD_STILL_S = 1.5
-_DEAD = Liveness.DEAD  # to look it up by its class takes a part of the time of a report
+_DEAD = Liveness.DEAD  # cached: enum member lookup is slow
 
 
 class SilenceTracker:
-    """Mutable, one owner (the view). `alive` and `dead` hold when each worker was last heard, by node_id; not to be written."""
+    """Orders workers by last report. `alive` (live or suspect) and `dead` map node_id to that time, and are read-only."""
 
     def __init__(self) -> None:
         self.alive: OrderedDict[str, float] = OrderedDict()
         self.dead: OrderedDict[str, float] = OrderedDict()
         self.advanced_at = 0.0
-        self.counts_from = -math.inf  # when this decider last came back from standing still
+        self.counts_from = -math.inf  # end of this scheduler's last stall
 
     def restore(self, entries: Mapping[str, WorkerEntry], alive: tuple[str, ...], dead: tuple[str, ...]) -> None:
-        """In these orders."""
+        """Restore the `alive` and `dead` lists in the given order."""
         self.alive.update((node_id, entries[node_id].received_at) for node_id in alive)
         self.dead.update((node_id, entries[node_id].received_at) for node_id in dead)
 
     def placed(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
-        """The worker's entry is `after` now."""
+        """Update the worker's position after its entry changed."""
         node_id, heard_at = after.state.node_id, after.received_at
         is_dead = after.liveness is _DEAD
         order = self.dead if is_dead else self.alive
@@ -48,25 +47,25 @@ class SilenceTracker:
             order.move_to_end(node_id)
 
     def dropped(self, entry: WorkerEntry) -> None:
-        """The worker was forgotten."""
+        """Remove a worker that the view has dropped."""
         del self._order(entry)[entry.node_id]
 
     def time_passed(self, now: float, expected_interval_s: float | None) -> None:
-        """`expected_interval_s`: since the last call, if nothing held up the caller's timer; None: late is not odd.
+        """Record a timer tick, and detect a stall: a tick more than STALL_S later than `expected_interval_s` (None: no detection).
 
-        If it is later by more than STOOD_STILL_S, the process or its machine stood still: reports lie unread, and silence counts from now.
+        Reports may be unread after a stall, so silence is then counted from `now`.
         """
         if expected_interval_s is not None and now - self.advanced_at > expected_interval_s + STOOD_STILL_S:
             self.counts_from = now
         self.advanced_at = now
 
     def alive_for(self, bound_s: float, now: float) -> list[str]:
-        """Those that are not dead and were silent for longer than that, as far as this decider was there to hear them."""
+        """Return the live or suspect workers that have been silent for more than `bound_s` since the last stall."""
         heard_before = now - bound_s
         return _silent(self.alive, heard_before) if heard_before > self.counts_from else []
 
     def dead_for(self, bound_s: float, now: float) -> list[str]:
-        """The dead that were silent for longer than that."""
+        """Return the dead workers that have been silent for more than `bound_s`."""
         return _silent(self.dead, now - bound_s)
 
     def longest_dead(self) -> str | None:
@@ -80,7 +79,7 @@ class SilenceTracker:
 
 
 def _silent(order: Mapping[str, float], heard_before: float) -> list[str]:
-    """Those at the front of `order` that were last heard before then."""
+    """Return the leading workers in `order` whose last report is older than `cutoff`."""
     found: list[str] = []
     for node_id, heard_at in order.items():
         if heard_at >= heard_before:

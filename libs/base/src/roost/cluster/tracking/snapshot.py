@@ -1,4 +1,4 @@
-"""A view written down: everything that bears on how it goes on."""
+"""A snapshot of a `ClusterView`, with all state that affects its behaviour."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from roost.cluster.worker_state import CatalogueModel
 
 @dataclass(frozen=True, slots=True)
 class ViewSnapshot:
-    """Every order is the view's own, because ties are broken by it. Times are the view's, in seconds.
+    """A saved `ClusterView`. Sequences keep the view's order, because it breaks ties. Times are in seconds.
 
-    `own` is the catalogue it was made with; `shared` are those that workers sent, each with the number of its users; `seen` is what only
-    residencies told of models. `alive` and `dead` name the entries, longest silent first.
+    `own` is the view's catalogue, `shared` the workers' catalogues, and `seen` the entries derived from resident models. `alive` and `dead`
+    list worker names, longest silent first.
     """
 
     dead_after_s: float
@@ -36,5 +36,5 @@ class ViewSnapshot:
     version: int
 
     def resident_on(self) -> Mapping[str, int]:
-        """How many workers list each model as loading or ready."""
+        """Count, for each model, the workers that report it as loading or ready."""
         return Counter(name for entry in self.entries for name in entry.state.models)

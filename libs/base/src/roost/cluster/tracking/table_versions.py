@@ -1,7 +1,7 @@
-"""Tables that are told again with every report, as values that do not change.
+"""Immutable tables that are cheap to update with each report.
 
-Of a small one a copy is made, to which only the type checker refuses to write: behind a proxy it is read at half the speed.
-Of a large one that would cost what is in it, and not what has changed: its editions share one table, and each has a small one in front.
+A small table is copied on each change and left as a plain dict, because a read-only proxy halves the read speed. Versions of a large table
+share one base dict and each keep a small overlay.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from types import MappingProxyType
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-SMALL = 128  # entries: to copy so many costs less than to keep what changed, and what is copied is read faster
+SMALL = 128  # entries; up to this size, copying is cheaper than an overlay and faster to read
 
 
 class TableVersion(Mapping[str, T], Generic[T]):
-    """A shared table, and the entries that are others here, None for those that are gone. Neither is written to: any thread may read."""
+    """A shared base table plus an overlay of changed entries, where None marks a removal. Immutable and thread-safe."""
 
     __slots__ = ("_others", "_size", "_table")
 
@@ -25,7 +25,7 @@ class TableVersion(Mapping[str, T], Generic[T]):
         self._size = size
 
     def next(self, named: Mapping[str, T], removed: Collection[str]) -> TableVersion[T] | None:
-        """As `edited`; None where a new table has become the cheaper way, or is needed to keep the order."""
+        """Return the next version, like `edited`, or None if a fresh copy is cheaper or is needed to keep the key order."""
         table, others, size = self._table, self._others.copy(), self._size
         for name in removed:
             if others.get(name, table.get(name)) is not None:
@@ -40,7 +40,7 @@ class TableVersion(Mapping[str, T], Generic[T]):
         return TableVersion(table, others, size) if len(others) * len(others) <= size else None
 
     def copy(self) -> dict[str, T]:
-        """All of it, as a table of the caller's own."""
+        """Return the contents as a new dict."""
         table = self._table.copy()
         for name, entry in self._others.items():
             if entry is None:
@@ -49,7 +49,8 @@ class TableVersion(Mapping[str, T], Generic[T]):
                 table[name] = entry
         return table
 
-    def get(self, name: str, default: T | None = None) -> T | None:  # type: ignore[override]  # as `Mapping`'s, without an exception
+    # faster than `Mapping.get`, which catches KeyError
+    def get(self, name: str, default: T | None = None) -> T | None:  # type: ignore[override]
         entry = self._others[name] if name in self._others else self._table.get(name)
         return default if entry is None else entry
 
@@ -75,11 +76,11 @@ class TableVersion(Mapping[str, T], Generic[T]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        return f"<Edition {self.copy()!r}>"
+        return f"<TableVersion {self.copy()!r}>"
 
 
 def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
-    """What `before` says, without those `removed`, and with these entries, of which none is None. `before` stays as it is."""
+    """Return a version of `before` without the `removed` keys and with the `updates`, none of which may be None."""
     if isinstance(before, dict):
         table = before.copy()
     elif isinstance(before, TableVersion):
@@ -87,7 +88,7 @@ def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[
         if newer is not None:
             return newer
         table = before.copy()
-    else:  # `dict()` would ask a proxy for each entry, and take seventy times as long
+    else:  # `dict()` on a proxy is 70 times slower than `copy()`
         table = before.copy() if isinstance(before, MappingProxyType) else dict(before)
     if removed:
         for name in removed:

@@ -1,4 +1,4 @@
-"""The values a `ClusterView` is made of and answers with, and when one report replaces another."""
+"""The value types of `ClusterView`, and the rule for when a report replaces an earlier one."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from roost.cluster.values import value
 from roost.cluster.worker_state import CacheCounters, Liveness, ReportDelta, WorkerState
 
 NO_COUNTS = CacheCounters()
-_LIVE = Liveness.LIVE  # to look it up by its class takes a part of the time of a report
+_LIVE = Liveness.LIVE  # cached: enum member lookup is slow
 
 
 @value
 class WorkerEntry:
-    """One worker as known: its last accepted report, when it was received, and what reports do not repeat.
+    """The view's record of one worker: its last accepted report, liveness and catalogue.
 
-    `stream` numbers the stream it came on (0: not numbered). `catalogue` is the last one sent in this epoch, None if none was.
+    `stream` is the number of the report's stream (0: none). `catalogue` is the last one sent in this epoch, or None.
     """
 
     state: WorkerState
@@ -34,24 +34,24 @@ class WorkerEntry:
 
     @property
     def is_available(self) -> bool:
-        """True if new work may be sent there."""
+        """Whether the worker is live and not draining."""
         return self.liveness is _LIVE and not self.state.is_draining
 
     @property
     def counters(self) -> CacheCounters:
-        """Cache counts over all epochs of this worker that were seen."""
+        """The worker's cache counters, summed over all epochs seen."""
         if self.earlier_epochs is NO_COUNTS:
             return self.state.cache or NO_COUNTS
         return sum_of((self.earlier_epochs, self.state.cache or NO_COUNTS))
 
     def age_s(self, now: float) -> float:
-        """Seconds since its last accepted report."""
+        """Return the seconds since the worker's last accepted report."""
         return max(0.0, now - self.received_at)
 
 
 @value
 class ReportResult:
-    """What a report did. `is_new_epoch` also marks the first report of a worker that was not known; `before` is None then."""
+    """The result of applying a report. For a new worker, `is_new_epoch` is True and `before` is None."""
 
     is_accepted: bool
     is_new_epoch: bool
@@ -62,7 +62,7 @@ class ReportResult:
 
 @dataclass(frozen=True, slots=True)
 class LivenessChange:
-    """A worker changed its liveness by silence. `after` is None if it was forgotten."""
+    """A liveness change caused by missing reports. `after` is None if the worker was removed."""
 
     node_id: str
     before: Liveness
@@ -72,7 +72,7 @@ class LivenessChange:
 
 @dataclass(frozen=True, slots=True)
 class ClusterTotals:
-    """Sums over the live workers; `active_workers` are those that may get new work."""
+    """Totals over the live workers. `active_workers` excludes draining ones."""
 
     active_workers: int
     average_gpu_utilization: float
@@ -81,19 +81,19 @@ class ClusterTotals:
 
 @dataclass(slots=True)
 class ResidentModel:
-    """node_ids of the live workers where one model is ready or loading, ordered."""
+    """The sorted names of the live workers that have one model ready or loading."""
 
     ready_on: list[str] = field(default_factory=list)
     loading_on: list[str] = field(default_factory=list)
 
 
 def fits(size_bytes: int, capacity_bytes: int) -> bool:
-    """True if a model of this size may be held in this memory; 0 means not known, and then it may."""
+    """Return whether a model of this size fits in this memory. An unknown (0) size or capacity always fits."""
     return size_bytes <= capacity_bytes or size_bytes == 0 or capacity_bytes == 0
 
 
 def room_bytes(state: WorkerState) -> int:
-    """The memory that a model which is not there yet can ever get: all but what is pinned; 1 if that is nothing, 0 if it is not known."""
+    """Return the worker's memory that is not pinned: at least 1 byte, or 0 if its capacity is unknown."""
     capacity = state.memory_capacity_bytes
     if not capacity:
         return 0
@@ -102,10 +102,10 @@ def room_bytes(state: WorkerState) -> int:
 
 
 def is_newer(state: WorkerState, known: WorkerEntry, stream: int) -> bool:
-    """Epoch, then sequence; 0 is not tracked and always new. `stream` numbers the stream it came on, 0 for none.
+    """Return whether a report supersedes the known one, by epoch and then sequence. An untracked (0) value always does.
 
-    A machine whose clock was set back restarts with an older epoch. That is believed once the life known so far is dead, for nothing
-    delayed arrives that late; and as soon as that life is not live, if it comes on a stream opened since: somebody alive opened it.
+    A worker whose clock was set back restarts with an older epoch. That epoch is accepted once the known one is dead, or once it is suspect
+    if the report comes on a newer `stream`.
     """
     if state.epoch == 0 or known.state.epoch == 0:
         return True
@@ -116,12 +116,12 @@ def is_newer(state: WorkerState, known: WorkerEntry, stream: int) -> bool:
 
 
 def is_later_life(before: WorkerState, after: WorkerState) -> bool:
-    """True if the worker was restarted between the two. A report that does not track epochs tells nothing about it."""
+    """Return whether the worker restarted between two reports. False if either does not track epochs."""
     return before.epoch not in (0, after.epoch) and after.epoch != 0
 
 
 def looks_different(before: WorkerEntry, after: WorkerEntry, said: ReportDelta | None) -> bool:
-    """True if an operator would see it: not for a report that only repeats the last one. `said`: what has changed by its own word."""
+    """Return whether anything that an operator can see differs between two entries. `delta` limits the models and timings compared."""
     old, new = before.state, after.state
     return (
         before.liveness is not after.liveness
@@ -142,7 +142,7 @@ def looks_different(before: WorkerEntry, after: WorkerEntry, said: ReportDelta |
 
 
 def _tells_otherwise(old: WorkerState, new: WorkerState, said: ReportDelta | None) -> bool:
-    """Of models and times."""
+    """Return whether the models or timings differ between two reports."""
     if said is None:
         return old.models != new.models or old.timings != new.timings
     was, now, took, takes = old.models, new.models, old.timings, new.timings
@@ -158,6 +158,6 @@ def earlier_epochs(before: WorkerEntry | None, *, is_new_epoch: bool) -> CacheCo
 
 
 def sum_of(counters: Iterable[CacheCounters]) -> CacheCounters:
-    """Each count added up."""
+    """Add up cache counters field by field."""
     every = [(each.hits, each.cold_starts, each.joins, each.loads, each.evictions) for each in counters]
     return CacheCounters(*map(sum, zip(*every, strict=True)))

@@ -1,7 +1,4 @@
-"""All who wait in this decider and could use a worker's slots: they are set back by whatever leaves these idle.
-
-State: the lines as they were `as_of` then, and their sum for each group of workers that was asked about since.
-"""
+"""Count the requests queued in the scheduler that could use a worker's slots. Idling those slots delays all of them."""
 
 from __future__ import annotations
 
@@ -10,11 +7,11 @@ import math
 from roost.placement.cost.demand import Demand
 from roost.placement.state.candidate import Candidate, Group
 
-COUNTED_FOR_S = 0.05  # as often as a worker reports; to count with each price would take as long as there are lines
+COUNTED_FOR_S = 0.05  # one report interval; recounting for every cost would be O(queues)
 
 
 class Backlog:
-    """Mutable, one owner. Time is the caller's, in seconds."""
+    """Caches the scheduler's queue lengths, summed per worker group, for CACHE_TTL_S."""
 
     def __init__(self, demand: Demand) -> None:
         self._demand = demand
@@ -23,7 +20,7 @@ class Backlog:
         self._sums: dict[Group, int] = {}
 
     def beside(self, model: str, there: Candidate, now: float) -> int:
-        """Requests for other models that the worker can load, and has not failed with."""
+        """Count the queued requests for other models that the worker can load and has no failures for."""
         if not 0 <= now - self._as_of <= COUNTED_FOR_S:
             self._as_of, self._lines, self._sums = now, dict(self._demand.lines), {}
         group = there.group
@@ -39,4 +36,4 @@ class Backlog:
         return self._lines.get(model, 0) if group.is_open or model in group.loadable else 0
 
     def __repr__(self) -> str:
-        return f"<Backlog of {len(self._lines)} lines at {self._as_of:.3f} s>"
+        return f"<Backlog of {len(self._lines)} queues at {self._as_of:.3f} s>"

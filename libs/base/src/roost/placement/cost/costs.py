@@ -1,4 +1,4 @@
-"""What each worker would cost a request, and what others would lose by it: by the room that is made, and by the slots that are taken."""
+"""Price a placement: the request's own wait, plus the delay to other requests from evictions and slot contention."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import ahead_and_free
 
-# The first token comes after the prompt is read: 0.1 s of a request of 2.0 s (llm-d inference simulator, profile "small-l40s").
+# Prefill's share of a request: 0.1 s of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
-# Who loses a slot while their model loads cannot go elsewhere any more, and such waits are the longest there are where loads are short.
+# A request that loses its slot while its model loads is already bound to the worker. With short loads, such waits form the latency tail.
 OVERTAKEN_COUNTS = 2.0
-# Beside those who wait now, those are set back who come before the lines have ended. At 8 lines wait for their turn, and tails grow.
+# Scales the backlog to include requests that arrive before the queues drain. At 8, queues hit their starvation deadline and the tail grows.
 SET_BACK_COUNTS = 3.0
 
 Priced = tuple[Cost, Estimate]
 
 
 class CostModel:
-    """One owner (the placer). State: the backlog."""
+    """Computes the `Cost` of placing a request on a candidate. Owned by the placer."""
 
     def __init__(self, fleet: Fleet, rooms: EvictionCosts) -> None:
         self.rooms = rooms
@@ -36,13 +36,13 @@ class CostModel:
 
     @property
     def now(self) -> float:
-        """The time of the decision under way."""
+        """The time of the current decision."""
         return self.rooms.now
 
     def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
-        """What the request would cost there, if it went there now, and the estimate that this is based on.
+        """Return the cost of placing the request on the candidate now, and the wait estimate behind it.
 
-        Where that reaches `at_most` the parts that others pay may be left out: the sum of the rest has reached it.
+        Once the cost reaches `at_most`, the remaining terms for other requests may be omitted.
         """
         estimates, model = self.estimates, request.model
         estimate = estimates.of(candidate, request, self.rooms.now)
@@ -72,32 +72,31 @@ class CostModel:
         return Cost(queue_s, load_s, memory_s, eviction_s, first_token_s, crowding_s)
 
     def _set_back_s(self, candidate: Candidate, model: str, load_s: float, room: EvictionPlan) -> float:
-        """Seconds that all other lines wait longer together: slots that worked for what leaves do nothing while the load lasts.
+        """Return the total delay to other queues while the evicted models' slots idle during the load.
 
-        So the more wait, the fewer and fuller the loads, where else they would take the time that could have ended the lines.
+        The term grows with the backlog, so a busy cluster makes fewer loads and serves larger batches per load.
         """
-        idle_share = min(1.0, room.freed_slots / candidate.state.slots) / len(self._fleet)  # of the cluster
+        idle_share = min(1.0, room.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
         return SET_BACK_COUNTS * self._backlog.beside(model, candidate, self.now) * idle_share * load_s
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
-        """What reading a token of a prompt takes there; 0.0 where what was read before is not kept, or nobody has measured yet."""
+        """Return the worker's prefill time per token; 0.0 if its engine has no prefix cache or nothing was measured yet."""
         timing = candidate.state.timings.get(model)
         return 0.0 if timing is None else timing.prompt_token_s
 
     def taken_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
-        """What a request takes of the cluster: a slot's time; if it `loads` the model, that time too, and what others lose by it."""
+        """Return the seconds to charge a tenant for a request: its slot time, plus `load_charge_s` if it causes a load."""
         service_s = self.estimates.own_service_s(candidate, model)
         return service_s + self.load_taken_s(candidate, model) if loads else service_s
 
     def load_taken_s(self, candidate: Candidate, model: str) -> float:
-        """What a load takes of the cluster: its time, and what whoever wants the models that leave for it is expected to wait."""
+        """Return the seconds to charge a tenant for a load: the load time plus the eviction cost."""
         return self.estimates.whole_load_s(candidate, model) + self.rooms.room(candidate, model).eviction_s
 
     def crowding_s(self, candidate: Candidate, model: str, load_s: float, room: EvictionPlan) -> float:
-        """Seconds that those who ask within one load are expected to wait for the slots of those that stay, if the model comes there.
+        """Estimate the slot contention from loading the model here: the total wait of the requests that arrive during one load.
 
-        What this request waits for slots there is in its queue already, but for those who wait here for the same slots: who of them is
-        still there when the load has ended waits longer by it, or it by them.
+        It also counts the delay from requests in the scheduler's queues that will still need this worker's slots when the load ends.
         """
         service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
         busy = max(0.0, self.rooms.busy_share(candidate) - room.freed_slots / slots)
@@ -106,9 +105,9 @@ class CostModel:
         return requests * mean_queue(busy) * service_s / slots + (1.0 + requests) * late_s
 
     def overtaken_s(self, candidate: Candidate, model: str) -> float:
-        """Seconds that those who wait there for a load are expected to wait longer if a request of this model, which is ready, goes first.
+        """Estimate the extra wait of requests queued for a load on this worker, if a request for this ready model goes first.
 
-        It takes a slot that is free as long as the load lasts, and may hold it when that has ended. Each second counts OVERTAKEN_COUNTS.
+        That request takes a free slot and may still hold it when the load ends. The result is weighted by OVERTAKEN_WEIGHT.
         """
         models, lines = candidate.state.models, self.demand.lines
         waiting_here = sum(lines.get(name, 0) for name in candidate.loading) if lines else 0
@@ -124,15 +123,15 @@ class CostModel:
         return OVERTAKEN_COUNTS * late * turn_s * math.exp(-max(0.0, left_s) / turn_s)
 
     def backlog_s(self, holder: Candidate, model: str, backlog: int) -> float:
-        """Until so many who come first in the model's line have been served, and those who wait for other models that the holder has."""
+        """Estimate the time to serve `backlog` earlier requests for the model, and the queued requests for the holder's other models."""
         places = holder.state.slots * max(1, self._fleet.copies(model))
         return backlog * self.estimates.own_service_s(holder, model) / places + self.lines_s(holder, model)
 
     def lines_s(self, candidate: Candidate, model: str) -> float:
-        """Seconds for which its slots are taken by those who wait in this decider for other models that are there, or are being loaded."""
+        """Estimate how long the scheduler's queues for the worker's other resident models will occupy its slots."""
         lines, uses = self.demand.lines, self.rooms.use
         others = ((lines[other], uses(candidate, other)) for other in lines.keys() & candidate.state.models.keys() if other != model)
         return math.fsum(waiting * use.service_s / max(1, use.copies) for waiting, use in others) / candidate.state.slots
 
     def __repr__(self) -> str:
-        return f"<Costs at {self.now:.3f} s, {self.demand!r}>"
+        return f"<CostModel at {self.now:.3f} s, {self.demand!r}>"

@@ -1,9 +1,7 @@
-"""How often each model is asked for, and what it costs to have put one out that is asked for again.
+"""Estimate each model's request rate, and the cost of evicting a model that is in demand.
 
-State: for each model a rate that fades, and when it was last brought up to date; what other deciders last told that they are asked; and how
-many requests wait in this decider for each.
-Time is the caller's. A rate is the number of recent arrivals, each weighted by `exp(-age / window)`, divided by the window as far as this
-decider has lived through it, and what the others have told. Where popularity has shifted, the past is scaled to the present at once.
+A rate is the count of arrivals, each weighted by `exp(-age / window)`, divided by the part of the window observed so far. Rates reported by
+other schedulers are added. When a model's popularity shifts, its history is rescaled at once.
 """
 
 from __future__ import annotations
@@ -16,18 +14,18 @@ from typing import NamedTuple
 from roost.cluster.catalogue import MAX_MODELS
 from roost.placement.cost.demand_shifts import shifted_by
 
-WINDOW_S = 30.0  # long enough to tell a model that is asked for every ten seconds from one that is not, short enough to follow a crowd
-# Between two looks whether popularity has shifted: so many requests, and one more for each model, in so many seconds at least.
+WINDOW_S = 30.0  # long enough to detect 1 request per 10 s, short enough to follow a burst
+# Popularity shifts are checked after this many requests (plus 1 per model), and at most once per this many seconds.
 LOOK_AFTER, LOOK_AFTER_S = 100, 1.0
-_FADED = 1e-3  # arrivals: what one is worth after seven windows
+_FADED = 1e-3  # the weight of one arrival after 7 windows
 
 
 Rates = tuple[tuple[str, float], ...]
-"""Requests a second, by model."""
+"""Requests per second, by model."""
 
 
 class DemandSnapshot(NamedTuple):
-    """A demand written down: since when it was counted, (model, faded arrivals, as of), and what others told, by their names."""
+    """Saved demand: the start of counting, (model, decayed arrivals, as of) entries, and other schedulers' rates by name."""
 
     since: float | None
     recent: tuple[tuple[str, float, float], ...]
@@ -35,23 +33,23 @@ class DemandSnapshot(NamedTuple):
 
 
 class Demand:
-    """Arrival rates of models, in requests a second. `follows_shifts` False: the past counts for its whole window, whatever comes."""
+    """Tracks request rates per second and queue lengths, by model. `follows_shifts=False` disables popularity shift detection."""
 
     def __init__(self, window_s: float = WINDOW_S, *, follows_shifts: bool = True) -> None:
-        self._until_look = LOOK_AFTER if follows_shifts else -1  # requests
+        self._until_look = LOOK_AFTER if follows_shifts else -1  # in requests
         self._looked_at = -math.inf
-        self._seen: dict[str, float] = {}  # the faded arrivals of then
+        self._seen: dict[str, float] = {}  # decayed arrivals at the last check
         self._window_s = window_s
-        self._recent: dict[str, tuple[float, float]] = {}  # model -> (faded arrivals, as of)
-        self._told: dict[str, Mapping[str, float]] = {}  # by other deciders
-        self._elsewhere: dict[str, float] = {}  # their sums
+        self._recent: dict[str, tuple[float, float]] = {}  # model -> (decayed arrivals, as of)
+        self._told: dict[str, Mapping[str, float]] = {}  # rates by reporting scheduler
+        self._elsewhere: dict[str, float] = {}  # their sums, by model
         self._waiting: dict[str, int] = {}
-        self.all_waiting = 0  # the sum of `lines`; not to be written
+        self.all_waiting = 0  # the sum of `queued_by_model`; read-only
         self._since: float | None = None
-        self._divisor: tuple[float, float] = (-math.inf, 1.0)  # as of then: the window, as far as it was lived through
+        self._divisor: tuple[float, float] = (-math.inf, 1.0)  # cached (as of, observed part of the window)
 
     def arrived(self, model: str, now: float) -> None:
-        """One more request asks for the model."""
+        """Count one request for the model."""
         if self._since is None:
             self._since = now
         self._until_look -= 1
@@ -68,16 +66,16 @@ class Demand:
             self._recent[model] = (1.0, now)
 
     def _look(self, now: float, since: float) -> None:
-        """What has come since the last look is what the counts have gained, beside fading."""
+        """Compare the arrivals since the last check with the expected counts, and rescale the models whose rate has shifted."""
         if now < self._looked_at + LOOK_AFTER_S:
             self._until_look = LOOK_AFTER // 10
             return
         window_s, seen = self._window_s, self._seen
         counts = {model: faded * exp((as_of - now) / window_s) for model, (faded, as_of) in self._recent.items()}
-        # Of what took longer than a third of the window, fading has shown enough.
+        # After more than a third of the window, decay alone has followed the shift.
         if (all_seen := math.fsum(seen.values())) >= 1.0 and self._looked_at >= max(since + LOOK_AFTER_S, now - window_s / 3):
             kept = exp((self._looked_at - now) / window_s)
-            # What each that was counted then lets expect.
+            # Expected new arrivals per previously counted arrival, by share of traffic and by elapsed time.
             by_share = max(1.0, math.fsum(counts.values()) - kept * all_seen) / all_seen
             by_rate = (1.0 - kept) / (1.0 - exp((since - self._looked_at) / window_s))
             for model, count in counts.items():
@@ -90,10 +88,7 @@ class Demand:
         self._looked_at, self._seen, self._until_look = now, counts, LOOK_AFTER + len(counts)
 
     def rate(self, model: str, now: float, *, is_own: bool = False) -> float:
-        """Requests a second, 0.0 for a model that was never asked for. What came before this decider lived is not held against it.
-
-        `is_own`: without what other deciders are asked.
-        """
+        """Return the model's requests per second; 0.0 if it was never requested. `is_local` leaves out other schedulers' rates."""
         elsewhere = self._elsewhere.get(model, 0.0) if self._elsewhere and not is_own else 0.0
         known = self._recent.get(model)
         if known is None or self._since is None:
@@ -105,15 +100,15 @@ class Demand:
 
     @property
     def lines(self) -> Mapping[str, int]:
-        """Requests that wait in this decider, by model."""
+        """The number of requests queued in this scheduler, by model."""
         return self._waiting
 
     def waiting(self, model: str) -> int:
-        """Requests that wait for it in this decider."""
+        """Return the number of requests for the model queued in this scheduler."""
         return self._waiting.get(model, 0)
 
     def waits(self, model: str, by: int = 1) -> None:
-        """So many more wait for it, or fewer. The dispatcher says so; no snapshot keeps it, for lines are kept themselves."""
+        """Change the model's queue length by `by`. Snapshots omit these counts; the dispatcher rebuilds them."""
         self.all_waiting += by
         waiting = self._waiting.get(model, 0) + by
         if waiting:
@@ -122,24 +117,24 @@ class Demand:
             del self._waiting[model]
 
     def asked_since(self, at: float) -> list[str]:
-        """Models that this decider was asked for then or later."""
+        """Return the models requested from this scheduler at or after time `at`."""
         return [model for model, (_, as_of) in self._recent.items() if as_of >= at]
 
     def told_rate(self, model: str) -> float:
-        """How often other deciders are asked for it, by what they told last."""
+        """Return the model's request rate as last reported by the other schedulers."""
         return self._elsewhere.get(model, 0.0)
 
     def told_rates(self) -> Mapping[str, float]:
-        """How often others are asked for each model, by what they told last."""
+        """Return every model's request rate as last reported by the other schedulers."""
         return dict(self._elsewhere)
 
     def own_rates(self, now: float, at_least: float) -> Mapping[str, float]:
-        """What this decider itself is asked for: of the models that are asked for that often."""
+        """Return this scheduler's own request rates, for models at or above `at_least`."""
         rates = {model: self.rate(model, now, is_own=True) for model in self._recent}
         return {model: rate for model, rate in rates.items() if rate >= at_least}
 
     def told(self, who: str, rates: Rates) -> bool:
-        """What another decider of the same workers is asked for, in place of what it told before. False if that is the same."""
+        """Replace the rates reported by another scheduler. Return whether they changed."""
         before, after = self._told.pop(who, {}), dict(rates[:MAX_MODELS])
         if after:
             self._told[who] = after
@@ -149,23 +144,22 @@ class Demand:
         return before != after
 
     def _sum_up(self, model: str) -> None:
-        rate = math.fsum(rates[model] for rates in self._told.values() if model in rates)  # exact: in whatever order they were told
+        rate = math.fsum(rates[model] for rates in self._told.values() if model in rates)  # fsum is independent of report order
         if rate:
             self._elsewhere[model] = rate
         else:
             self._elsewhere.pop(model, None)
 
     def is_known(self, now: float) -> bool:
-        """Whether it has been counted for a whole window."""
+        """Return whether demand has been observed for a full window."""
         return self._since is not None and now - self._since >= self._window_s
 
     def snapshot(self) -> DemandSnapshot:
-        """All of it."""
         recent = tuple((model, faded, as_of) for model, (faded, as_of) in self._recent.items())
         return DemandSnapshot(self._since, recent, tuple((who, tuple(rates.items())) for who, rates in self._told.items()))
 
     def restore(self, snapshot: DemandSnapshot) -> None:
-        """Go on as the one that was written down."""
+        """Replace the rates with those of a snapshot."""
         self._since = snapshot.since
         self._recent = {model: (faded, as_of) for model, faded, as_of in snapshot.recent}
         self._told, self._elsewhere = {}, {}
@@ -182,7 +176,5 @@ class Demand:
 
 
 def cost_of_absence_s(rate: float, away_s: float, waiting: float = 0.0) -> float:
-    """Seconds that others are expected to wait because a model was put out: those who are `waiting` for it and those who ask while it is
-    away, each for as long as it is.
-    """
+    """Return the total delay from evicting a model for `away_s`: queued requests and new arrivals each wait that long."""
     return (waiting + rate * away_s) * away_s

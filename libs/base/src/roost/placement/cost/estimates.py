@@ -1,10 +1,9 @@
-"""How long a request would wait on a candidate before it starts to run: what is known is used, what is not is stated here.
+"""Estimate how long a request would wait on a worker before it starts. Defaults here stand in for missing measurements.
 
-A slot is assumed to be freed every `service time / slots` seconds, so a request with `ahead` before it and `free` slots starts at the
-`ahead + 1 - free`-th of these moments. A model that is not ready is loaded meanwhile; the requests that wait for the same load
-start before this one. The wait is what the later of the two is expected to be: more than either, since the slot may take longer than the
-load by chance. Where fewer requests of a model run at once than there are slots, the same holds of the model's places among its own
-requests, and the longer wait counts. A load begins when memory for it is free.
+1. A slot frees every `service time / slots` seconds, so a request waits for `ahead + 1 - free` such intervals.
+2. A model that is not ready loads in parallel, once memory is free. Requests already waiting for that load start first.
+3. The wait is the expected maximum of the slot wait and the load time. It exceeds both, because the slot wait is random.
+4. If the model has a concurrency limit, step 1 is also applied to that limit, and the longer wait counts.
 """
 
 from __future__ import annotations
@@ -24,23 +23,23 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import A_SLOT_IS_LEFT, DEPENDS_ON_MODEL, Candidate, Estimate
 from roost.placement.state.occupancy import ahead_and_free, held_up_requests
 
-# A request on a worker that has measured none: 0.1 s to the first token and 128 tokens at 15 ms, a short answer of a small
-# model on an L40S (llm-d inference simulator, profile "small-l40s").
+# Used until a request is measured: 0.1 s TTFT plus 128 tokens at 15 ms, a short completion from a small model on an L40S (llm-d inference
+# simulator, profile "small-l40s").
 DEFAULT_SERVICE_TIME_S = 2.0
-# Bytes a second from an NVMe disk to the device by an ordinary loader: 13.3 GB in 4.9 s (opt-6.7b as safetensors on two PCIe 4 disks,
-# ServerlessLLM's published benchmark).
+# Bytes per second from NVMe to the GPU with a standard loader: 13.3 GB in 4.9 s (opt-6.7b as safetensors on 2 PCIe 4 disks, ServerlessLLM's
+# published benchmark).
 DEFAULT_LOAD_BANDWIDTH = 2.7e9
-# llama.cpp on a processor starts a child process first and then reads and repacks the weights: 1.2 s for 253 MB (Gemma 3 270M, two cores).
+# llama.cpp on a CPU starts a child process, then reads and repacks the weights: 1.2 s for 253 MB (Gemma 3 270M, 2 cores).
 LLAMACPP_START_S = 1.0
 LLAMACPP_LOAD_BANDWIDTH = 1.0e9
-# A model whose size nobody stated: what 13.5 GB, a 7B model in 16 bits, takes at that bandwidth.
+# For a model of unknown size: 13.5 GB (a 7B model in 16 bits) at the default bandwidth.
 DEFAULT_LOAD_TIME_S = 5.0
 NEVER_MEASURED = ModelTiming()
 NO_TIMINGS: Mapping[str, ModelTiming] = {}
 
 
 class LearnedSnapshot(NamedTuple):
-    """Estimates written down: seconds by model, and the demand."""
+    """Saved estimates: service and load times by model, and the demand."""
 
     service_time_s: tuple[tuple[str, float], ...]
     load_time_s: tuple[tuple[str, float], ...]
@@ -48,9 +47,7 @@ class LearnedSnapshot(NamedTuple):
 
 
 class WaitEstimator:
-    """State: what requests of each model take, the last load of each that any worker reported, for workers that have none of their own, and
-    the demand.
-    """
+    """Estimates waits from the demand and from the service and load times that workers report."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
@@ -59,9 +56,9 @@ class WaitEstimator:
         self._load_time_s: dict[str, float] = {}
 
     def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None = None) -> None:
-        """Take over what a worker has measured since its report `before`; None: it was not there, or is no more.
+        """Update the estimates from a worker's new timings. `before` is None for a new worker, `after` for a removed one.
 
-        `said`: which may differ between the two reports; None: they are compared.
+        `delta` lists the timings that may have changed. Without it, all are compared.
         """
         if said is not None and not said.changed_timings:
             return
@@ -82,24 +79,23 @@ class WaitEstimator:
                 self._load_time_s[model] = load_s
 
     def snapshot(self) -> LearnedSnapshot:
-        """All that was learned."""
         return LearnedSnapshot(tuple(self.services.by_model.items()), tuple(self._load_time_s.items()), self.demand.snapshot())
 
     def restore(self, snapshot: LearnedSnapshot) -> None:
-        """Go on from what was learned, instead of what this one has."""
+        """Replace the learned values with those of a snapshot."""
         self.services.restore(snapshot.service_time_s)
         self._load_time_s = dict(snapshot.load_time_s)
         self.demand.restore(snapshot.demand)
 
     def of(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
-        """What the request would wait on the candidate, if it went there now."""
+        """Estimate the request's wait if it were sent to the candidate now."""
         model = request.model
         if model not in candidate.ready:
             if model in candidate.loading or model in candidate.reserved.by_model:
                 return self._with_load(candidate, request, now)
             return self._with_first_load(candidate, request, now)
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        if plain is A_SLOT_IS_LEFT or not (request.priority or plain is DEPENDS_ON_MODEL):  # a slot that is left is left at any priority
+        if plain is A_SLOT_IS_LEFT or not (request.priority or plain is DEPENDS_ON_MODEL):  # a free slot is free at any priority
             return plain
         return self._of_ready(candidate, request)
 
@@ -119,17 +115,17 @@ class WaitEstimator:
         return Estimate((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0)
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
-        """`of(...).wait_s` at priority 0 where the model is ready: what an index of holders asks for each of them with each report."""
+        """Return `of(...).wait_s` for a ready model at priority 0. A fast path for the per-model indexes."""
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
         return plain.wait_s if plain.wait_s >= 0 else self._of_ready(candidate, request).wait_s
 
     def plain_wait_s(self, candidate: Candidate) -> float | None:
-        """`ready_wait_s` where it is the same for all models that are ready there, else None."""
+        """Return `ready_wait_s` if it is the same for all of the worker's ready models, else None."""
         plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
         return None if plain is DEPENDS_ON_MODEL else plain.wait_s
 
     def _plain(self, candidate: Candidate) -> Estimate:
-        """What a request at priority 0 waits for a slot where its model is ready, whichever it is: candidates keep it."""
+        """Estimate the slot wait at priority 0 for any ready model, or return DEPENDS_ON_MODEL."""
         slots = candidate.state.slots
         if candidate.has_limits:
             return DEPENDS_ON_MODEL
@@ -137,7 +133,7 @@ class WaitEstimator:
         waiting = ahead - free
         if waiting < 0:
             return A_SLOT_IS_LEFT
-        if candidate.loading and held_up_requests(candidate):  # without limits nothing else holds anybody up
+        if candidate.loading and held_up_requests(candidate):  # without concurrency limits, only a load blocks requests
             return DEPENDS_ON_MODEL
         service_s = candidate.service_time_s
         if service_s is None:
@@ -147,9 +143,9 @@ class WaitEstimator:
         return Estimate((waiting + 1) * service_s / slots, waiting, None, False, 0.0)
 
     def _among_its_own(self, candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int, waiting: int) -> Estimate:
-        """The estimate where the ready model runs fewer requests at once than there are slots; `waiting` is for a slot alone.
+        """Estimate the wait for a ready model whose concurrency limit is below the slot count. `waiting` counts the queue for a slot.
 
-        Which priorities its own requests have is not known: those ahead of this one are at most all that are ahead.
+        Priorities are not reported per model, so the model's own queue is capped at `ahead`.
         """
         model, places, reserved = request.model, status.max_parallel, candidate.reserved
         reserved_here = reserved.by_model.get(model, 0)
@@ -160,7 +156,7 @@ class WaitEstimator:
         return Estimate(max(0.0, turn_s, self._turns_s(candidate, model, waiting + 1)), max(0, waiting, waiting_here), None, False)
 
     def _with_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
-        """The estimate where the model is on its way."""
+        """Estimate the wait when the model is loading or about to load."""
         model = request.model
         status = candidate.state.models.get(model)
         ahead, free = ahead_and_free(candidate, request.priority)
@@ -178,7 +174,7 @@ class WaitEstimator:
         return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s)
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
-        """The estimate where the request would be the first to wait for the model."""
+        """Estimate the wait when this request would start the model's load."""
         model = request.model
         memory_s = self._memory_s(candidate, model, now)
         load_s = self.whole_load_s(candidate, model) + memory_s
@@ -194,24 +190,24 @@ class WaitEstimator:
         return Estimate(wait_s, max(0, ahead - free), load_s, False, memory_s)
 
     def own_service_s(self, candidate: Candidate, model: str) -> float:
-        """How long a request of this model holds a slot there: as measured, as all others do, or the default."""
+        """Return how long a request for the model holds a slot on the worker: as measured, else the mean of all models, else a default."""
         services = self.services
         service_s = services.of(candidate.node_id, model) if services.longer_by_worker or services.few else services.by_model.get(model)
         return service_s or services.mean_s or DEFAULT_SERVICE_TIME_S
 
     def _turns_s(self, candidate: Candidate, model: str, turns: int, places: int = 0) -> float:
-        """Seconds until slots, or so many places, were freed that many times."""
+        """Return the time until a slot has been freed `releases` times. A non-zero `concurrency` replaces the slot count."""
         return turns * self.mixed_service_s(candidate, model) / (places or candidate.state.slots) if turns > 0 else 0.0
 
     def mixed_service_s(self, candidate: Candidate, model: str) -> float:
-        """Mean seconds that what runs and waits there holds a slot, as far as it was measured; else what this model does."""
+        """Return the mean service time of the worker's current request mix, falling back to that of `model`."""
         service_s = candidate.service_time_s
         if service_s is None:
             service_s = candidate.keep_service_time(self._mean_service_s(candidate))
         return service_s or self.own_service_s(candidate, model)
 
     def _mean_service_s(self, candidate: Candidate) -> float:
-        """Over the requests that run and wait there, else over the models that were measured there; 0.0 if there are neither."""
+        """Average the service time over the worker's running and queued requests, else over its measured models; 0.0 if it has neither."""
         requests, total_s, own_service_s = 0, 0.0, self.own_service_s
         for name, status in candidate.state.models.items():
             if weight := status.in_flight + status.queued:
@@ -224,21 +220,21 @@ class WaitEstimator:
 
     @property
     def is_service_known(self) -> bool:
-        """Whether anybody has measured yet how long a request takes."""
+        """Whether any worker has measured a service time yet."""
         return bool(self.services.by_model)
 
     def surely_s(self, estimate: Estimate) -> float:
-        """What of the estimate is known: all of it, but for the waits for slots where nobody has measured yet how long a request takes."""
+        """Return the part of the wait that is safe to reject a request on. Slot waits count only once a service time was measured."""
         return estimate.wait_s if self.is_service_known else estimate.load_s or 0.0
 
     def _load_s(self, candidate: Candidate, model: str, status: ModelStatus | None, now: float) -> float:
-        """Seconds until the model would be ready there, once it has memory."""
+        """Return the time until the model would be ready on the worker, excluding any wait for memory."""
         if status is not None and status.ready_in_s:
             return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
         return self.whole_load_s(candidate, model)
 
     def whole_load_s(self, candidate: Candidate, model: str) -> float:
-        """What a load takes: measured there, measured by any worker, expected by the catalogue, or by its size."""
+        """Return the full load time: as measured on this worker, else on any worker, else from the catalogue or the model's size."""
         timing = candidate.state.timings.get(model)
         if timing is not None and timing.load_time_s:
             return timing.load_time_s
@@ -246,7 +242,7 @@ class WaitEstimator:
         return _stated_load_s(self._known(candidate, model)) if measured_s is None else measured_s
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
-        """Seconds until the worker has memory for a model that is not there."""
+        """Return the time until the worker has free memory for a model that is not resident."""
         known = self._known(candidate, model)
         if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
             return 0.0
@@ -266,24 +262,24 @@ class WaitEstimator:
         )
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
-        """What the model would take there, 0 if nobody knows."""
+        """Return the memory that the model would use on the worker; 0 if unknown."""
         known = self._known(candidate, model)
         return 0 if known is None else known.size_bytes
 
     def _known(self, candidate: Candidate, model: str) -> CatalogueModel | None:
-        """The worker's own catalogue entry, else anybody's."""
+        """Return the model's entry in the worker's catalogue, else the cluster's entry."""
         catalogue = candidate.entry.catalogue
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
 def _later_s(load_s: float, turn_s: float, turns: int) -> float:
-    """What the later of a load and the last of so many turns is expected to be, if the last one takes an exponential time."""
-    left_s = load_s - (turns - 1) * turn_s  # of the load when it begins
+    """Return the expected maximum of the load time and the wait for `releases` slot releases, the last one exponentially distributed."""
+    left_s = load_s - (turns - 1) * turn_s  # load time left when the last interval begins
     return load_s + turn_s * math.exp(-left_s / turn_s) if left_s > 0 else turns * turn_s
 
 
 def _stated_load_s(known: CatalogueModel | None) -> float:
-    """As the worker expects, else by size. A catalogue's size of 0 says that it is served elsewhere and there is nothing to load."""
+    """Return the catalogue's load time, or estimate it from the size. Size 0 with an engine means a remote model with nothing to load."""
     if known is None or (known.size_bytes == 0 and not known.engine):
         return DEFAULT_LOAD_TIME_S
     if known.load_time_s:

@@ -1,9 +1,8 @@
-"""What is in each worker's memory: how busy it keeps the worker, what would leave for a load, and what that costs those who want it.
+"""Predict which models a load would evict from a worker, and what that would cost other requests.
 
-State: the time of the decision under way, and for each candidate what it could put out and how busy its models keep it, worked out again
-after a report or VICTIMS_FOR_S.
-A worker puts out models that nobody uses before models in use. Among these it is taken to choose the one whose absence costs least for each
-byte, as it does with `--eviction cost-aware`. By default it takes the least recently used, which may be another one.
+A worker evicts idle models before models in use. Within each class it is assumed to evict the lowest cost per byte first, as with
+`--eviction cost-aware`. The worker's default is LRU, which may pick a different model. Results are cached per worker until its next report,
+for at most CACHE_TTL_S.
 """
 
 from __future__ import annotations
@@ -21,21 +20,22 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import untold_queue
 
-VICTIMS_FOR_S = 0.5  # a rate that fades over 30 s changes by less than 2 % meanwhile
-BEGINS_WITHIN_S = 0.2  # a load that no report shows by then is taken not to come: not everybody who asks where to go goes there
-# A model that was loaded stays for this many of its loads while requests wait for it in the decider, where its worker cannot see them.
+VICTIMS_FOR_S = 0.5  # a rate with a 30 s window changes by less than 2% in this time
+BEGINS_WITHIN_S = 0.2  # a load not reported by then is assumed not to happen: some clients never use their placement
+# Minimum residency, in load times, of a new replica while requests for it are queued in the scheduler, where the worker cannot see them.
 RESIDENCY_LOADS = 0.5
-COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # what a copy replaces is away while that is loaded and stays, and while it is loaded again
-# Copies that are busy for a larger share of their slots would let requests wait if one of them left.
+COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # a replaced model is absent for the new load, its residency and its own reload
+# Above this slot utilization of the remaining replicas, evicting one would make requests wait.
 SPARE_SHARE = 0.8
-# Where the others have no more than FEW_SLOTS together that is so far sooner: a copy is missed if so many more requests would wait without
-# it on average. Priced so with more slots, copies follow a moving demand later, and p95 is some hundredths longer.
+# With at most FEW_SLOTS slots on the remaining replicas, waits start at lower utilization. A replica is then needed if evicting it adds
+# more than MIN_EXTRA_QUEUE to the mean queue length. With more slots this rule follows shifting demand more slowly and raises p95 by a few
+# percent.
 FEW_SLOTS, MISSED_BY = 3, 0.05
 
 
 @value
 class ModelUsage:
-    """How a model is asked for: requests a second, seconds that each would hold a slot of one worker, and copies that are ready."""
+    """A model's requests per second, its service time on one worker, and its number of ready replicas."""
 
     rate: float
     service_s: float
@@ -43,11 +43,11 @@ class ModelUsage:
 
 
 NO_ROOM_NEEDED = EvictionPlan(0.0, 0.0, 0.0)
-_new_tuple = tuple.__new__  # half the time of the class that wraps it
+_new_tuple = tuple.__new__  # twice as fast as the NamedTuple constructor
 
 
 class EvictionCosts:
-    """Mutable, one owner, which sets `now` before each decision. Knows of no single request."""
+    """Prices evictions, independently of any one request. The owner must set `now` before each decision."""
 
     def __init__(self, fleet: Fleet, estimates: WaitEstimator) -> None:
         self.estimates = estimates
@@ -56,30 +56,31 @@ class EvictionCosts:
         self._fleet = fleet
 
     def has_room(self, candidate: Candidate, model: str) -> bool:
-        """Whether the model fits beside all that is there."""
+        """Return whether the model fits on the worker without an eviction."""
         return self.estimates.size_bytes(candidate, model) <= self.free_bytes(candidate)
 
     def unmissed_bytes(self, candidate: Candidate) -> float:
-        """Memory that is free, or held by what could leave now and nobody would miss: copies that the demand no longer pays for."""
+        """Return the free memory plus the memory of idle models that can be evicted at no cost."""
         return self.free_bytes(candidate) + sum(each.size_bytes for each in self.victims(candidate) if not each.is_held and not each.cost_s)
 
     def spare_copies(self, candidate: Candidate, model: str) -> tuple[str, ...]:
-        """What had best leave for the model, and the worker cannot know: idle copies of which others have enough."""
+        """Return the idle replicas to evict first for this model. Only the scheduler knows that other workers cover their demand."""
         if self.has_room(candidate, model):
             return ()
-        return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))  # who expects a request, last
+        # models with reservations last
+        return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))
 
     def may_be_leaving(self, candidate: Candidate, model: str) -> bool:
-        """Whether the model, which is ready there by the last report, may be put out for a load that was just decided."""
+        """Return whether a model reported as ready may be evicted by a load that was just decided."""
         reserved, models = candidate.reserved, candidate.state.models
         if reserved.by_model.keys() <= models.keys() or (short := -self.free_bytes(candidate)) <= 0:
             return False
         if not any(each.model not in models and self.now < each.made_at + BEGINS_WITHIN_S for each in reserved.open.values()):
             return False
-        if reserved.loads:  # a plan may have named any
+        if reserved.loads:  # a plan may have chosen any victim
             return True
         for victim in self._leaving(candidate):
-            if victim.model == model or victim.is_held:  # which of those in use goes, only the worker knows
+            if victim.model == model or victim.is_held:  # only the worker knows which busy model it will evict
                 return True
             short -= victim.size_bytes
             if short <= 0:
@@ -87,7 +88,7 @@ class EvictionCosts:
         return False
 
     def room(self, candidate: Candidate, model: str) -> EvictionPlan:
-        """What has to happen on the worker before it can load a model that is not there."""
+        """Return the cost of freeing memory on the worker for a model that is not resident."""
         size, is_copy = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
         rooms = self._weighed(candidate).rooms
         room = rooms.get((size, is_copy))
@@ -97,14 +98,14 @@ class EvictionCosts:
         return room
 
     def _weighed(self, candidate: Candidate) -> EvictionCandidate:
-        """What is known of its loads; its parts may be based on what was worked out VICTIMS_FOR_S before."""
+        """Return the worker's cache of eviction results, replacing it after CACHE_TTL_S."""
         weighed = candidate.weighed
         if weighed is None or not 0 <= self.now - weighed.as_of <= VICTIMS_FOR_S:
             weighed = candidate.keep_weighed(EvictionCandidate(self.now))
         return weighed
 
     def _room(self, candidate: Candidate, short: float, *, is_copy: bool) -> EvictionPlan:
-        """For so many bytes more than are free."""
+        """Return the cost of freeing `short` more bytes."""
         memory_s = eviction_s = freed_slots = 0.0
         for victim in self._leaving(candidate) if candidate.reserved.by_model else self.victims(candidate):
             short -= victim.size_bytes
@@ -116,7 +117,7 @@ class EvictionCosts:
         return EvictionPlan(memory_s, eviction_s, freed_slots)
 
     def _leaving(self, candidate: Candidate) -> Iterator[Victim]:
-        """Its victims, last those for which requests are on their way; then what the worker was told to load since its last report."""
+        """Yield models in eviction order: resident ones, then idle ones with reservations, then loads that are not reported yet."""
         reserved, victims = candidate.reserved.by_model, self._residents(candidate).victims
         for victim in victims:
             if victim.is_held or victim.model not in reserved:
@@ -131,14 +132,14 @@ class EvictionCosts:
                 yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(use)))
 
     def free_bytes(self, candidate: Candidate) -> float:
-        """Memory that nothing holds and no decision under way will take; infinite where the worker has no bound."""
+        """Return the memory that is neither used nor claimed by a reservation; infinite if the worker has no memory limit."""
         state = candidate.state
         if not state.memory_capacity_bytes:
             return math.inf
         free, models = state.memory_capacity_bytes - state.memory_used_bytes, state.models
         if candidate.has_unsized:
             for status in models.values():
-                if not status.size_bytes:  # it waits for memory
+                if not status.size_bytes:  # waiting for memory, so not yet counted as used
                     free -= self.estimates.size_bytes(candidate, status.name)
         for model in candidate.reserved.by_model:
             if model not in models:
@@ -146,19 +147,21 @@ class EvictionCosts:
         return free
 
     def victims(self, candidate: Candidate) -> tuple[Victim, ...]:
-        """What the worker could put out, first to go first."""
+        """Return the worker's evictable models, in eviction order."""
         return self._residents(candidate).victims
 
     def absence_s(self, candidate: Candidate, model: str) -> float:
-        """Seconds that others are expected to wait if the model leaves the worker."""
+        """Return the expected total delay to other requests if the worker evicts the model."""
         return self._absence_s(candidate, model, self.use(candidate, model))
 
     def _lost_to_copy_s(self, candidate: Candidate, model: str) -> float:
-        """The same if a copy of another model takes its place, which only makes a line shorter. Where this one has a line, too, or
-        is in use and nowhere else, memory is scarce: it is away for COPY_LOADS, and until what runs in its next place has ended.
+        """Return the cost of evicting the model for an extra replica of another model.
+
+        If the model has a queue, or its only replica is in use, memory is scarce. It is then assumed absent for REPLACED_LOADS load times,
+        plus the time to drain the slots of its next worker.
         """
         waiting, use, status = self.demand.waiting(model), self.use(candidate, model), candidate.state.models.get(model)
-        if use.copies > 1 and model in candidate.ready:  # sidecars' lines are in the workers' queues, which are taken to be alike
+        if use.copies > 1 and model in candidate.ready:  # sidecars queue at the workers; assume those queues are alike
             waiting += untold_queue(candidate) // len(candidate.ready) * use.copies
         if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
             return self._absence_s(candidate, model, use)
@@ -177,23 +180,23 @@ class EvictionCosts:
         return min(more_wait * load_s, cost_of_absence_s(use.rate / copies, load_s))
 
     def use(self, candidate: Candidate, model: str) -> ModelUsage:
-        """How the model is asked for, with the time that its answers take there."""
+        """Return the model's request rate, its service time on this worker and its replica count."""
         rate = self.demand.rate(model, self.now)
         return ModelUsage(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
     def busy_share(self, candidate: Candidate) -> float:
-        """The share of its slots that the demand for the models that are there, or are on their way, keeps busy on average."""
+        """Return the worker's expected slot utilization from the demand for its resident and reserved models."""
         weighed = self._weighed(candidate)
         if weighed.busy_slots is None:
             weighed.busy_slots = self._busy_slots(candidate)
         return weighed.busy_slots / candidate.state.slots
 
     def share_of(self, candidate: Candidate, model: str) -> float:
-        """What one copy of the model adds to `busy_share`, or would."""
+        """Return the slot utilization that one replica of the model adds to the worker."""
         return _busy_slots(self.use(candidate, model)) / candidate.state.slots
 
     def _busy_slots(self, candidate: Candidate) -> float:
-        """Slots that the demand for the models that are there, or are on their way, keeps busy on average."""
+        """Return the mean number of slots that the demand for the worker's resident and reserved models keeps busy."""
         models = candidate.state.models
         coming = math.fsum([_busy_slots(self.use(candidate, name)) for name in candidate.reserved.by_model if name not in models])
         return self._residents(candidate).busy_slots + coming
@@ -228,11 +231,11 @@ class EvictionCosts:
         return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
 
     def stays_until(self, candidate: Candidate, model: str) -> float:
-        """A model that was loaded is not put out before then if it has a line; minus infinity where nobody saw it become ready."""
+        """Return the end of the minimum residency of a model with queued requests; -inf if its load was not observed."""
         since = candidate.ready_since.get(model)
         return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
 
 
 def _busy_slots(use: ModelUsage) -> float:
-    """Slots of one of the holders that the demand for a model keeps busy, or would where there is none."""
+    """Return the mean busy slots per replica of a model, assuming at least one replica."""
     return use.rate * use.service_s / (use.copies or 1)

@@ -1,4 +1,4 @@
-"""When a worker would have memory for one more model, if it holds more than is free and what it holds is loading or in use."""
+"""Estimate when a worker will have free memory for another model, given the models that are loading or in use."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ from roost.cluster.worker_state import ModelStatus, WorkerState
 
 
 class Victim(NamedTuple):
-    """A model that a worker could put out, in the order in which it would."""
+    """A model that a worker could evict. Instances sort in eviction order."""
 
-    is_held: bool  # in use, so young that it stays, or one of the copies that there should be at least
+    is_held: bool  # in use, within its minimum residency, or needed for `min_copies`
     cost_per_byte: float
     model: str
     size_bytes: int
     cost_s: float
     leaves_in_s: float
-    busy_slots: float  # that its demand keeps busy there
+    busy_slots: float  # mean slots that its demand keeps busy on this worker
 
 
 @value
 class Residents:
-    """What the models on a worker come to, `as_of` then: what it could put out, first to go first; the slots they keep busy; and
-    idle copies of which others have enough, the least used first.
+    """A summary of a worker's resident models at time `as_of`.
+
+    `victims` is in eviction order. `busy_slots` is the mean slot use. `spare` lists idle replicas that other workers cover, least used
+    first.
     """
 
     as_of: float
@@ -34,9 +36,7 @@ class Residents:
 
 
 class EvictionPlan(NamedTuple):
-    """Seconds until there is memory for a load, seconds that others are expected to wait because of what leaves, and the slots that
-    the demand for that keeps busy no more.
-    """
+    """The effect of freeing memory for a load: the wait for memory, the delay to other requests, and the mean slots freed."""
 
     memory_s: float
     eviction_s: float
@@ -44,10 +44,10 @@ class EvictionPlan(NamedTuple):
 
 
 class EvictionCandidate:
-    """What loads on one worker come to by one report and the reservations since, worked out when it is needed, `as_of` then.
+    """Lazily computed eviction results for one worker, valid until its next report or reservation.
 
-    `rooms` by the size of what would be loaded, and whether as a copy;
-    `busy_slots` are kept so on average by what is there or on its way.
+    `plans` is keyed by (model size, whether the load is an extra replica). `busy_slots` is the mean slot use of resident and reserved
+    models.
     """
 
     __slots__ = ("as_of", "busy_slots", "rooms")
@@ -60,16 +60,16 @@ class EvictionCandidate:
 
 @value
 class HeldMemory:
-    """A worker's memory by one report: what a load can have at once, and what it can have later, soonest first.
+    """A worker's memory according to one report. `free_bytes` is available to a load at once, including that of idle models.
 
-    `leaving` are seconds after the report and bytes. Pinned models leave never.
+    `releases` lists (seconds after the report, bytes) for busy models, soonest first. Pinned models are never released.
     """
 
     free_bytes: int
     leaving: tuple[tuple[float, int], ...]
 
     def seconds_until(self, size_bytes: int) -> float:
-        """Until that much is free; where it never is by what is known, until all that can leave has left."""
+        """Return the time until `size_bytes` are free, or until the last release if that is never enough."""
         short = size_bytes - self.free_bytes
         if short <= 0:
             return 0.0
@@ -83,9 +83,9 @@ class HeldMemory:
 def held_memory(
     state: WorkerState, *, size_of: Callable[[str], int], load_s: Callable[[ModelStatus], float], service_s: float
 ) -> HeldMemory:
-    """One pass over what is resident. `size_of` a model that waits for memory itself, `load_s` left of a loading one.
+    """Compute a worker's `HeldMemory`. `size_of` sizes a model that waits for memory; `load_s` returns a load's remaining time.
 
-    A model that is in use leaves one service time after it is ready: it takes no new requests once it has to go.
+    A busy model is released one service time after it is ready, because it takes no new requests once it is chosen for eviction.
     """
     free = state.memory_capacity_bytes
     listed = 0
@@ -102,7 +102,7 @@ def held_memory(
             left_s = 0.0 if status.is_ready else load_s(status)
             leaving.append((left_s + (service_s if status.in_flight or status.queued else 0.0), size))
     unlisted = state.memory_used_bytes - listed
-    if unlisted > 0:  # models on their way out, which no report lists
+    if unlisted > 0:  # models being unloaded, which reports do not list
         free -= unlisted
         leaving.append((service_s, unlisted))
     return HeldMemory(free, tuple(sorted(leaving)))

@@ -1,4 +1,4 @@
-"""The most of something in a while that slides."""
+"""A sliding-window maximum."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections import deque
 
 
 class SlidingPeak:
-    """State: what was counted lately, as far as nothing later was as much. Times are the caller's seconds and never go back."""
+    """The maximum of recent samples, kept in a monotonic deque. Times are in seconds and must not decrease."""
 
     def __init__(self) -> None:
         self._peaks: deque[tuple[float, int]] = deque()
 
     def count(self, number: int, now: float, *, for_s: float) -> int:
-        """The most that was counted in the last `for_s`, this included."""
+        """Add a sample and return the maximum of the last `for_s` seconds."""
         peaks = self._peaks
         while peaks and peaks[-1][1] <= number:
             peaks.pop()
@@ -23,7 +23,7 @@ class SlidingPeak:
 
     @property
     def most(self) -> int:
-        """By the last count; 0 before there was one."""
+        """The maximum as of the last sample; 0 before the first."""
         return self._peaks[0][1] if self._peaks else 0
 
     def __repr__(self) -> str:

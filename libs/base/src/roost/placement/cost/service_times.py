@@ -1,12 +1,11 @@
-"""How long a request of a model holds a slot, as all workers together have measured it.
+"""Estimate each model's service time (how long a request holds a slot), pooled across workers.
 
-Answers differ in length far more than workers differ in speed: the mean of the last twenty still misses by a quarter. Who believes what
-each worker measured alone lets requests wait for the one that had short answers to give, beside idle ones that had long ones, and these
-never get the chance to show otherwise. So workers count as alike, until one that has measured enough is far from what the others measured.
+Completion lengths vary far more than worker speeds: a mean of 20 samples is still off by about 25%. Per-worker means would queue requests
+at a worker that happened to get short completions, while others idle and never get new samples. So workers are treated as equal unless one
+has enough samples and differs widely.
 
-The same goes for models. One answer in ten takes less than a tenth of the mean, and who believes that of a model's first answer lets
-requests wait behind its next one. So until ENOUGH_SAMPLES of a model were measured, the others count as taking what all requests do, unless
-chance does not explain the difference.
+Models are treated likewise, because 1 completion in 10 takes under a tenth of the mean. Until a model has ENOUGH_SAMPLES, the missing
+samples count as the mean of all requests, unless the difference is statistically significant.
 """
 
 from __future__ import annotations
@@ -17,46 +16,45 @@ from collections.abc import Iterable, Mapping
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
 
-FAR = 1.5  # times as long, or as short: three standard deviations of such a mean where the times are exponential
-BY_CHANCE = 6.0  # deviance of a mean of exponential times, which chance exceeds once in fifty or more
+FAR = 1.5  # ratio that marks a worker as an outlier: 3 standard deviations of such a mean of exponential times
+BY_CHANCE = 6.0  # deviance of a mean of exponential times; noise exceeds it at most 1 time in 50
 NANOSECONDS = 1_000_000_000
 NONE = 0, 0
 NOTHING: dict[str, float] = {}
 
 
 class ServiceTimes:
-    """State: of each model the requests that were measured by the workers that are there and alike, and their sum; their mean, which stays
-    when they have gone; and by how much workers that are unlike the others differ from it.
+    """Pools the service times of current workers, and tracks each outlier worker's offset from the pooled mean.
 
-    `by_model` are seconds, of each model that anybody has ever measured; `longer_by_worker` is empty where all workers are alike.
-    `few` are the requests of each model of which too few were measured.
+    `by_model` holds the mean in seconds of every model ever measured. `offset_by_worker` is empty if there are no outliers. `undersampled`
+    holds the sample counts of models below ENOUGH_SAMPLES.
     """
 
     def __init__(self) -> None:
         self.by_model: dict[str, float] = {}
         self.mean_s: float | None = None  # over all models; None before the first measurement
         self._sum_ns = 0
-        self._measured: dict[str, tuple[int, int]] = {}  # requests and nanoseconds: whole numbers, so that no order of reports shows
-        self._all = NONE  # their sums
+        self._measured: dict[str, tuple[int, int]] = {}  # (requests, nanoseconds); integers, so that report order has no effect
+        self._all = NONE  # the sum over all models
         self.few: dict[str, int] = {}
-        self.longer_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as it was when the worker measured last
+        self.longer_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as of the worker's last measurement
 
     def longer_s(self, node_id: str, model: str) -> float:
-        """By how many seconds they take longer on that worker than on the others. Changes with its own reports alone."""
+        """Return the worker's offset from the model's pooled service time. Only that worker's reports change it."""
         return self.longer_by_worker.get(node_id, NOTHING).get(model, 0.0)
 
     def usual_s(self, model: str) -> float | None:
-        """Seconds on the workers that are alike; None where nobody has measured."""
+        """Return the model's pooled service time in seconds, or None if it was never measured."""
         mean_s = self.by_model.get(model)
         return self._filled_up(mean_s, self.few[model]) if mean_s and model in self.few else mean_s
 
     def of(self, node_id: str, model: str) -> float | None:
-        """Seconds on that worker; None where nobody has measured."""
+        """Return the model's service time on one worker in seconds, or None if it was never measured."""
         usual_s = self.usual_s(model)
         return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and node_id in self.longer_by_worker else usual_s
 
     def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
-        """Take over what a worker has measured of these models since `before`. One that has gone has measured nothing."""
+        """Replace a worker's samples of these models, `before`, with `after`. A removed worker has an empty `after`."""
         unlike = self.longer_by_worker.get(node_id, NOTHING)
         for model in models:
             requests, total_ns = self._measured.get(model, NONE)
@@ -69,12 +67,12 @@ class ServiceTimes:
                 self._set_longer(node_id, model, now[1] / now[0] / NANOSECONDS - self.by_model.get(model, 0.0) if is_unlike else None)
 
     def restore(self, by_model: Iterable[tuple[str, float]]) -> None:
-        """Go on from what was known."""
+        """Replace the per-model means with saved ones."""
         self.by_model = dict(by_model)
         self._sum_up(sum(round(seconds * NANOSECONDS) for seconds in self.by_model.values()))
 
     def _filled_up(self, mean_s: float, requests: int) -> float:
-        """The mean of so few requests and, for those that are missing, that of all requests."""
+        """Pad a mean of few samples with the mean of all requests, unless the two differ significantly."""
         if requests == self._all[0]:
             return mean_s
         all_s = self._all[1] / self._all[0] / NANOSECONDS
@@ -84,7 +82,7 @@ class ServiceTimes:
         return (requests * mean_s + (ENOUGH_SAMPLES - requests) * all_s) / ENOUGH_SAMPLES
 
     def _count(self, model: str, requests: int, total_ns: int) -> None:
-        """What the workers that are there and alike have measured of the model by now."""
+        """Store the model's pooled sample count and total time."""
         was = self._measured.get(model, NONE)
         self._all = self._all[0] + requests - was[0], self._all[1] + total_ns - was[1]
         if 0 < requests < ENOUGH_SAMPLES:
@@ -118,11 +116,11 @@ class ServiceTimes:
             del self.longer_by_worker[node_id]
 
     def __repr__(self) -> str:
-        return f"<ServiceTimes {len(self.by_model)} models, {len(self.longer_by_worker)} workers unlike others>"
+        return f"<ServiceTimes {len(self.by_model)} models, {len(self.longer_by_worker)} outlier workers>"
 
 
 def _sample(timing: ModelTiming | None) -> tuple[int, int]:
-    """How many requests count for a worker's mean, and their nanoseconds. Who does not say how many is believed."""
+    """Return a worker's (sample count, total nanoseconds). A report without a count is given full weight."""
     if timing is None or not timing.service_time_s:
         return NONE
     requests = min(timing.service_samples or ENOUGH_SAMPLES, ENOUGH_SAMPLES)

@@ -1,7 +1,4 @@
-"""Memory that is to spare: free, or held by copies that nobody would miss, and not wanted by models without a home.
-
-State: the bytes of it, counted again after COUNTED_FOR_S, and when some was taken.
-"""
+"""Track the cluster's spare memory: what is free or evictable at no cost, minus what models without any replica will need."""
 
 from __future__ import annotations
 
@@ -15,20 +12,20 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
 COUNTED_FOR_S = 0.25
-WANTED_REQUESTS = 1.0  # within the window of the demand: a model that was asked for once a while ago may do with memory that is in use
+WANTED_REQUESTS = 1.0  # per demand window; no memory is set aside for a model requested less often
 
 
 class SpareMemory:
-    """In a decider's first seconds, before the demand is known, any model of the catalogue may be asked for next."""
+    """Decides whether extra replicas may use memory. Until demand is known, memory is set aside for every catalogue model."""
 
     def __init__(self, fleet: Fleet, rooms: EvictionCosts) -> None:
         self._fleet, self._rooms = fleet, rooms
         self._as_of = -math.inf
         self._bytes = 0.0
-        self._scarce_bytes = 0.0  # the size of the largest without a home, where no more of that size fit than are without one
+        self._scarce_bytes = 0.0  # size of the largest unloaded model, if places of that size are scarce
 
     def allows(self, there: Candidate, size_bytes: int, now: float) -> bool:
-        """Whether so much is to spare, and may be taken there without breaking up room that a larger model will need."""
+        """Return whether `size_bytes` are spare and can be used on this worker without fragmenting memory that a larger model needs."""
         if not 0 <= now - self._as_of <= COUNTED_FOR_S:
             self._count(now)
         if size_bytes > self._bytes:
@@ -43,12 +40,12 @@ class SpareMemory:
         self._scarce_bytes = largest if is_scarce else 0.0
 
     def is_ample(self, there: Candidate) -> bool:
-        """Whether the worker has room for all that it can load at once: then no copy there is in any model's way."""
+        """Return whether the worker can hold all of its loadable models at once, so that a replica there displaces nothing."""
         sizes = accumulate(self._rooms.estimates.size_bytes(there, name) for name in there.group.loadable)
         return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
 
     def taken(self) -> None:
-        """A worker is told to load something. It may have had one of the last rooms in which a larger model fits."""
+        """Force a recount, because a new load may have taken the last place that fits a larger model."""
         self._as_of = -math.inf
 
     def _wanted_bytes(self, now: float) -> Iterator[float]:
@@ -61,4 +58,4 @@ class SpareMemory:
                 yield rooms.estimates.size_bytes(somewhere, name)
 
     def __repr__(self) -> str:
-        return f"<Spare {self._bytes / 1e9:.1f} GB at {self._as_of:.3f} s>"
+        return f"<SpareMemory {self._bytes / 1e9:.1f} GB at {self._as_of:.3f} s>"

@@ -1,1 +1,1 @@
-"""TODO."""
+"""Reasons for scheduling decisions, and the decision records behind `roost explain`."""

@@ -1,4 +1,4 @@
-"""Why a decision is as it is, in one sentence for an operator."""
+"""Describe a scheduling decision in one sentence for operators."""
 
 from __future__ import annotations
 
@@ -10,13 +10,11 @@ from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
 
 
-def reason(  # all that was decided
-    fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: str, estimate: Estimate, moves: Sequence[Move] = ()
-) -> str:
-    """`because` is the policy's word, as it reads after the worker's name."""
+def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: str, estimate: Estimate, moves: Sequence[Move] = ()) -> str:
+    """Build the reason for a decision. `because` is the policy's phrase that follows the worker's name, such as "is least loaded"."""
     if moves:
         moved = " and ".join(_moved(move) for move in moves)
-        return f"{_others(fleet, request)}; moving {moved} frees {chosen.node_id}, which loads it in about {estimate.load_s:.1f} s"
+        return f"{_others(fleet, request)}; migrating {moved} lets {chosen.node_id} load it in about {estimate.load_s:.1f} s"
     if estimate.load_s is None:
         if not estimate.wait_s:
             return f"{chosen.node_id} has {request.model} ready, none ahead in queue"
@@ -43,7 +41,7 @@ def _turn(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> s
 
 
 def _others(fleet: Fleet, request: PlacementRequest) -> str:
-    """Where the model is ready, seeing that the chosen worker has it not."""
+    """Describe which other workers have the model ready, for a decision that needs a load."""
     holders = fleet.ready_on(request.model)
     excluded = len(holders.keys() & request.excluded) if request.excluded else 0
     elsewhere = len(holders) - excluded

@@ -1,8 +1,7 @@
-"""What was decided and why, kept for a while: each decision with the request, what was considered, and what became of it.
+"""Keep recent decisions for `roost explain`, each with its request, the workers considered and the outcome.
 
-State: the last `capacity` records and the last outcomes, both in order. Invariant: a worker's state in a record is the one that the decider
-saw, because states are never changed. Nothing is looked up or put in order before somebody asks: what a record costs is a few references,
-so that every decision can be recorded, and a question costs one look at each record.
+Worker states are immutable, so a record references exactly what the scheduler saw. Recording stores only a few references and is cheap
+enough for every decision. Sorting and matching happen at query time, in one pass over the records.
 """
 
 from __future__ import annotations
@@ -22,17 +21,16 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import MAX_TOLD, SkippedWorker
 
-DEFAULT_CAPACITY = 1_000  # each may be the last to hold on to the states of eight workers, some kilobytes each
+DEFAULT_CAPACITY = 1_000  # a record may keep 8 worker states alive, a few kilobytes each
 MOST_CONSIDERED = 8
-LAST = 20  # told of where no request is named
+LAST = 20  # records returned when no request id is given
 
 
 @value
 class Considered:
-    """A worker as it was when the decision was made.
+    """A worker's state at the time of a decision.
 
-    `reserved` counts the decider's earlier decisions that no report had shown yet, `reserved_here` those for the same model. `cost` is None
-    where the policy does not weigh costs.
+    `reserved` counts its open reservations, and `reserved_here` those for the same model. `cost` is None if the policy computes no costs.
     """
 
     entry: WorkerEntry
@@ -43,10 +41,10 @@ class Considered:
 
 @dataclass(frozen=True, slots=True)
 class DecisionRecord:
-    """One decision, or one refusal, with the chosen worker first and the others that were priced after it, cheapest first.
+    """One decision or rejection. `considered` lists the chosen worker first, then the others by increasing cost.
 
-    `decided_at` and `settled_at` are the decider's clock; `outcome` is None until its worker told. `passed_over` could have been chosen
-    but for what had failed there. `waited_s`: how long the request had waited in the decider by then.
+    Times are on the scheduler's clock. `outcome` is None until the worker reports it. `skipped` lists workers in backoff. `waited_s` is the
+    time spent in the scheduler's queue.
     """
 
     decided_at: float
@@ -61,7 +59,7 @@ class DecisionRecord:
 
 @value
 class RawRecord:
-    """A record as it stands in the ring, for `told`."""
+    """A record as stored in the ring buffer. `build_record` turns it into a `DecisionRecord`."""
 
     decided_at: float
     request: PlacementRequest
@@ -71,7 +69,7 @@ class RawRecord:
 
 
 class DecisionRecords:
-    """A ring of the last `capacity` records."""
+    """A ring buffer of the last `capacity` decision records."""
 
     def __init__(self, capacity: int = DEFAULT_CAPACITY) -> None:
         if capacity < 1:
@@ -79,9 +77,9 @@ class DecisionRecords:
         self.capacity = capacity
         self._ring: deque[RawRecord] = deque(maxlen=capacity)
         self._dry_runs: deque[RawRecord] = deque(maxlen=capacity)  # separate, so that they never displace real decisions
-        # Twice as many, because outcomes of decisions that are forgotten come between those of decisions that are not.
+        # Twice the capacity, because outcomes of dropped records are interleaved with those of kept ones.
         self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=2 * capacity)
-        self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # request, when it was answered, how long it had waited
+        self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # (request id, time of the result, seconds queued)
 
     def decided(
         self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[SkippedWorker, ...] = ()
@@ -96,27 +94,27 @@ class DecisionRecords:
         self._dry_runs.append(RawRecord(now, request, error, [], ()))
 
     def waited(self, request_id: str, waited_s: float, now: float) -> None:
-        """What was decided or refused now was for a request that had waited."""
+        """Record the queue time of a request that was bound or rejected at `now`."""
         self._waits.append((request_id, now, waited_s))
 
     def settled(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
-        """A worker told what became of decisions. What it tells again changes nothing."""
+        """Record the decision outcomes that a worker reported. Duplicates have no effect."""
         self._outcomes.extend(zip(outcomes, repeat(now)))
 
     def of(self, request_id: str) -> tuple[DecisionRecord, ...]:
-        """Every record of that request, in order; none if it was never asked for, or too long ago.
+        """Return the request's records, oldest first; empty if the request is unknown or too old.
 
-        Dry runs are returned only for a request with no real decision: the gateway makes some of its own under a real request's id.
+        Dry runs are returned only for a request with no real decision, because the gateway makes dry runs under real request ids.
         """
         real = self._told(kept for kept in self._ring if kept.request.request_id == request_id)
         return real or self._told(kept for kept in self._dry_runs if kept.request.request_id == request_id)
 
     def last(self) -> tuple[DecisionRecord, ...]:
-        """The last ones, whatever the request, in order."""
+        """Return the most recent records of any request, oldest first."""
         return self._told(reversed(self.latest(LAST)))
 
     def latest(self, count: int) -> tuple[RawRecord, ...]:
-        """The last ones, latest first, as they are kept: nothing is made of them yet."""
+        """Return the last `count` raw records, newest first."""
         return tuple(islice(reversed(self._ring), count))
 
     def _told(self, found: Iterable[RawRecord]) -> tuple[DecisionRecord, ...]:
@@ -132,7 +130,7 @@ class DecisionRecords:
 
 
 class RecordsOf(DecisionRecords):
-    """Keeps those of one request."""
+    """Decision records that keep only one request's entries."""
 
     def __init__(self, request_id: str, capacity: int) -> None:
         super().__init__(capacity)
@@ -163,7 +161,7 @@ class RecordsOf(DecisionRecords):
 
 
 def told(kept: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
-    """The record, with what became of it if that is among `outcomes`. May be called in any thread."""
+    """Build a full record from a raw one, with its outcome if `outcomes` has it. Thread-safe."""
     now, request, result, passed_over = kept.decided_at, kept.request, kept.result, kept.passed_over
     if isinstance(result, RoostError):
         return DecisionRecord(now, request, result, passed_over=passed_over)
@@ -175,17 +173,18 @@ def told(kept: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()
 
 
 def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
-    """The chosen one first."""
+    """Return a sort key that puts the chosen worker first and the others by cost."""
     return (considered.entry.node_id != chosen, 0.0 if considered.cost is None else considered.cost.total_s)
 
 
 def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
-    """The chosen worker, those that the policy priced, and if it priced none some `others` that have the model: at most eight."""
+    """Capture up to MAX_CONSIDERED workers: the chosen one and those that the policy priced, or `others` if it priced none."""
     if len(priced) > MOST_CONSIDERED or chosen not in priced:
         return _some_seen(priced, chosen, others, model)
     seen = []
     for each in priced:
-        seen.append(Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0]))  # noqa: PERF401  # a call less
+        # faster than a comprehension here
+        seen.append(Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), priced[each][0]))  # noqa: PERF401
     return seen
 
 

@@ -1,4 +1,4 @@
-"""What another decider's choice would have cost more than our own, by our own view. Pure."""
+"""Measure how much more another scheduler's choice costs than ours, according to our view. Pure."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from roost.placement.request import PlacementRequest
 
 
 def regret_s(placer: Placer, request: PlacementRequest, ours: str, theirs: str) -> float | None:
-    """Seconds by which the worker `theirs` is expected to cost more than `ours`, at the time of the placer's last call: the request's own
-    wait for its first token, and what others are expected to wait because of it. 0.0 where theirs costs no more.
+    """Return how many more seconds worker `theirs` costs than worker `ours`, or 0.0 if it costs no more.
 
-    None where one of them gets nothing new, as we know it: no number of seconds says what sending a request there would cost. Decisions do
-    not notice that it was asked.
+    Costs are as of the placer's last call, and include the delay to other requests. Return None if either worker is not a candidate. The
+    call does not affect later decisions.
     """
     fleet, costs, _ = placer.ground
     workers = [fleet.get(name) for name in (ours, theirs)]

@@ -1,1 +1,1 @@
-"""What models will be asked for next, learned from how they were asked for. Pure."""
+"""Forecast each model's next use from its request history. Pure."""

@@ -1,8 +1,7 @@
-"""What a decider expects of each model: learned by looking at its fleet now and then, not with each request.
+"""Forecast each model's use by sampling the fleet periodically, off the request path.
 
-State: when each model was last in use and whether it was there, the gaps between its uses, the most of its requests at once, and what
-became of loads that came before any request. Invariants: looks are at least LOOK_EVERY_S apart; at most MAX_KNOWN models are known, and
-who has been away for longest is forgotten first. It decides nothing about requests, so recordings leave it out.
+It tracks each model's last use, idle gaps, peak concurrency and prewarm results. Samples are at least SAMPLE_INTERVAL_S apart. At most
+MAX_TRACKED_MODELS models are kept, in LRU order. Forecasts do not affect request placement, so recordings omit them.
 """
 
 from __future__ import annotations
@@ -22,12 +21,13 @@ LOOK_EVERY_S: Final = 0.5
 
 
 class Forecast(NamedTuple):
-    """Of one model. `rate` in requests a second; `copies_held` are ready or being loaded.
+    """The forecast for one model. `rate` is in requests per second; `copies_held` counts ready and loading replicas.
 
-    `idle_s`: nobody has used it for so long. `held_for_s`: its last copy pays for so long from now on, infinite while it is in use.
-    `loads_in_s`: a load ahead of its next request pays then; infinite where none does.
-    `min_copies` and `max_copies` are what the catalogue says (0: nothing); `copies_wanted` lies between them.
-    `prewarmed_used` and `prewarmed_wasted`: loads that came before any request, and were asked for before the copy went, or were not.
+    - `idle_s`: time since the model was last used.
+    - `held_for_s`: how much longer its last replica is worth keeping; infinite while it is in use.
+    - `loads_in_s`: time until prewarming pays off; infinite if it never does.
+    - `min_copies`, `max_copies`: the catalogue's bounds on `copies_wanted` (0: no bound).
+    - `prewarmed_used`, `prewarmed_wasted`: prewarm loads that did, or did not, get a request before eviction.
     """
 
     model: str
@@ -45,8 +45,9 @@ class Forecast(NamedTuple):
 
 @dataclass(slots=True)
 class _Known:
-    """A model that was in use, last at `used_at`. Worked out once since then: `held_until` when its last copy pays, and when a load ahead
-    does, `loads_from` and `loads_until`.
+    """One model's history, last used at `used_at`.
+
+    The keep-alive end `held_until` and the prewarm window `loads_from` to `loads_until` are computed lazily after each use.
     """
 
     used_at: float
@@ -59,19 +60,19 @@ class _Known:
 
 
 class Forecaster:
-    """Mutable, one owner (the placer). Times are the caller's seconds."""
+    """Learns from periodic samples when models are used. Owned by the placer."""
 
     def __init__(self) -> None:
-        self.prewarmed: Counter[str] = Counter()  # by what became of them: "used", "wasted"
+        self.prewarmed: Counter[str] = Counter()  # counts by result: "used" or "wasted"
         self._gaps = IdleGaps()
-        self._known: dict[str, _Known] = {}  # the one that was used last is last
+        self._known: dict[str, _Known] = {}  # least recently used first
         self._looked_at = -math.inf
         self._told_rates: Mapping[str, float] = {}
         self._there: frozenset[str] = frozenset()
-        self._unasked: set[str] = set()  # of these, those that were loaded and not asked for since
+        self._unasked: set[str] = set()  # ready models that were prewarmed and not requested since
 
     def look(self, fleet: Fleet, costs: CostModel, now: float, waited_for: Callable[[], Iterable[str]] = tuple) -> None:
-        """Learn from what is there, and what was asked for since the last look. `waited_for`: by requests that wait in the decider."""
+        """Sample which models are ready and in use. `queued_models` returns the models with requests queued in the scheduler."""
         if now < self._looked_at + LOOK_EVERY_S:
             return
         running, before = _running(fleet), self._looked_at
@@ -92,13 +93,13 @@ class Forecaster:
         self._follow_loads(frozenset(fleet.ready_models()), before)
 
     def _asked(self, costs: CostModel, since: float) -> set[str]:
-        """Models that somebody asked this decider for since then, or others more often than they did."""
+        """Return the models requested here after `since`, and those whose rate at other schedulers has risen."""
         told, before = costs.demand.told_rates(), self._told_rates
         self._told_rates = told
         return {*costs.demand.asked_since(since), *(model for model, rate in told.items() if rate > before.get(model, 0.0))}
 
     def _follow_loads(self, there: frozenset[str], before: float) -> None:
-        """A model that is ready now, was not before, and that nobody has asked for, was loaded ahead."""
+        """Count prewarm results. A model counts as prewarmed if it became ready without a request."""
         if before > -math.inf:
             self._unasked |= {model for model in there - self._there if not self._is_used_since(model, before)}
         self._there = there
@@ -118,7 +119,7 @@ class Forecaster:
         return known is not None and known.used_at > since
 
     def cold_start_s(self, fleet: Fleet, costs: CostModel, model: str) -> float:
-        """Seconds of holding an idle copy that a cold start is worth: by who knows better, or else so many loads."""
+        """Return the cost of a cold start in seconds of keeping an idle replica: from the catalogue, else COLD_START_LOADS load times."""
         if worth_s := fleet.cold_start_worth_s(model):
             return worth_s
         for group in fleet.groups_for(model):
@@ -126,7 +127,7 @@ class Forecaster:
         return 0.0
 
     def awaited(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
-        """Models that nobody has, and that are expected back so soon that a load pays now; and until when it does."""
+        """Yield the unloaded models that are worth prewarming now, each with the end of its prewarm window."""
         for model, known in self._known.items():
             if known.used_at < now and not fleet.has_ready(model) and not fleet.loading_on(model):
                 self._expect(model, known, self.cold_start_s(fleet, costs, model))
@@ -141,7 +142,7 @@ class Forecaster:
             known.loads_until = known.used_at + later[0].until_s if later else math.inf
 
     def not_worth_holding(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
-        """Models that nobody uses and whose last copy no longer pays, by how they were asked for; and for how long they were idle."""
+        """Yield the idle models whose last replica is no longer worth keeping, each with its idle time."""
         for model, known in self._known.items():
             if known.used_at >= self._looked_at or not fleet.has_ready(model):
                 continue
@@ -152,12 +153,12 @@ class Forecaster:
                 yield model, now - known.used_at
 
     def chance(self, model: str, now: float, until: float) -> float:
-        """That somebody asks for a model by then that nobody uses; 1.0 of one that nobody has used yet."""
+        """Return the probability that an idle model is requested before `until`; 1.0 if it has no history."""
         known = self._known.get(model)
         return 1.0 if known is None else self._gaps.chance(model, now - known.used_at, until - now)
 
     def forecasts(self, fleet: Fleet, costs: CostModel, now: float) -> list[Forecast]:
-        """Of every model that was in use, or of which there should be so many copies; most asked for first."""
+        """Return forecasts for all models that were used or have replica bounds, highest request rate first."""
         bounds = {model.name: (model.min_copies, model.max_copies) for model in fleet.bounded()}
         found = [self._forecast(model, known, fleet, costs, now) for model, known in self._known.items()]
         found += [Forecast(model, 0.0, 0, fleet.copies(model), 0.0, 0.0, math.inf, 0, 0) for model in bounds.keys() - self._known.keys()]
@@ -184,11 +185,11 @@ class Forecaster:
         )
 
     def __repr__(self) -> str:
-        return f"<Foresight of {len(self._known)} models, {self._gaps!r}>"
+        return f"<Forecaster of {len(self._known)} models, {self._gaps!r}>"
 
 
 def _within(forecast: Forecast, least: int, most: int) -> Forecast:
-    """As the catalogue says, whatever the demand."""
+    """Apply the catalogue's replica bounds to a forecast."""
     wanted = max(forecast.copies_wanted, least)
     is_kept = 0 < forecast.copies_held <= least
     return forecast._replace(
@@ -200,7 +201,7 @@ def _within(forecast: Forecast, least: int, most: int) -> Forecast:
 
 
 def _running(fleet: Fleet) -> dict[str, int]:
-    """Requests that run or wait on workers, by model."""
+    """Count the requests running or queued on workers, by model."""
     running: dict[str, int] = {}
     for candidate in fleet.candidates():
         state = candidate.state

@@ -1,1 +1,1 @@
-"""Plans: what a decider starts without being asked, each in a file of its own. They stand beside policies, which choose for a request."""
+"""Plans: rules that load, migrate or evict models on the scheduler's own initiative. Policies only place requests."""

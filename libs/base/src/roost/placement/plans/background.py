@@ -1,8 +1,8 @@
-"""What plans begin by themselves, without a request that causes it: looked for now and then, and bounded.
+"""Poll plans for background actions, and rate-limit those actions.
 
-State: what plans would begin by the last look, when that was, and what was begun lately. Invariants: a step is begun once in RESTS_S, so
-that reports can tell what came of it; at most MOST_A_MINUTE are begun in a minute, by whomever. Where several deciders share a view, each
-would begin the same: so none does by itself, but for plans of which one decider each owns a part of the models (`owner_of`).
+Invariants: an action for the same worker and model starts at most once per COOLDOWN_S, so that reports can show its effect; at most
+MAX_PER_MINUTE start per minute. Schedulers with a shared view would duplicate actions, so they run only plans that split models by
+`owner_of`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ COUNTED_S: Final = 60.0
 
 
 class Proposal(NamedTuple):
-    """What a plan would begin. `is_on`: it does so by itself."""
+    """An action that a plan proposes. If `is_enabled` is False, it is only displayed."""
 
     plan: str
     step: Step
@@ -29,14 +29,15 @@ class Proposal(NamedTuple):
 
 
 def owner_of(model: str, node_ids: Iterable[str]) -> str:
-    """The one among equals who begins something for the model: all that know the same ones agree, and few models change hands when one
-    comes or goes (rendezvous hashing; Thaler and Ravishankar, IEEE/ACM Transactions on Networking 1998). Empty if there is nobody.
+    """Return the worker whose sidecar runs background plans for the model; empty if `node_ids` is empty.
+
+    Rendezvous hashing (Thaler and Ravishankar, IEEE/ACM Transactions on Networking 1998) moves few models when membership changes.
     """
     return max(node_ids, key=lambda node_id: blake2b(f"{model} {node_id}".encode(), digest_size=8).digest(), default="")
 
 
 class BackgroundPlanner:
-    """`plans` by name, all that there are; `on` are those that begin what they propose, for models that are `ours`."""
+    """Collects proposals from all `plans`, and starts those of the `enabled` plans for models that this scheduler `owns`."""
 
     def __init__(self, plans: Mapping[str, Plan], on: Collection[str], ours: Callable[[str], bool] = lambda _: True) -> None:
         self._plans = plans
@@ -48,11 +49,11 @@ class BackgroundPlanner:
 
     @property
     def acts(self) -> bool:
-        """Whether any plan may begin something by itself."""
+        """Whether any enabled plan could start an action."""
         return any(plan.has_work for name, plan in self._plans.items() if name in self._on)
 
     def look(self, waited_for: Callable[[], Collection[str]], now: float) -> tuple[Step, ...]:
-        """What is to be begun now. `waited_for`: models that requests wait for in the decider."""
+        """Return the actions to start now. `queued_models` returns the models with requests queued in the scheduler."""
         if now < self._looks_at:
             return ()
         self._looks_at = now + LOOK_EVERY_S
@@ -65,7 +66,7 @@ class BackgroundPlanner:
         return tuple(each.step for each in self.proposals if each.is_on and self.begins(each.step, now))
 
     def begins(self, step: Step, now: float) -> bool:
-        """Whether it may be begun, which it then is."""
+        """Return whether the rate limits allow the action, and if so count it as started."""
         begun = self._begun
         while begun and begun[0][0] + COUNTED_S <= now:
             begun.popleft()
@@ -77,4 +78,4 @@ class BackgroundPlanner:
         return True
 
     def __repr__(self) -> str:
-        return f"<Initiative {len(self.proposals)} proposals, {len(self._begun)} begun lately>"
+        return f"<BackgroundPlanner {len(self.proposals)} proposals, {len(self._begun)} started recently>"

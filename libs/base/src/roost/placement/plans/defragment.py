@@ -1,11 +1,10 @@
-"""Defragment: where a model fits nowhere, because a few requests for others hold a part of each worker's memory, one is freed of them.
+"""The `defragment` plan: clear a worker for a model that fits nowhere because a few requests hold memory on every worker.
 
-Their models are loaded where there is room beside what runs there, and then they are handed over. The worker with the fewest requests to
-move is chosen, and nothing moves where that takes about as long as waiting would.
+It picks the worker with the fewest requests to move, loads their models elsewhere if needed, and then migrates them. Nothing moves if
+waiting would be about as fast.
 
-Prefers clusters with small models that run on for long, and a large one that is asked for now and then. Behaves badly where models are of
-one size, for then it gains nothing over `migration`; where memory that is free now is wanted a moment later, for then a copy was loaded in
-vain; and as `migration` where engines take long to read a prompt again.
+It suits long requests on small models mixed with an occasional large model. With equal model sizes it adds nothing to `migration`. A
+replica is wasted if its memory is needed moments later, and slow prefill makes migration expensive.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from roost.placement.state.candidate import Candidate
 
 
 class _Way(NamedTuple):
-    """How many requests move, and what is to be done next for it."""
+    """A way to clear one worker: the number of requests to move, and the next actions."""
 
     running: int
     steps: tuple[Step, ...]
 
 
 class Defragment(Plan):
-    """Keeps no state."""
+    """Frees one worker's memory for a queued model that has no replica. Stateless."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
@@ -46,7 +45,7 @@ class Defragment(Plan):
                 yield from min(possible, key=lambda way: way.running).steps
 
     def _way(self, candidate: Candidate, model: str) -> _Way | None:
-        """None where not all that is in the way can move. Nothing to do where nothing is, or somebody else has it under way."""
+        """Plan how to fit the model on the worker, or return None if impossible. No steps means that nothing needs to move."""
         rooms = self._ground.rooms
         if model in candidate.state.models or model in candidate.reserved.by_model:
             return _Way(0, ())
@@ -64,22 +63,22 @@ class Defragment(Plan):
                     continue
                 steps.append(step)
                 running += here
-            elif victim.is_held:  # so young that it stays
+            elif victim.is_held:  # within its minimum residency
                 continue
             short -= victim.size_bytes
         if short > 0:
             return None
         copies = tuple(step for step in steps if isinstance(step, PlannedLoad))
-        return _Way(running, copies or tuple(steps))  # nobody is moved before all can be
+        return _Way(running, copies or tuple(steps))  # migrate only once every destination is ready
 
     def _away(self, candidate: Candidate, model: str, running: int, wanted: str) -> Step | None:
-        """How its requests leave the worker, if that is worth it."""
+        """Return the next action that moves the model's requests off the worker, or None if waiting is as fast."""
         ground, here = self._ground, candidate.node_id
         if not candidate.state.models[model].is_ready or model in candidate.reserved.by_model:
-            return None  # more of them are on their way
+            return None  # more requests are about to arrive
         stays_s = ground.rooms.estimates.own_service_s(candidate, model)
         if slots_elsewhere(ground, model, but=here) >= running:
-            return PlannedMigration(here, model, f"{wanted} fits there without it") if stays_s >= MARGIN * PAUSE_S else None
+            return PlannedMigration(here, model, f"frees memory for {wanted}") if stays_s >= MARGIN * PAUSE_S else None
         takes_s = ground.rooms.estimates.whole_load_s(candidate, model) + PAUSE_S
         home = home_for(ground, model, running, but=here) if stays_s >= MARGIN * takes_s else ""
-        return PlannedLoad(home, model, f"so that it can leave {here}, where {wanted} fits without it") if home else None
+        return PlannedLoad(home, model, f"so that it can move off {here} and free memory for {wanted}") if home else None

@@ -1,4 +1,4 @@
-"""Where the requests of a model could go on: workers that have it ready, and ones that could load it and nobody would miss what leaves."""
+"""Find destinations for migrating a model's requests: workers that have it ready, or can load it at no eviction cost."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from roost.placement.state.candidate import Candidate
 
 
 def free_slots(candidate: Candidate, model: str) -> int:
-    """For requests of a model that is there, at once."""
+    """Count the requests for a resident model that the worker could start immediately."""
     status = candidate.state.models[model]
     free = candidate.state.slots - candidate.outstanding
     return min(free, status.max_parallel - status.in_flight) if status.max_parallel else free
 
 
 def slots_elsewhere(ground: PlanContext, model: str, but: str = "") -> int:
-    """Free ones, on all workers that have the model ready."""
+    """Count the free slots for the model on all workers that have it ready, except `excluding`."""
     return sum(max(0, free_slots(other, model)) for name, other in ground.fleet.ready_on(model).items() if name != but)
 
 
 def home_for(ground: PlanContext, model: str, requests: int, but: str = "") -> str:
-    """The worker with most free slots, that many or more, of those that could load the model now; empty if there is none."""
+    """Return the worker with the most free slots (at least `requests`) that can load the model at no eviction cost; empty if none."""
     if not ground.fleet.may_copy(model):
         return ""
     homes = [

@@ -1,10 +1,10 @@
-"""Drain: what runs on a worker that takes nothing new goes on elsewhere at once, and not only when its grace is over.
+"""The `drain` plan: migrate a draining worker's streams at once instead of at the end of its grace period.
 
-Where others have slots for all requests of a model, they are handed over; where they have not, it is loaded on one more worker first. What
-has nowhere to go stays for as long as the worker lets it.
+A model's requests migrate if other workers have slots for all of them. Otherwise the model is first loaded on another worker. Requests with
+no destination keep running.
 
-Prefers clusters with slots to spare, where a worker is empty a moment after it was told to drain. Behaves badly where answers are about to
-end, for each pauses for a moment that it did not need; and where the worker is taken back soon, for models that were in use have left it.
+With spare slots, a worker empties within moments. The pause is wasted on streams that were about to finish, and a worker that is undrained
+soon after has lost its models.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMi
 
 
 class DrainMigration(Plan):
-    """Keeps no state."""
+    """Moves running requests off draining workers. Stateless."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
         del waited_for, now
-        promised = 0  # slots: two models cannot both have them
+        promised = 0  # slots already assigned to an earlier model
         for node_id, entry in self._ground.fleet.draining().items():
             for status in entry.state.models.values():
                 running = status.in_flight + status.queued
@@ -37,10 +37,9 @@ class DrainMigration(Plan):
     def _step(self, node_id: str, model: str, running: int, promised: int) -> Step | None:
         free = slots_elsewhere(self._ground, model) - promised
         if free >= running:
-            return PlannedMigration(node_id, model, f"{node_id} drains, and others have {free} free slots for its {running} running")
+            return PlannedMigration(node_id, model, f"{node_id} is draining; other workers have {free} free slots for {running} requests")
         if self._ground.fleet.loading_on(model):
             return None
         home = home_for(self._ground, model, running - max(0, free))
-        return (
-            PlannedLoad(home, model, f"{node_id} drains with {running} running, and others have too few slots for them") if home else None
-        )
+        why = f"{node_id} is draining with {running} requests, and other workers have too few free slots"
+        return PlannedLoad(home, model, why) if home else None

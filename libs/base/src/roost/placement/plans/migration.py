@@ -1,14 +1,13 @@
-"""Migration: requests that run on a worker go on elsewhere, so that a model which nobody has ready can be loaded there now.
+"""The `migration` plan: move running streams off a worker, so that it can load a model that is not ready anywhere.
 
-Where memory is held by models in use, a load waits for their requests to end, which takes as long as the longest answers. Where another
-worker has such a model ready, and slots for its requests, they can go on there from their last token: each of them pauses for a moment, the
-model leaves, and the load begins. It is a third way beside serving and waiting for room, and is priced like these: what the request waits
-itself, what those who are moved lose, and what the copies that leave cost whoever asks next.
+A load normally waits for the requests of the models it evicts to finish. If another worker has such a model ready and has free slots, those
+streams can resume there from their last token. The option is priced like any other: the request's own wait, the pause of the migrated
+streams, and the eviction cost.
 
-Prefers clusters where long answers hold all memory and popular models have copies. Behaves badly where answers are about to end, for then
-waiting would have been as quick (MARGIN is for that); and with engines that take long to read a prompt again, which PAUSE_S does not know.
-What was moved stays for MODEL_RESTS_S where it went, and its model does not come back meanwhile; a worker takes part in one move in
-WORKER_RESTS_S.
+A migrated model neither moves again nor returns for MODEL_COOLDOWN_S. A worker takes part in one migration per WORKER_COOLDOWN_S.
+
+It suits clusters where long streams hold all memory and popular models have replicas. It gains nothing if the streams were about to finish
+(hence MARGIN), and PAUSE_S underestimates engines with slow prefill.
 """
 
 from __future__ import annotations
@@ -27,28 +26,28 @@ from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-# A stream that goes on elsewhere stands still for so long, and for as long as its first token took; 0.03-0.36 s were seen in all.
+# A migrated stream pauses for this long plus its prefill time. Measured totals: 0.03-0.36 s.
 PAUSE_S = 0.3
-MARGIN = 1.25  # waiting must cost so many times as much: estimates of both are rough, and a move that did not pay was for nothing
+MARGIN = 1.25  # waiting must cost this many times more, because both estimates are rough
 MODEL_RESTS_S = 30.0
-WORKER_RESTS_S = 1.0  # its next reports tell what the move has come to
-LOOK_AGAIN_S = 0.5  # for the same model
-LOOKED_AT = 16  # workers
-MAX_RESTING = 1_024  # of each kind; the oldest are forgotten
+WORKER_RESTS_S = 1.0  # until its reports show the result
+LOOK_AGAIN_S = 0.5  # per model
+LOOKED_AT = 16
+MAX_RESTING = 1_024  # per table; the oldest entries are dropped
 
 
 Key = TypeVar("Key", str, tuple[str, str])
 
 
 class _Way(NamedTuple):
-    """What has to move, and seconds that others lose by it: those who pause, and who asks next for what leaves for good."""
+    """The migrations that free enough memory, and their cost to other requests in pauses and evictions."""
 
     moves: tuple[Move, ...]
     others_s: float
 
 
 class Migration(Plan):
-    """State: when each model left each worker, or came there; when it was looked at last; and when each worker took part."""
+    """Offers a migration in place of waiting for memory, and tracks cooldowns by model and worker."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._fleet, self._costs, _ = ground
@@ -79,7 +78,7 @@ class Migration(Plan):
         return itertools.islice((each for each in members if each.node_id not in request.excluded), LOOKED_AT)
 
     def _by_moving(self, candidate: Candidate, request: PlacementRequest, now: float) -> Choice | None:
-        """The request there, at what it costs if all that stands in its way moves."""
+        """Price the request on this worker after migrating the streams that hold its memory. Return None if that is not possible."""
         model = request.model
         if candidate.has_or_loads(model):
             return None
@@ -94,19 +93,19 @@ class Migration(Plan):
         return Choice(candidate, cost, {candidate: (cost, estimate)}, way.moves)
 
     def _way(self, candidate: Candidate, model: str, now: float) -> _Way | None:
-        """None where there is memory, or not all that holds it can move."""
+        """Find migrations that free enough memory. Return None if none are needed or not enough streams can move."""
         costs = self._costs
         short = costs.estimates.size_bytes(candidate, model) - costs.rooms.free_bytes(candidate)
         if short <= 0 or _is_within(self._took_part, candidate.node_id, WORKER_RESTS_S, now):
             return None
         moves: list[Move] = []
-        promised: Counter[str] = Counter()  # slots: two models cannot both have them
+        promised: Counter[str] = Counter()  # slots already assigned to an earlier model
         others_s = 0.0
         for victim in costs.rooms.victims(candidate):
             status = candidate.state.models[victim.model]
             running = status.in_flight + status.queued
             if victim.model in candidate.reserved.by_model or not status.is_ready:
-                continue  # requests are on their way to it, or it is not there yet
+                continue  # it has requests about to arrive, or is still loading
             if running:
                 its = self._moves(candidate, victim.model, running, promised, now)
                 if not its:
@@ -114,7 +113,7 @@ class Migration(Plan):
                 moves += its
                 promised.update({move.to: promised[move.to] + move.requests for move in its})
                 others_s += victim.cost_s + running * (PAUSE_S + FIRST_TOKEN_SHARE * costs.estimates.own_service_s(candidate, victim.model))
-            elif victim.is_held:  # so young that it stays
+            elif victim.is_held:  # within its minimum residency
                 continue
             else:
                 others_s += victim.cost_s
@@ -124,7 +123,7 @@ class Migration(Plan):
         return None
 
     def _moves(self, candidate: Candidate, model: str, running: int, promised: Counter[str], now: float) -> list[Move]:
-        """All its requests, to the workers with most free slots of those that have it ready; none where these are too few."""
+        """Assign all of the model's requests to its other ready workers, most free slots first. Return [] if they do not all fit."""
         here = (model, candidate.node_id)
         if _is_within(self._left, here, MODEL_RESTS_S, now) or _is_within(self._came, here, MODEL_RESTS_S, now):
             return []
@@ -156,6 +155,6 @@ def _is_within(since: Mapping[Key, float], name: Key, seconds: float, now: float
 
 def _note(since: dict[Key, float], name: Key, now: float) -> None:
     since.pop(name, None)
-    since[name] = now  # the latest last
+    since[name] = now  # keeps the dict in order of time
     if len(since) > MAX_RESTING:
         del since[next(iter(since))]

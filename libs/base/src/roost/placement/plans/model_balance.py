@@ -1,16 +1,14 @@
-"""Who lives with whom: where memory is full and one worker's models keep it far busier than another's, a model changes its home.
+"""The `housing` plan: rebalance models when memory is full and one worker is much busier than another.
 
-Models come to live together by what was asked for first, and popularity drifts. No single request waits long enough to pay for mending
-that, but all later ones wait again. So their waits are added up as rent, and when the share of it that would be spared has reached the
-price (the loads, and what those wait who ask meanwhile), one of two things is begun:
+No single request waits long enough to justify a rebalance, so queueing delay is accumulated per model. When the avoidable share of that
+delay reaches the cost (load times plus evictions), the plan does one of two things:
 
-- a copy on a worker with little to do, in place of a model that others have, too, or that is hardly asked for; in place of any
-  quieter one where a model alone is asked for more than its workers can do;
-- where there is no such model, an exchange: a busy one and a quiet one take each other's place. Each exchange makes the two workers more
-  alike by LEAST_GAIN, so a steady demand comes to rest.
+- Replicate the hot model on a quiet worker, replacing a model that has other replicas or is rarely requested. If the hot model alone
+  overloads its workers, any quieter model may be replaced.
+- Swap a hot model and a cold one. Each swap narrows the utilization gap by at least MIN_GAIN, so steady demand converges.
 
-Prefers clusters whose models just fit. Behaves badly where the demand changes faster than it is measured, for then it houses models for a
-demand that is past; and where several deciders would each begin their own, so sidecars do without it.
+It suits clusters whose models only just fit. It lags if demand changes faster than it is measured. Sidecars do not run it, because they
+would act independently.
 """
 
 from __future__ import annotations
@@ -29,25 +27,25 @@ from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-LEAST_BUSY = 0.3  # share of slots: with one or two of them, about as many of its requests wait. Whether that pays, the rent says
-LEAST_GAP = 0.2  # share of slots by which the home of a copy is less busy
-QUIETER = 0.7  # what leaves for a copy keeps at most that share of the slots busy that the copied model does
-OVERRUN = 1.2  # share of slots; beyond 1 by what rates and service times are wrong
-TAKES_TURNS = 0.6  # share of slots up to which a model gives up a worker of its own; drawn clusters that have one wait 4 % less
-LEAST_GAIN = 0.05  # share of slots; rates that are counted over 30 s are wrong by about as much where answers take a second
-EXCHANGE_CAUTION = 2.0  # times its price: both models are away meanwhile. At 1 drawn clusters waited 1 % longer than without any
-LOOKED_AT = 12  # workers with least to do, and models of each that are cheapest to put out
+LEAST_BUSY = 0.3  # with 1-2 slots, about this share of requests already waits
+LEAST_GAP = 0.2  # utilization gap between the hot worker and a new replica's worker
+QUIETER = 0.7  # a replaced model may have at most this share of the hot model's utilization
+OVERRUN = 1.2  # utilization; the margin above 1 covers estimation error
+TAKES_TURNS = 0.6  # a model below this utilization may lose its dedicated worker; simulated waits drop 4%
+LEAST_GAIN = 0.05  # utilization; about the error of a 30 s rate estimate with 1 s requests
+EXCHANGE_CAUTION = 2.0  # both models are unavailable during a swap; at 1, simulated waits were 1% longer than with no swaps
+LOOKED_AT = 12  # least loaded workers, and cheapest models on each
 
 
 class _Change(NamedTuple):
-    """What could be begun; it pays when the requests have waited `rent_s` together."""
+    """A possible rebalance, which pays off once the accumulated queueing delay reaches `break_even_s`."""
 
     rent_s: float
     wishes: tuple[PlannedLoad, ...]
 
 
 class ModelBalance(Plan):
-    """State: the rent that requests have paid."""
+    """Replicates or swaps models based on their accumulated queueing delay."""
 
     needs_whole_view = True
 
@@ -67,9 +65,9 @@ class ModelBalance(Plan):
         best = min(self._changes(request, home), default=None)
         if best is None or best.rent_s > rent.paid_s:
             return ()
-        why = f"{home.node_id} is asked for {self._rooms.busy_share(home):.0%} of its slots' time, and {model}'s {rent.told(now)}"
+        why = f"{home.node_id} is at {self._rooms.busy_share(home):.0%} slot utilization, and {model}'s {rent.told(now)}"
         for holder in fleet.ready_on(model).values():
-            for neighbour in holder.ready:  # they have paid for the same crowd
+            for neighbour in holder.ready:  # their delay had the same cause
                 self._rents.spend(neighbour, now)
         return [wish._replace(why=why) for wish in best.wishes]
 
@@ -80,7 +78,7 @@ class ModelBalance(Plan):
         may_exchange = busy >= BUSIEST and self._is_stuck(home)
         others = (each for each in fleet.candidates() if each is not home and each.node_id not in request.excluded and _is_at_rest(each))
         for other in heapq.nsmallest(LOOKED_AT, others, key=load):
-            if other.state.queue_depth:  # shares take copies for equally used; who has a queue is helping out already
+            if other.state.queue_depth:  # utilization assumes equal use of replicas; a worker with a queue is already busy
                 continue
             gap = busy - self._rooms.busy_share(other)
             if gap >= LEAST_GAP and (copy := self._copy(request, other, gap / busy)) is not None:
@@ -89,22 +87,23 @@ class ModelBalance(Plan):
                 yield from self._exchanges(home, other)
 
     def _is_stuck(self, home: Candidate) -> bool:
-        """Whether nothing else relieves it: no copies that take its requests, no models that wait for memory and change who lives where.
-        Those seldom come to a worker that is asked for more than it can do: its models are always in use, and dear to put out.
+        """Return whether only a swap can relieve the worker: its models have no other replicas, and no pending load will reshuffle them.
+
+        Pending loads are ignored for an overloaded worker, because its models are always in use and too costly to evict.
         """
         fleet = self._fleet
         is_alone = all(fleet.copies(model) == 1 for model in home.ready)
-        if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # it is not the company that crowds it
+        if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # sharing the worker is not the cause
             return False
         is_always_busy = self._rooms.busy_share(home) >= 1.0
         return is_alone and _is_at_rest(home) and (is_always_busy or all(map(fleet.has_ready, self._rooms.demand.lines)))
 
     def _is_overrun(self, model: str, there: Candidate) -> bool:
-        """Whether its own demand is more than its copies could serve if they had their workers to themselves."""
+        """Return whether the model's demand exceeds what its replicas could serve even on dedicated workers."""
         return self._rooms.share_of(there, model) > OVERRUN and self._rooms.demand.waiting(model) > 0
 
     def _copy(self, request: PlacementRequest, there: Candidate, spared: float) -> _Change | None:
-        """`spared`: the share of the waits that it is expected to spare."""
+        """Price a new replica on the candidate. `spared` is the share of the queueing delay that it is expected to remove."""
         rooms, model = self._rooms, request.model
         if not self._may_load(there, model) or not self._fleet.may_copy(model):
             return None
@@ -119,8 +118,10 @@ class ModelBalance(Plan):
         return _Change((load_s + sum(rooms.room(there, model))) / spared, (PlannedLoad(there.node_id, model, in_place_of=tuple(leaving)),))
 
     def _may_yield(self, resident: str, request: PlacementRequest, there: Candidate) -> bool:
-        """An only copy may where the other's line would grow without end, or less than one request comes within its load. One that has
-        the worker to itself must take turns with a third then: only for the first reason, and not for a tenant, as it may be another's.
+        """Return whether `resident` may be evicted for a replica of the request's model.
+
+        A sole replica may be evicted if the hot model is overloaded, or if it gets at most 1 request per load time. One with a dedicated
+        worker is evicted only for overload, and never for a tenant's request, because it may serve another tenant.
         """
         rooms, model, copies = self._rooms, request.model, len(self._fleet.ready_on(resident))
         is_rare = rooms.demand.rate(resident, rooms.now) * rooms.estimates.whole_load_s(there, resident) <= 1.0
@@ -132,7 +133,7 @@ class ModelBalance(Plan):
         return rooms.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * rooms.share_of(there, model)
 
     def _exchanges(self, home: Candidate, other: Candidate) -> Iterator[_Change]:
-        """Each is priced by how much shorter both queues get together: one that only moves the crowd spares nothing."""
+        """Yield possible swaps, each priced by how much it shortens both workers' queues in total."""
         rooms = self._rooms
         busy, busy_there = rooms.busy_share(home), rooms.busy_share(other)
         for goes, comes in product(self._movable(home), self._movable(other)):
@@ -163,5 +164,5 @@ class ModelBalance(Plan):
 
 
 def _is_at_rest(candidate: Candidate) -> bool:
-    """Nothing is being loaded there, and nothing fails."""
+    """Return whether the worker has no pending loads and no failures."""
     return not (candidate.loading or candidate.reserved.loads or candidate.state.failing)

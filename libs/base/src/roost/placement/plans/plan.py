@@ -1,4 +1,4 @@
-"""What every plan is."""
+"""The plan interface, and the actions that plans propose."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from roost.placement.state.fleet import Fleet
 
 
 class PlannedLoad(NamedTuple):
-    """A worker should load a model. `why` is for an operator, as it reads after "loads gemma on worker-3: ".
+    """An action that loads a model on a worker. `why` is shown to operators after "loads gemma on worker-3: ".
 
-    `in_place_of` leave first if memory is short; where it names none, copies that nobody would miss do. `evicts_no_other`: it is worth no
-    more than that, and a worker whose room another decider has taken meanwhile leaves it undone.
+    If memory is short, the `in_place_of` models are evicted first, or spare replicas if none are named. With `evicts_no_other`, the worker
+    skips the load if it would have to evict anything else.
     """
 
     node_id: str
@@ -28,7 +28,7 @@ class PlannedLoad(NamedTuple):
 
 
 class PlannedMigration(NamedTuple):
-    """A worker should hand the requests of a model over to others, and put it out. `why` as it reads after "moves gemma off worker-3: "."""
+    """An action that migrates a model's streams off a worker and evicts it. `why` is shown after "moves gemma off worker-3: "."""
 
     node_id: str
     model: str
@@ -39,7 +39,7 @@ Step = PlannedLoad | PlannedMigration
 
 
 class PlanContext(NamedTuple):
-    """What a plan decides from: the decider's own, to read and not to write."""
+    """The scheduler state that plans may read but must not change."""
 
     fleet: Fleet
     costs: CostModel
@@ -47,48 +47,45 @@ class PlanContext(NamedTuple):
 
     @property
     def rooms(self) -> EvictionCosts:
-        """What is in each worker's memory: enough for a plan that prices no single request."""
+        """The eviction cost model, which is enough for plans that price no individual request."""
         return self.costs.rooms
 
 
 class Plan(Protocol):
-    """Makes wishes of what it is told. Time is the caller's, in seconds. A plan names this as its base, and hears what it needs."""
+    """Proposes loads and migrations in response to scheduler events. Subclass it and override the hooks you need."""
 
     needs_whole_view: bool = False
-    """Whether deciders that share their workers do without it."""
+    """Whether the plan is disabled on schedulers with a shared view (sidecars)."""
 
     @property
     def has_work(self) -> bool:
-        """Whether it may begin something by itself at all, as things are."""
+        """Whether the plan could currently propose a background action."""
         return True
 
     def asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
-        """A new request will wait for a slot or a load, by what was chosen for it.
-
-        It waits behind `backlog` others in the decider that want its model.
-        """
+        """Return the loads to start because a new request will wait for a slot or a load, behind `backlog` queued requests."""
         del request, choice, backlog, now
         return ()
 
     def served(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
-        """The request was sent to a worker that has its model ready. Where many are, plans hear of a sample."""
+        """Return a load to start after a cache hit, if any. Under heavy traffic, only a sample of hits is passed."""
         del request, now
         return None
 
     def instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
-        """The request would wait for memory that is in use: a better choice, if there is one, which is then taken."""
+        """Return a better choice for a request that would wait for memory, if any. The scheduler always uses it."""
         del request, choice, now
         return None
 
     def look(self, waited_for: Collection[str], now: float) -> Iterable[Step]:
-        """Nobody in particular asks: what should be begun now. Asking changes nothing.
+        """Return the background actions to start now, without assuming that they will run.
 
-        `waited_for`: models that requests wait for in the decider.
+        `queued_models` are the models with requests queued in the scheduler.
         """
         del waited_for, now
         return ()
 
     def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> PlannedLoad | None:
-        """The request was asked for, or tried again, and waits; what should be begun because of it."""
+        """Return a load to start because a new or retried request was deferred, if any."""
         del request, patience, now
         return None

@@ -1,12 +1,10 @@
-"""Prewarm: a model that nobody has is loaded a little before it is expected to be asked for again.
+"""The `prewarm` plan: load a model shortly before its next expected request.
 
-It is expected where its gaps were alike, as they are of what runs by a timer, and the load must be likely to spare a cold start (`Gaps`).
-It goes into memory that is free, or that an idle model holds which is much less likely to be asked for by then: that one leaves first. A
-worker that loads something is left alone.
+It acts when a model's idle gaps are regular and the load is likely to avoid a cold start (`IdleGaps`). The model goes into free memory, or
+first evicts an idle model that is much less likely to be requested. Workers with a load in progress are skipped.
 
-Prefers models that are asked for by the clock, and large gaps between. Behaves badly where many stop at once to be asked for as they were,
-for then each is loaded once in vain; where several deciders each see part of the demand, for then gaps look longer than they are; and where
-requests come by chance, for then it guesses no better than the order in which models leave.
+It suits periodic traffic with long gaps. When a pattern stops, each model is loaded once in vain. Schedulers that see only part of the
+demand overestimate gaps. With random arrivals it does no better than the eviction order.
 """
 
 from __future__ import annotations
@@ -18,19 +16,19 @@ from roost.placement.plans.migration import LOOKED_AT
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
 from roost.placement.state.candidate import Candidate
 
-MOST_AT_ONCE = 4  # models a look: loads take longer than looks are apart
-LIKELIER = 2.0  # times as likely as what would leave for it: a swap costs a load, and both chances are guesses
+MOST_AT_ONCE = 4  # per poll; loads take longer than the poll interval
+LIKELIER = 2.0  # how much likelier than the evicted model; a swap costs a load, and both probabilities are rough
 
 
 class Prewarm(Plan):
-    """Keeps no state: what it knows is the decider's `Foresight`."""
+    """Loads models that the `Forecaster` expects to be requested soon. Stateless."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
 
     def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
         fleet, costs, foresight = self._ground
-        if waited_for:  # they have the loaders first
+        if waited_for:  # queued requests get the loaders first
             return
         taken: set[str] = set()
         for model, until in islice(foresight.awaited(fleet, costs, now), MOST_AT_ONCE):
@@ -44,17 +42,17 @@ class Prewarm(Plan):
             if homes:
                 home = min(homes, key=lambda each: (costs.rooms.busy_share(each), each.node_id))
                 taken.add(home.node_id)
-                yield PlannedLoad(home.node_id, model, "it is expected to be asked for soon")
+                yield PlannedLoad(home.node_id, model, "a request for it is expected soon")
                 continue
             for candidate in idle[:LOOKED_AT]:
                 leaves = self._less_likely(candidate, model, now, until)
                 if leaves:
                     taken.add(candidate.node_id)
-                    yield PlannedMigration(candidate.node_id, leaves, f"it is not expected back soon, and {model} is")
+                    yield PlannedMigration(candidate.node_id, leaves, f"{model} is more likely to be requested soon")
                     break
 
     def _less_likely(self, candidate: Candidate, model: str, now: float, until: float) -> str:
-        """A model that nobody uses, whose place is large enough, and that can wait; empty if there is none."""
+        """Return an idle model whose eviction frees enough memory and that is much less likely to be requested; empty if none."""
         _, costs, foresight = self._ground
         short = costs.estimates.size_bytes(candidate, model) - costs.rooms.free_bytes(candidate)
         most = foresight.chance(model, now, until) / LIKELIER

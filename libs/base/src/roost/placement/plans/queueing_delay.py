@@ -1,4 +1,4 @@
-"""What requests have paid together by waiting for a slot although their model is ready, or being loaded, somewhere."""
+"""Accumulate, per model, the time that requests wait for a slot although the model is ready or loading somewhere."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from roost.placement.plans.plan import PlanContext
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 
-FADES_IN_S = WINDOW_S  # as the demand does: rent that was paid longer ago tells nothing of what is to come
-CROWDED = 0.6  # share of the slots of a model's workers from which on its requests will wait again
-LOOK_AGAIN_S = 0.25  # where the rent buys nothing
+FADES_IN_S = WINDOW_S  # decays like the demand: older delay does not predict future delay
+CROWDED = 0.6  # slot utilization of a model's workers above which its requests will keep waiting
+LOOK_AGAIN_S = 0.25  # delay before rechecking when no action was worthwhile
 
 
 @dataclass(slots=True)
 class QueueingDelay:
-    """What requests of one model have paid, faded `as_of` then; since when; and when it is next worth a look what it buys."""
+    """One model's queueing delay, accumulated from time `since` and decayed up to `as_of`. Plans recheck it at `next_check_at`."""
 
     since: float
     as_of: float
@@ -26,19 +26,19 @@ class QueueingDelay:
     looks_at: float = -math.inf
 
     def told(self, now: float) -> str:
-        """As it stands in a reason."""
-        return f"requests waited {self.paid_s:.1f} s together in {now - self.since:.1f} s"
+        """Describe the delay for a planned action's reason."""
+        return f"requests waited {self.paid_s:.1f} s in total over {now - self.since:.1f} s"
 
 
 class QueueingDelays:
-    """State: the rent of each model."""
+    """Tracks each model's accumulated queueing delay."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._fleet, self._costs, _ = ground
         self._rents: dict[str, QueueingDelay] = {}
 
     def pay(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> QueueingDelay | None:
-        """The rent of its model with what this request adds, 1 + its priority times; None where it adds nothing."""
+        """Add the request's expected slot wait, weighted by 1 + priority, and return its model's total. Return None if it does not wait."""
         model = request.model
         waits_s = self._waits_s(model, choice, backlog)
         if waits_s <= 0:
@@ -53,25 +53,25 @@ class QueueingDelays:
         return rent
 
     def spend(self, model: str, now: float) -> None:
-        """Something was bought for it: it is paid for anew."""
+        """Reset the model's delay after an action was taken to reduce it."""
         self._rents[model] = QueueingDelay(now, now)
 
     def load_s(self, model: str) -> float:
-        """What a load of it is expected to take, infinite if nobody can load it."""
+        """Return the model's expected load time; infinite if no worker can load it."""
         for group in self._fleet.groups_for(model):
             return self._costs.estimates.whole_load_s(group.members[0], model)
         return math.inf
 
     def _waits_s(self, model: str, choice: Choice | Deferral, backlog: int) -> float:
-        """For a slot of those that have the model or are loading it; nothing where nobody is, for then its load is what it waits for."""
+        """Return the request's expected wait for a slot on the model's replicas; 0.0 if there is no replica, ready or loading."""
         cost, fleet = choice.cost, self._fleet
         ready, loading = fleet.ready_on(model), fleet.loading_on(model)
         holder = next(iter(ready.values()), None) or next(iter(loading.values()), None)
         if cost is None or holder is None:
             return 0.0
         waits_s = cost.queue_s
-        would_load = isinstance(choice, Deferral) and choice.copy_to  # it waits because even a load is sooner
-        joins = not ready and len(loading) == 1  # no copy spares it that, but it tells that more come, who will need a second
+        would_load = isinstance(choice, Deferral) and choice.copy_to  # the slot wait exceeds even a load
+        joins = not ready and len(loading) == 1  # a replica cannot shorten this wait, but it signals growing demand
         if would_load or joins:
             waits_s += cost.load_s
         if backlog:

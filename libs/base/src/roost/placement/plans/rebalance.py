@@ -1,10 +1,10 @@
-"""Rebalance: where requests wait for a slot of one worker, a model that runs on others too leaves it, and what runs on it goes on there.
+"""The `rebalance` plan: free slots on the worker with the longest queue by migrating a replicated model off it.
 
-The worker with most waiting requests is looked at, and the model that frees most slots leaves, if all its requests find free ones elsewhere
-at once. It must be worth it: those who wait are served sooner by what is left of the answers that move, and each of these pauses.
+It picks the model that frees most slots, provided that all its requests find free slots elsewhere. The time saved by queued requests must
+outweigh the pauses of the migrated streams.
 
-Prefers long answers, and queues for models that only one worker has while popular ones hold its slots. Behaves badly where what has left is
-asked for more often a moment later, for then its copy is missed; and where short answers would have freed the slots as soon.
+It suits long streams, where popular models hold the slots that a single-replica model needs. It loses if the evicted replica is needed
+again soon, or if short requests would have freed the slots as fast.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from roost.placement.plans.migration import MARGIN, PAUSE_S
 from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
 from roost.placement.state.candidate import Candidate
 
-LEFT_SHARE = 0.5  # of an answer that is under way, on average
+LEFT_SHARE = 0.5  # the mean remaining share of a running request
 
 
 class Rebalance(Plan):
-    """Keeps no state."""
+    """Migrates one model off the worker with the longest queue. Stateless."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
@@ -37,13 +37,13 @@ class Rebalance(Plan):
         movable = [(running, model) for model, running in _in_use(candidate) if self._is_worth_it(candidate, model, running, waiting)]
         if movable:
             running, model = max(movable)
-            why = f"{waiting} wait there for a slot, and others have free ones for its {running} requests"
+            why = f"{waiting} requests are queued there, and other workers have free slots for its {running} requests"
             yield PlannedMigration(node_id, model, why)
 
     def _is_worth_it(self, candidate: Candidate, model: str, running: int, waiting: int) -> bool:
         status, ground = candidate.state.models[model], self._ground
         others_wait = waiting - status.queued
-        if others_wait <= 0 or model in candidate.reserved.by_model:  # its own are better served by the slots elsewhere
+        if others_wait <= 0 or model in candidate.reserved.by_model:  # the model's own queue can use the slots elsewhere
             return False
         if slots_elsewhere(ground, model, but=candidate.node_id) < running:
             return False

@@ -1,4 +1,4 @@
-"""Plans by name."""
+"""The plan registry."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ PLANS: Mapping[str, MakePlan] = MappingProxyType(
 )
 DEFAULT_PLANS: tuple[str, ...] = ("copies", "spare-memory", "housing", "migration", "drain", "bounds")
 SHARED_PLANS: frozenset[str] = frozenset({"prewarm", "bounds", "release"})
-"""Those that deciders with a shared view begin by themselves, too, each for the models that it owns."""
+"""Background plans that also run on schedulers with a shared view, each for the models that it owns."""
 
 
 def plans_with_initiative(ground: PlanContext) -> Mapping[str, Plan]:
-    """Those that begin something without a request that causes it, on or not."""
+    """Build every plan that proposes background actions, whether enabled or not."""
     plans = {name: make(ground) for name, make in PLANS.items()}
     return {name: plan for name, plan in plans.items() if type(plan).look is not Plan.look}
 
 
 def plan_names() -> tuple[str, ...]:
-    """Every name that `Terms` takes."""
+    """Return the plan names that `SchedulerConfig` accepts."""
     return tuple(PLANS)
 
 
 def plans_named(names: str) -> tuple[str, ...]:
-    """The plans of a list with commas, which may be empty. Raises InvalidField, with the names there are."""
+    """Parse a comma-separated list of plan names, which may be empty. Raises InvalidField for an unknown name."""
     plans = tuple(filter(None, (name.strip() for name in names.split(","))))
     for name in plans:
         plan_factory(name)
@@ -60,7 +60,7 @@ def plans_named(names: str) -> tuple[str, ...]:
 
 
 def plan_factory(name: str) -> MakePlan:
-    """Raises InvalidField, with the names there are."""
+    """Return the factory of the named plan. Raises InvalidField if the name is unknown."""
     factory = PLANS.get(name)
     if factory is None:
         raise InvalidField("plans", f"{name!r} is not one of {', '.join(PLANS)}")

@@ -1,12 +1,10 @@
-"""Release: the last copy of a model that nobody has used for long is put out, as soon as holding it no longer pays.
+"""The `release` plan: scale an idle model to zero once keeping its last replica is no longer worth the memory.
 
-Without it a model stays until its memory is wanted, which costs nothing where memory is there anyway. How long it pays is learned from the
-gaps between its requests (`Gaps`). Nothing goes that is to be there by its catalogue entry, that is expected back so soon that a load ahead
-would pay, or of which nobody has seen how it is used. It must look so for STEADY_S together: a request in between begins that anew, so
-nothing goes back and forth.
+Without it, a model stays until its memory is needed. The keep-alive time is learned from the model's idle gaps (`IdleGaps`). A model is
+kept if it has `min_copies`, is expected back soon, or has no usage history. It must qualify for STEADY_S without a break, which prevents
+flapping.
 
-Prefers machines where memory that is free is worth something: others want it, or it is paid for by the hour. Behaves badly where a model
-comes back after a longer silence than ever before, for its first request then waits for a load.
+It suits machines where free memory has value. A model that returns after an unusually long gap gets a cold start.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ STEADY_S = 30.0
 
 
 class Release(Plan):
-    """State: since when each last copy has not been worth holding, by the last look."""
+    """Evicts idle last replicas, and tracks since when each has qualified."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
@@ -39,6 +37,4 @@ class Release(Plan):
                 continue
             for node_id, candidate in fleet.ready_on(model).items():
                 if not candidate.state.models[model].is_pinned and model not in candidate.reserved.by_model:
-                    yield PlannedMigration(
-                        node_id, model, f"nobody has asked for it for {idle[model]:.0f} s, and it is not expected back soon"
-                    )
+                    yield PlannedMigration(node_id, model, f"idle for {idle[model]:.0f} s, and no request is expected soon")

@@ -1,11 +1,9 @@
-"""Bounds: as many workers have a model as its catalogue entry says, at least and at most, whatever the demand is.
+"""The `bounds` plan: keep each model's replica count between `min_copies` and `max_copies`, whatever the demand.
 
-Where too few have it, it is loaded where there is room, or where what leaves for it is missed least; nobody who runs is disturbed. Where
-there are too many, the copy that does least goes, once the others have slots for what runs there. `expected-wait` and other plans begin no
-copy beyond the most.
+A missing replica is loaded where it costs least, without disturbing running requests. The least busy excess replica is removed once other
+workers have slots for its requests. `expected-wait` and the other plans also respect `max_copies`.
 
-Prefers operators who know what is coming: opening hours, a launch, a licence for two copies. Behaves badly where the floors of all models
-need more memory than there is, for then what is loaded for one of them leaves for another.
+Use bounds for known demand or licence limits. If the minimums together exceed the cluster's memory, the models keep evicting each other.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from roost.placement.state.candidate import Candidate
 
 
 class EnforceReplicaBounds(Plan):
-    """Keeps no state. One copy a look for each model: the next look knows what came of it."""
+    """Adds or removes at most 1 replica per model and poll. Stateless."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
@@ -36,14 +34,14 @@ class EnforceReplicaBounds(Plan):
             if copies < model.min_copies:
                 home = self._home(model.name)
                 if home:
-                    yield PlannedLoad(home, model.name, f"{copies} workers have it, and {model.min_copies} should at least")
+                    yield PlannedLoad(home, model.name, f"replica count {copies} is below min_copies ({model.min_copies})")
             elif 0 < model.max_copies < copies and fleet.has_ready(model.name):
                 running, name = min((_running(each, model.name), name) for name, each in fleet.ready_on(model.name).items())
                 if slots_elsewhere(self._ground, model.name, but=name) >= running:
-                    yield PlannedMigration(name, model.name, f"{copies} workers have it, and {model.max_copies} may at most")
+                    yield PlannedMigration(name, model.name, f"replica count {copies} is above max_copies ({model.max_copies})")
 
     def _home(self, model: str) -> str:
-        """Where it fits soonest, and others lose least by it; empty where all memory is in use."""
+        """Return the worker that can load the model now at the lowest eviction cost; empty if all memory is in use."""
         rooms = self._ground.rooms
         homes = [
             (model in candidate.state.failing, *rooms.room(candidate, model), rooms.busy_share(candidate), candidate.node_id)

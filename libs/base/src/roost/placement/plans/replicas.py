@@ -1,12 +1,11 @@
-"""Copies: where requests wait for a model that is ready somewhere, and a copy is worth more than it costs, the policy's worker loads it.
+"""The `copies` plan: load the extra replica that the policy proposes when it defers a request.
 
-Prefers to have the copy loaded while those who wait keep their place: whoever is free first, a holder or the copy, has them. Behaves badly
-where workers take long to report what they load: after TOLD_FOR_S it asks for another copy; and where a worker does not do as it is told,
-for then those who wait wait for nothing, until their model's turn has come.
+The requests stay queued and go to whichever replica is free first. A model gets at most one new replica per LOAD_COMMAND_TIMEOUT_S, unless
+the previous one is already ready; otherwise one backlog would trigger too many. Hedges are exempt, because they cover requests that no load
+in progress has a slot for.
 
-A model's next copy is not asked for sooner even if the last one's worker has reported its load by then: those who wait have gained nothing
-by it yet, and would have more copies loaded than they need. Once it is ready they may: then others had its slots before them. A hedge is
-not held back: it is for a request that no load under way has a slot for.
+If a worker is slow to report its load, the plan orders another replica. If a worker ignores the command, the requests wait until their
+starvation deadline.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from roost.placement.policies.policy import Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.reservations import TOLD_FOR_S
 
-MAX_ASKED = 10_000  # models; beyond it those whose last copy was asked for long ago are forgotten
+MAX_ASKED = 10_000  # models; beyond this, expired entries are dropped
 
 
 class Replicate(Plan):
-    """State: when a copy of each model was asked for last, and of whom."""
+    """Orders the replicas that deferrals propose, and remembers each model's last order."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._fleet = ground.fleet
@@ -35,10 +34,10 @@ class Replicate(Plan):
         if len(self._asked) >= MAX_ASKED:
             self._asked = {name: asked for name, asked in self._asked.items() if asked[0] + TOLD_FOR_S > now}
         self._asked[model] = now, patience.copy_to
-        why = "a slot may come later than a load ends" if patience.is_hedge else "waiting costs its requests more than a load"
+        why = "hedge: the load may finish before a slot is free" if patience.is_hedge else "queueing costs more than loading a replica"
         return PlannedLoad(patience.copy_to, model, why)
 
     def _is_coming(self, model: str, now: float) -> bool:
-        """Whether the last copy may still be on its way."""
+        """Return whether the model's last ordered replica may still be loading."""
         asked_at, node_id = self._asked.get(model, (-math.inf, ""))
         return asked_at + TOLD_FOR_S > now and node_id not in self._fleet.ready_on(model)

@@ -1,10 +1,10 @@
-"""Scale-in: where the demand is worth fewer workers than there are, the one that does least is freed of what others have, too.
+"""The `scale-in` plan: when there are more workers than the demand needs, move replicated models off the least busy one.
 
-It gets no new requests then but those that nobody else has a slot for, and can be stopped without anybody noticing: it is the one that
-`roost plan` names. All that runs on it must find free slots elsewhere, or nothing moves.
+That worker then gets only overflow requests and can be stopped without disruption; `roost plan` names it. Nothing moves unless all of its
+requests find free slots elsewhere.
 
-Prefers fleets that follow the time of day, and an autoscaler that goes by `roost_workers_wanted`. Behaves badly where nobody stops workers,
-for then copies were given up for nothing; and where demand comes back within minutes.
+Use it with an autoscaler that follows `roost_workers_wanted`. It gives up replicas for nothing if no worker is stopped, or if demand
+returns within minutes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from roost.placement.state.candidate import Candidate
 
 
 class ScaleIn(Plan):
-    """State: how many workers were wanted lately."""
+    """Empties the least busy worker while the recommended worker count is below the actual one."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._ground = ground
@@ -28,13 +28,13 @@ class ScaleIn(Plan):
         wanted, fleet = self._wanted.look(self._ground, now), self._ground.fleet
         if waited_for or not 0 < wanted < len(fleet):
             return
-        # Of equals the last by name, which is the one that Kubernetes stops first.
+        # Ties go to the last name, which Kubernetes stops first.
         least = max(fleet.candidates(), key=lambda each: (-each.outstanding, each.node_id))
-        why = f"{wanted} of {len(fleet)} workers are enough, and this one does least"
+        why = f"{wanted} of {len(fleet)} workers are enough, and this one is the least busy"
         yield from (PlannedMigration(least.node_id, model, why) for model in self._leaving(least))
 
     def _leaving(self, candidate: Candidate) -> list[str]:
-        """What others have, too; nothing where a request would have nowhere to go."""
+        """Return the worker's models that have replicas elsewhere; empty if any of its requests could not move."""
         leaving, promised = [], 0
         for status in candidate.state.models.values():
             running = status.in_flight + status.queued

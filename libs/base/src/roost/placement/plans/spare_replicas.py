@@ -1,22 +1,18 @@
-"""Copies into free memory: where requests of a model wait, it is loaded on one more worker that has room for it.
+"""The `spare-memory` plan: load extra replicas of busy models into spare memory (`SpareMemory`).
 
-To rent or to buy: requests that wait for a slot although their model is ready, or is being loaded, pay rent for the copy that is not there.
-When what they have paid together since the last copy, fading, has reached the price, the copy is bought. A load into memory that nobody
-uses makes nobody wait, so its price is a share of what it takes, PRICE_LOADS of it, for the loader's time; where copies that nobody would
-miss have to go for it, the price is a whole load. It goes to the worker with room
-that the demand for its own models keeps least busy. So one request's wait is not weighed against a load that all later ones gain by.
-Nothing is bought beside a model's first load unless its demand would keep the loader's slots busier than CROWDED: a thousand at once that
-are answered in a moment are one load. Before anybody has measured how long answers take, those who will wait for it must be more than
-there are slots. Where a worker has memory for all models, that is reason enough.
-And memory is free for copies only beyond what models without a home will want of it (`SpareMemory`).
+A replica is added in three cases:
 
-Who pays rent has waited already. So a model in demand is also copied into memory that is free when its workers' slots are nearly all
-taken, before anybody waits: square-root staffing (Halfin and Whitt, 1981). One caller who asks after each answer causes no copy.
+1. The model's accumulated queueing delay reaches the replica's cost (the ski rental rule). The cost is FREE_MEMORY_COST_LOADS load times in
+   free memory, or a full load time if spare replicas must be evicted.
+2. A burst waits for the model's first load, and the worker has memory for all models.
+3. The model's workers are nearly out of slots, although no request waits yet (square-root staffing; Halfin and Whitt, 1981). A single
+   sequential client never triggers this.
 
-Prefers clusters with memory to spare, where it makes of one crowded copy as many as the demand pays for. Behaves badly where a load slows
-down what runs beside it, for it takes that for free; and where several deciders each see part of the demand, for each then buys later. It
-puts out nothing that is missed, which the worker sees to: a copy leaves when its memory is wanted, and is bought again only when there is
-room again and it has been paid for again.
+During a model's first load, cases 1 and 2 also require demand above BUSY_UTILIZATION of the loaders' slots, or, before any service time is
+measured, more expected requests than slots. The replica goes to the eligible worker with the lowest utilization. It evicts nothing that is
+needed, and is itself evicted when its memory is needed.
+
+Weaknesses: it ignores that a load can slow running requests. Schedulers that see only part of the demand add replicas later.
 """
 
 from __future__ import annotations
@@ -34,28 +30,29 @@ from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-PRICE_LOADS = 0.3  # at 0.1 copies are bought that nobody needed, at 1 those who wait pay as much again as they gain
-GROWS, MOST_GROWS = 2.0, 10.0  # times as many as wait for a load now will when it has ended: at least, and at most
-HEADROOM = 1.5  # square roots of the busy slots that are kept free: about one request in twelve then finds none
-# Rates show a sudden crowd ten seconds late, its line at once: so many for each slot of its workers. It may have what is spare on workers
-# that are busy for less than that share; on busier ones copies would take each other's place in turn.
+PRICE_LOADS = 0.3  # at 0.1 unneeded replicas are loaded; at 1 the extra waiting cancels the gain
+GROWS, MOST_GROWS = 2.0, 10.0  # bounds on the factor by which a load's queue grows until the load ends
+HEADROOM = 1.5  # free slots to keep, in square roots of the busy slots; about 1 request in 12 then finds none
+# Rates show a burst 10 s late, but the queue shows it at once. A model with SURGE queued requests per slot may replace spare replicas on
+# workers below QUIET utilization. On busier workers, replicas would keep evicting each other.
 SURGE, QUIET = 0.5, 0.3
-# On a busy worker, too, if it has a slot free, the model's own workers have none, and what waits for them is so many loads' work. Sidecars
-# learn of a shift in demand half a minute late, and of this at once. At 2 loads, copies of brief models take each other's place in turn.
+# A busy worker with a free slot also qualifies if the model's own workers are full, with BACKED_UP queued requests per slot and
+# BACKED_UP_LOADS load times of queued work. Sidecars see this at once, but a rate change 30 s late. At 2 load times, replicas of fast
+# models keep evicting each other.
 BACKED_UP, BACKED_UP_LOADS = 0.2, 4.0
-OFTEN = 5.0  # requests within the window of the demand, before a copy is made for those to come
+OFTEN = 5.0  # per demand window, before a replica is added ahead of any wait
 
 
 class _Wanted(NamedTuple):
-    """A model of which there may be one more."""
+    """A model that may get another replica."""
 
     model: str
-    rate: float  # of requests, 1/s
+    rate: float  # requests per second
     copies: int
 
 
 class SpareReplicas(Plan):
-    """State: the rent that requests have paid, and what memory is to spare."""
+    """Adds replicas in spare memory, based on queueing delay and slot headroom."""
 
     def __init__(self, ground: PlanContext) -> None:
         self._fleet, self._rooms = ground.fleet, ground.rooms
@@ -67,7 +64,7 @@ class SpareReplicas(Plan):
         told = choice.copy_to if isinstance(choice, Deferral) else ""
         if isinstance(choice, Choice) and self._costs_nothing(model, choice.candidate) and self._is_crowded(model, backlog, now):
             home = self._home(request, told, now, may_replace=False)
-            return () if home is None else (self._bought(home, model, "a crowd waits for its first load, and memory is ample", now),)
+            return () if home is None else (self._bought(home, model, "a burst is waiting for its first load; memory is free", now),)
         if rent is None or now < rent.looks_at:
             return ()
         load_s = self._rents.load_s(model)
@@ -80,7 +77,7 @@ class SpareReplicas(Plan):
         return (self._bought(home, model, f"{rent.told(now)}, a load takes {load_s:.1f} s", now),)
 
     def _costs_nothing(self, model: str, chosen: Candidate) -> bool:
-        """Whether no rent need be paid first: its first loads are under way, and a copy would be in no model's way."""
+        """Return whether a replica is free of cost: the model's first load is in progress, and the worker can hold all models."""
         return model in chosen.loading and not self._fleet.has_ready(model) and self._spare.is_ample(chosen)
 
     def served(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
@@ -99,7 +96,7 @@ class SpareReplicas(Plan):
         return PlannedLoad(home.node_id, model, why, evicts_no_other=True)
 
     def _is_crowded(self, model: str, backlog: int, now: float) -> bool:
-        """Whether its waits are for slots: they are where it is ready, and where its first load will not have slots enough for it."""
+        """Return whether the model is short of slots: it is ready somewhere, or its first loads will provide too few."""
         if self._fleet.has_ready(model):
             return True
         loading = self._fleet.loading_on(model)
@@ -111,9 +108,7 @@ class SpareReplicas(Plan):
         return self._grows(model, first, now) * waiting > slots
 
     def _grows(self, model: str, first: Candidate, now: float) -> float:
-        """By what factor those who wait will have grown when the load on `first` ends. Where a copy too many is in no model's way, they
-        are taken to go on coming as they have.
-        """
+        """Estimate the factor by which the queue grows until the load on `first` ends. With ample memory, extrapolate the arrivals."""
         if not self._spare.is_ample(first):
             return GROWS
         load_s = self._rooms.estimates.whole_load_s(first, model)
@@ -121,9 +116,9 @@ class SpareReplicas(Plan):
         return MOST_GROWS if MOST_GROWS * lasted_s <= load_s else max(GROWS, load_s / lasted_s)
 
     def _home(self, request: PlacementRequest, told: str, now: float, *, may_replace: bool) -> Candidate | None:
-        """The worker with room that its own models keep least busy; not the one that is `told` to load the model anyway.
+        """Return the least utilized worker with spare memory for the model, or None. `already_chosen` names a worker to skip.
 
-        None where no memory is to spare. `may_replace`: copies that nobody would miss may go for it.
+        `may_replace` allows evicting spare replicas.
         """
         rooms, model = self._rooms, request.model
         if not self._fleet.may_copy(model):
@@ -140,7 +135,7 @@ class SpareReplicas(Plan):
         return min(homes, key=rooms.busy_share, default=None)
 
     def _may_replace(self, candidate: Candidate, wanted: _Wanted) -> bool:
-        """Whether copies that nobody would miss may go for it: only if it needs the slots more than they do, or both would go in turn."""
+        """Return whether spare replicas on the worker may be evicted for this model. It must need the slots more, to avoid thrashing."""
         rooms = self._rooms
         size_bytes = rooms.estimates.size_bytes(candidate, wanted.model)
         busy_slots = wanted.rate * rooms.estimates.own_service_s(candidate, wanted.model)
@@ -149,13 +144,13 @@ class SpareReplicas(Plan):
         holders = self._fleet.ready_on(wanted.model).values()
         is_surging = rooms.busy_share(candidate) < QUIET and rooms.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
         if not is_surging and any(rooms.busy_share(holder) <= SPARE_SHARE for holder in holders):
-            return False  # its own demand is no reason, and neither is that for what it lives with
+            return False  # neither this model nor its neighbors overload its workers
         unmissed = (each for each in rooms.victims(candidate) if not each.is_held and not each.cost_s)
         spared_bytes = sum(each.size_bytes for each in unmissed if self._is_done_elsewhere(each.model, candidate))
         return size_bytes <= rooms.free_bytes(candidate) + spared_bytes
 
     def _is_backed_up(self, model: str, there: Candidate) -> bool:
-        """Whether a long line waits for slots of its workers, here and in their queues, while one is free `there` and nothing loads."""
+        """Return whether the model's workers are full and have a long backlog, while the candidate has a free slot and no load."""
         holders, estimates = self._fleet.ready_on(model).values(), self._rooms.estimates
         if there.loading or there.outstanding >= there.state.slots:
             return False
@@ -166,7 +161,7 @@ class SpareReplicas(Plan):
         return waiting >= BACKED_UP * _slots(holders) and work_s >= BACKED_UP_LOADS * estimates.whole_load_s(there, model)
 
     def _is_done_elsewhere(self, model: str, there: Candidate) -> bool:
-        """Whether one of the others that have it could do what is done `there` of it, and not be too busy."""
+        """Return whether another replica of the model could absorb the candidate's share without exceeding SPARE_SHARE."""
         rooms, holders = self._rooms, self._fleet.ready_on(model)
         moves = rooms.demand.rate(model, rooms.now) * rooms.estimates.own_service_s(there, model) / len(holders) / there.state.slots
         return any(rooms.busy_share(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not there)
@@ -177,6 +172,6 @@ def _slots(holders: Iterable[Candidate]) -> int:
 
 
 def _waiting_for(model: str, candidate: Candidate) -> int:
-    """Requests that a worker which loads the model has for it, or will have when they arrive."""
+    """Count the queued and reserved requests for the model on a worker that is loading it."""
     status = candidate.state.models.get(model)
     return candidate.reserved.by_model.get(model, 0) + (0 if status is None else status.queued)

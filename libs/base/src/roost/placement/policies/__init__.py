@@ -1,1 +1,1 @@
-"""How a decider chooses: one idea in each file, by name in `registry`."""
+"""Placement policies, which choose a worker for a request. `placement.registry` finds them by name."""

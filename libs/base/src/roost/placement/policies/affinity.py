@@ -1,7 +1,7 @@
-"""Plain affinity: the least loaded of those that have the model or are loading it; where there is none, the least loaded of all loads it.
+"""Model affinity: pick the least loaded worker that has the model or is loading it, else the least loaded of all.
 
-Prefers one copy of each model, and is what most routers of models do. Behaves badly when a model is hot, for it never makes a second copy,
-and when more models are in use than fit, for then every miss puts out a model that is missed next.
+Most model routers work this way. It never adds a second replica of a hot model. When more models are in use than fit, each miss evicts a
+model that is needed next.
 """
 
 from __future__ import annotations

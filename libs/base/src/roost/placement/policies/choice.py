@@ -1,4 +1,4 @@
-"""What a policy is told of those who wait, and what it answers."""
+"""A policy's input about queued requests, and its two results: `Choice` and `Deferral`."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from roost.placement.decision import Cost, Move
 from roost.placement.state.candidate import Candidate
 
 Best = tuple[Candidate, Cost]
-Considered = dict[Candidate, Priced]  # what has been priced for one question
+Considered = dict[Candidate, Priced]  # the candidates priced for one request
 NOTHING_PRICED: Mapping[Candidate, Priced] = MappingProxyType({})
 
 
 @value
 class QueueState:
-    """Who waits in the decider for the same model as a request, and so what it costs to let them wait.
+    """The state of a request's model queue, from which a policy prices further waiting.
 
-    `backlog` of them are served before it. Together they, and it, have waited `waited_s`, and `weight` more each second; a request counts
-    once and once more for each priority. `is_due`: its model's turn to be loaded has come, whatever that costs others. `can_tell`: workers
-    can be told to load a model without a request that goes there. `is_new`: the request has not waited yet. `is_for_load`: it may wait
-    for what a load costs others, and not for a slot: news of slots come too late for that. `is_one_tenant`: it is the first of a line, and
-    no other tenant is there who would have to wait behind it in a worker's queue. `crowd`: so many more wait behind it whose tenant has
-    had its share; they count for a copy into free memory, and for nothing else.
+    - `backlog`: queued requests ahead of this one.
+    - `waited_s`: the queue's total weighted wait so far. It grows by `weight` per second; each request weighs 1 + its priority.
+    - `is_due`: the queue has reached its starvation deadline.
+    - `can_send_commands`: the scheduler can order a load without binding a request.
+    - `is_new`: the request has not been queued yet.
+    - `is_for_load`: the request may wait to delay a costly load, but not for a slot, because slot updates arrive too late.
+    - `is_one_tenant`: the request heads its queue, and no other tenant could be stuck behind it at a worker.
+    - `over_share_backlog`: requests behind it whose tenant is over its share. They only justify a replica in free memory.
     """
 
     backlog: int = 0
@@ -39,14 +41,15 @@ class QueueState:
     crowd: int = 0
 
     def for_load(self) -> QueueState:
-        """The same, of those who may wait for nothing else."""
+        """Return a copy with `is_for_load` set."""
         return QueueState(self.backlog, self.waited_s, self.weight, self.is_due, self.can_tell, self.is_new, is_for_load=True)
 
 
 @value
 class Choice:
-    """Where a request should go. `cost` is what that costs, None where the policy does not weigh costs; `considered` are all that it
-    priced, the chosen one among them, in the order in which it did. `moves`: what has to make way there first.
+    """The worker that a policy chose. `cost` is None if the policy computes no costs.
+
+    `considered` holds every priced candidate, including the chosen one, in pricing order. `moves` lists migrations that must happen first.
     """
 
     candidate: Candidate
@@ -56,16 +59,16 @@ class Choice:
 
 
 def the(candidate: Candidate) -> Choice:
-    """The choice of a policy that does not weigh costs."""
+    """Return a Choice without costs."""
     return Choice(candidate, None, NOTHING_PRICED)
 
 
 @value
 class Deferral:
-    """It is better to wait: `retry_in_s` is when that may have changed if no report comes before; `cost` is what binding now would cost.
+    """A policy's advice to keep the request queued and retry within `retry_in_s`. `cost` is the cost of binding it now.
 
-    `copy_to` names a worker that should load the model meanwhile, "" for none. `is_hedge`: the loads that are under way have been
-    counted, and are too few.
+    `replicate_to` names a worker that should load the model meanwhile, or is empty. `is_hedge` means that the loads in progress were
+    counted and are too few.
     """
 
     retry_in_s: float

@@ -1,11 +1,11 @@
 """Consistent hashing with bounded loads (Mirrokni, Thorup, Zadimoghaddam, SODA 2018, with c = 1.25).
 
-A model's name falls on a place of a ring of workers, and the request goes to the first worker from there that has room: none gets more
-than `ceil(1.25 * m / n)` of the m requests outstanding on n workers. Prefers the same worker for the same model without knowing what is
-loaded where, so a stale view does it little harm, and a worker that comes or goes moves few models. Behaves badly when one model is
-most of the load: its requests spill over worker after worker along the ring, each of which must load it; with fewer requests than workers
-the bound is one or two, so that even a light load spills. Behaves badly, too, when only few of many workers can load a model: it walks
-past the others. It knows nothing of slots or speed.
+The model name is hashed onto a ring of workers. The request goes to the next worker with fewer than `ceil(1.25 * m / n)` of the m
+outstanding requests on n workers. A model sticks to a worker without knowledge of what is loaded, so stale views do little harm, and
+membership changes move few models.
+
+Weaknesses: a dominant model spills along the ring, and every worker it reaches must load it. With fewer requests than workers the bound is
+1 or 2, so even light load spills. The search is slow if few workers can load the model. Slots and speed are ignored.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.sorted_list import Ordered, ordered
 
-LOAD_BOUND = 1.25  # 1 + epsilon: how far above the mean a worker may be
-PLACES = 32  # of each worker on the ring: shares of the ring then differ by about 1 / sqrt(32) = 18 %
+LOAD_BOUND = 1.25  # 1 + epsilon: a worker's maximum load relative to the mean
+PLACES = 32  # per worker; ring shares then differ by about 1 / sqrt(32) = 18%
 
 
 def place_of(text: str) -> int:
-    """Where a text falls on the ring; the same in every process."""
+    """Hash a string to a ring position that is the same in every process."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
 
 
 class ConsistentHash(Policy):
-    """State: the places of all candidates, in order."""
+    """Keeps a hash ring with VIRTUAL_NODES positions per candidate."""
 
     name = "consistent-hash"
-    because = "is the first with room on the hash ring"
+    because = "is the first on the hash ring below the load bound"
 
     def __init__(self, fleet: Fleet, rng: Rng) -> None:
-        del rng  # a hash leaves nothing to chance: places are 64 bits wide
+        del rng  # not needed: 64-bit positions do not tie
         self._fleet = fleet
         self._ring: Ordered[tuple[int, str]] = ordered()
         fleet.follow(self)
@@ -56,10 +56,10 @@ class ConsistentHash(Policy):
             candidate = self._fleet.get(node_id)
             if candidate is not None and candidate.outstanding < bound and candidate.group in groups and node_id not in request.excluded:
                 return the(candidate)
-        raise AssertionError("the mean is below the bound, so some worker is")
+        raise AssertionError("no worker is below the bound, although the mean is")
 
     def _from(self, place: tuple[int, str]) -> Iterator[tuple[int, str]]:
-        """Every place once, clockwise."""
+        """Iterate once around the ring, starting at `start`."""
         return chain(self._ring.irange(place), self._ring.irange(None, place))
 
     def joined(self, candidate: Candidate) -> None:

@@ -1,7 +1,6 @@
-"""The worker with the fewest requests for each slot, whatever it has in memory.
+"""Pick the worker with the fewest requests per slot, ignoring which models it has loaded.
 
-Prefers idle workers, and so spreads requests as evenly as can be over slots. Behaves badly when there are more models than one worker
-holds: it sends a request away from the worker that has its model ready to one that must load it first, and the loads evict each other.
+This spreads requests evenly over slots. With more models than one worker holds, it causes needless loads that evict each other.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""How loaded a candidate is, by the measure that least-loaded and power-of-two share."""
+"""The load measure shared by the least-loaded and power-of-two policies."""
 
 from __future__ import annotations
 
 from roost.placement.state.candidate import Candidate
 
-# Below one request on the largest worker there may be (10,000 slots), so that utilisation decides between equals and nothing else.
+# Less than 1 request on the largest possible worker (10,000 slots), so that GPU utilization only breaks ties.
 _UTILIZATION_WEIGHT = 1e-5
 
 
 def load(candidate: Candidate) -> float:
-    """Requests waiting, running and reserved for each slot; between equals the accelerator's utilisation decides."""
+    """Return queued, running and reserved requests per slot, with GPU utilization as a tie-breaker."""
     return candidate.outstanding / candidate.state.slots + _UTILIZATION_WEIGHT * candidate.state.gpu_utilization

@@ -1,4 +1,4 @@
-"""What every policy is: asked, it chooses and changes nothing; told that its choice was taken, it keeps in mind what follows from that."""
+"""The policy interface. `choose` has no side effects; `on_placed` updates the policy's state once a choice is used."""
 
 from __future__ import annotations
 
@@ -12,33 +12,32 @@ __all__ = ["Choice", "Deferral", "Policy", "QueueState", "the"]
 
 
 class Policy(Protocol):
-    """Chooses one candidate of the fleet it was built for. A policy names this as its base, for what most of them share."""
+    """Chooses a worker from the fleet it was built for. Subclass it to inherit the default hooks."""
 
     name: ClassVar[str] = ""
-    """Under which deciders are told to use it; a class without one is no policy by itself."""
+    """The name that selects the policy in the configuration. A class without one is not registered."""
     because: str
-    """Why its choice was chosen, as it reads after a worker's name: "is least loaded"."""
+    """The phrase that follows the worker's name in a decision's reason, such as "is least loaded"."""
     is_patient: bool = False
-    """Whether it ever answers that a request had better wait."""
+    """Whether `choose` may return a Deferral."""
     is_spread: bool = False
-    """Whether deciders with the same view choose differently by themselves, and a coin on top would only spoil that."""
+    """Whether schedulers with the same view already choose differently, so that `TwoChoices` must not wrap the policy."""
 
     def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | Deferral | None:
-        """A candidate that can take the request and is not excluded; None only if there is none. Equals are told apart by chance.
+        """Choose an eligible, non-excluded worker, breaking ties at random. Return None only if there is none.
 
-        `waiting` None: the request may not wait, or has no time to, and there is no Patience. Nothing but the chance that it draws is
-        changed by asking.
+        If `queue_state` is None, the request cannot wait and must not be deferred. The only side effect is drawing random numbers.
         """
 
     def taken(self, request: PlacementRequest, choice: Choice) -> None:
-        """The request goes where `choose` said just now. Most policies have nothing to keep in mind."""
+        """Record that the request was placed as `choose` proposed. Does nothing by default."""
         del request, choice
 
     def loader(self, request: PlacementRequest) -> Candidate | None:
-        """A worker on which the request could join a load, reported or only decided. None also of a policy that joins none."""
+        """Return a worker with a reported or pending load that the request could join, or None. Returns None by default."""
         del request
         return None
 
     def told_to_load(self, candidate: Candidate, model: str) -> None:
-        """The worker will load the model for whoever comes. No report shows it yet."""
+        """Record that the worker was ordered to load the model. No report shows the load yet."""
         del candidate, model

@@ -1,8 +1,7 @@
-"""The less loaded of two workers drawn at random (Mitzenmacher, "The power of two choices in randomized load balancing", 2001).
+"""Pick the less loaded of 2 random workers (Mitzenmacher, "The power of two choices in randomized load balancing", 2001).
 
-Prefers idle workers without looking at all of them, and is robust against old views: many deciders with the same stale view do not all
-choose the same worker. The fullest of n workers is about ln ln n above its share. Behaves badly, as least-loaded does, when there are
-more models than one worker holds: it does not know what a worker has in memory.
+It needs no scan and tolerates stale views, because schedulers with the same view choose differently. The busiest of n workers is about ln
+ln n requests above the mean. Like least-loaded, it ignores loaded models, so it does poorly with more models than one worker holds.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from roost.placement.state.sampling import draw
 
 
 class PowerOfTwo(Policy):
-    """`choices` other than two are for comparison: each further one gains little (Mitzenmacher, as above, section 3)."""
+    """Picks the least loaded of `choices` random workers. More than 2 gains little (Mitzenmacher 2001, section 3)."""
 
     name = "power-of-two"
     because = "is the less loaded of two picked at random"
@@ -29,4 +28,4 @@ class PowerOfTwo(Policy):
     def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
         del waiting
         drawn = draw(self._fleet, request, self._rng, self._choices)
-        return the(min(drawn, key=load)) if drawn else None  # of equals the first drawn, and either was as likely to be
+        return the(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random

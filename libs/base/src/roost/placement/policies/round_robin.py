@@ -1,8 +1,7 @@
-"""One worker after the other, in the order of their names.
+"""Pick workers in rotation, ordered by name.
 
-Prefers nobody, and gives each worker exactly its turn where all can take all requests. Behaves badly when requests or workers differ: a
-turn is a turn, whether the worker is idle or a minute behind, and a model is loaded everywhere in turn. One cursor serves all models, so
-where models can go to different workers, those that follow a gap in the order get the gap's turns too.
+It ignores load, so it does poorly when requests or workers differ, and it loads every model on every worker. All models share one cursor,
+so a worker that follows an ineligible one also gets that worker's turns.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from roost.placement.state.sorted_list import Ordered, ordered
 
 
 class RoundRobin(Policy):
-    """State: the names of all candidates in order, and the name that had the last turn. The first turn is anyone's, by chance."""
+    """Keeps the sorted worker names and a cursor, which starts at a random worker."""
 
     name = "round-robin"
     because = "is next in turn"
-    is_spread = True  # each decider began with a worker of its own
+    is_spread = True  # each scheduler starts at a different worker
 
     def __init__(self, fleet: Fleet, rng: Rng) -> None:
         self._fleet = fleet
@@ -51,7 +50,7 @@ class RoundRobin(Policy):
         self._last = choice.candidate.node_id
 
     def _after(self, last: str | None) -> Iterator[str]:
-        """All names once, from the one whose turn it is: the first after the one that had the last turn."""
+        """Iterate over all worker names once, starting after `last`."""
         return chain(self._names.irange(last, None, (False, True)), self._names.irange(None, last))
 
     def joined(self, candidate: Candidate) -> None:

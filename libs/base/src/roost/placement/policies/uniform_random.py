@@ -1,8 +1,7 @@
-"""Any worker that can take the request, each equally likely.
+"""Pick an eligible worker uniformly at random.
 
-Prefers nothing; its cost does not depend on the cluster, and it needs no fresh view: the floor that every other policy must beat. Behaves
-badly always, and worst with few requests on many workers: the fullest of n workers gets about ln n / ln ln n times its share, and a model
-is ready where the request goes only as often as it is ready anywhere.
+This is the baseline that every other policy must beat. It takes constant time and needs no fresh view. It is worst with few requests on
+many workers: the busiest of n gets about ln n / ln ln n times its share. Its hit rate equals the share of workers that have the model.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The reference: `1000 * has_model - 10 * queue_depth - 100 * gpu_utilization`, best score wins.
+"""The reference policy: pick the highest `1000 * has_model - 10 * queue_depth - 100 * gpu_utilization`.
 
-Prefers a worker that has the model ready, however busy, until it is a hundred requests (or 90 and a saturated GPU) worse than the least
-loaded one; without any, the least loaded worker loads the model. Behaves badly when one model is hot: its few holders are queued up to a
-hundred deep before another worker loads it. Behaves badly when models differ in speed, because ten waiting requests weigh the same
-whether they take a second or a minute, when workers differ in slots, which the score does not know, and when a burst for an absent model
-arrives: every idle worker loads its own copy.
+A worker with the model ready wins until its queue is 100 requests longer than the least loaded worker's (90 with a saturated GPU). If no
+worker has the model, the least loaded one loads it.
+
+Weaknesses: a hot model queues 100 deep before it gets another replica. The score ignores service times and slot counts. A burst for an
+unloaded model makes every idle worker load it.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from roost.placement.state.load_index import lightest
 
 
 def _with_model(candidate: Candidate) -> float:
-    """The negated score where the model is ready. `queue_depth` counts the decider's reservations in."""
+    """Return the negated score of a worker that has the model ready. `queue_depth` includes reservations."""
     return -(1000 * 1 - 10 * candidate.queue_depth - 100 * candidate.state.gpu_utilization)
 
 
 def _without_model(candidate: Candidate) -> float:
-    """The negated score where it is not."""
+    """Return the negated score of a worker that lacks the model."""
     return -(1000 * 0 - 10 * candidate.queue_depth - 100 * candidate.state.gpu_utilization)
 
 
 class WeightedScore(Policy):
-    """Holders of a model and all candidates are indexed by their negated score; the best is the lightest of both.
+    """Indexes each model's workers, and all workers, by negated score, and picks the minimum of both indexes.
 
-    A holder is filed in both, and its place among all candidates is 1000 points behind: it never wins by that one.
+    A worker with the model is in both, but its entry among all workers is 1000 points worse and never wins.
     """
 
     name = "weighted-score"
@@ -49,6 +49,6 @@ class WeightedScore(Policy):
             best = lightest(self._everyone.for_model(request.model), self._rng, request.excluded)
         else:
             best = lightest((holders,), self._rng, request.excluded) if request.excluded else holders.lightest(self._rng)
-            if best is None or _with_model(best) >= 0:  # else nobody without the model has a better score
+            if best is None or _with_model(best) >= 0:  # otherwise no worker without the model can win
                 best = lightest([holders, *self._everyone.for_model(request.model)], self._rng, request.excluded)
         return None if best is None else the(best)

@@ -1,14 +1,13 @@
-"""Who of a line is bound next: its first, unless one who has just come may pass at no more than the usual wait for the others.
+"""Queue bypass: let the newest request go first while the oldest has waited less than the queue's usual wait.
 
-One line for several workers has far shorter longest waits than a queue at each, and a longer median: in separate queues some are lucky,
-and here everybody waits for the whole line. So a part of what pooling gains at the tail is given back. By Little's law a line of n
-requests, of which λ come each second, takes n / λ. As long as its first has not waited for that, the newest goes before it, if it has
-waited half as long at most: a crowd that came at once is served in order. The mean wait is the same in any order.
+One shared queue has a much shorter tail than per-worker queues, but a longer median. Bypass trades part of that tail gain for the median;
+the mean is unchanged. By Little's law, a queue of n requests arriving at rate λ has a wait of n / λ. Until the head has waited that long,
+the newest request may pass it, if the newest has waited less than half as long. A simultaneous burst is therefore served in order.
 
-Nobody is passed by another priority or tenant, nor after `aging_s`, nor after a third of the time that it may wait. Nobody is where the
-model has one worker, and there is nothing to give back; nor where slots are to spare, and the median does not wait anyway.
+There is no bypass across priorities or tenants, after `aging_s`, or after a third of the head's allowed wait. There is also none for a
+model with 1 replica, or while slots are spare.
 
-Behaves badly in a burst, whose rate shows late: a line then counts as slower than it is, and p95 and p99 are up to a third longer.
+Weakness: the measured rate lags in a burst, so the queue looks slower than it is, and p95 and p99 grow by up to a third.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ from roost.placement.placer import Placer
 from roost.placement.queueing.model_queue import ModelQueue, Ticket
 from roost.placement.state.occupancy import has_slots_to_spare
 
-FRESH = 0.5  # of the first's wait
-PASSED_WITHIN = 1 / 3  # of the time that a request may wait
+FRESH = 0.5  # share of the head's wait
+PASSED_WITHIN = 1 / 3  # share of the head's allowed wait
 
 
 class QueueBypass:
-    """Has no state of its own. `longest_wait_s`: after which requests are refused."""
+    """Picks the next request to bind from a queue. `longest_wait_s` is the queue timeout."""
 
     def __init__(self, placer: Placer, *, aging_s: float, longest_wait_s: float) -> None:
         self._placer = placer
         self._within_s = min(aging_s, PASSED_WITHIN * longest_wait_s)
 
     def next_of(self, line: ModelQueue, now: float) -> Ticket | None:
-        """None where nobody waits."""
+        """Return the ticket to bind next, or None if the queue is empty."""
         first = line.first(now)
         if first is None or (newest := line.newest_of_equals()) is None or newest is first:
             return first
@@ -44,4 +43,4 @@ class QueueBypass:
         return newest if waited_s * self._placer.demand.rate(request.model, now) < len(line.tickets) else first
 
     def __repr__(self) -> str:
-        return f"<Passing within {self._within_s:g} s>"
+        return f"<QueueBypass within {self._within_s:g} s>"

@@ -1,9 +1,8 @@
-"""Late binding: requests that wait in the decider until a worker has room for them, and who of them is bound next. Pure.
+"""Late binding: hold requests in the scheduler until a worker can take them, and choose which to bind next. Pure.
 
-State: for each model (and what its requests exclude) one line of waiting requests, aged like a worker's queue, with the sums that tell
-how long they have waited together and when the line is tried again. Invariants: at most `capacity` requests wait; each is bound, refused
-or taken out exactly once; whoever is bound is the best of its line, or its equal who may pass; a line is tried at least every RETRY_S, and
-one whose first has waited for `turn_s` of its model is bound whatever it costs others, so that no model starves.
+There is one queue per (model, excluded workers), with priority aging. Invariants: the number of queued requests is bounded; each is bound,
+rejected or removed exactly once; a queue binds its head, or an equal that may bypass it. A servable queue is retried at least every
+RETRY_S. At its starvation deadline it is bound whatever that costs other requests.
 """
 
 from __future__ import annotations
@@ -26,34 +25,34 @@ from roost.placement.queueing.starvation import StarvationDeadlines
 from roost.placement.rejections import WorkersStarting
 from roost.placement.request import PlacementRequest
 
-MAX_WAITING = 1_000  # each holds a call open; beyond it callers are better off with a refusal and its retry hint
-WAITING_PER_SLOT = 256  # no fewer than the workers' own queues would take: who is refused loses its place in the line
+MAX_WAITING = 1_000  # each queued request holds a call open; beyond this, a rejection with a retry hint is better
+WAITING_PER_SLOT = 256  # at least the workers' own queue capacity, because a rejected request loses its position
 MOST_WAITING = 100_000
-SOONEST_ROOM_S, LATEST_ROOM_S = 0.1, 10.0  # what a full room advises, whatever is under way
-RETRY_S = 0.1  # what no report tells of changes by then: demand that fades, residencies that come of age
+SOONEST_ROOM_S, LATEST_ROOM_S = 0.1, 10.0  # range of the retry hint when the queue is full
+RETRY_S = 0.1  # catches changes that no report signals: decaying demand and ending residencies
 SOONEST_RETRY_S = 0.005
-PRESENT_S = 10.0  # a tenant of which a request was placed within that time is there
-AGING_S = 10.0  # of waiting raise a priority by one
+PRESENT_S = 10.0  # a tenant counts as active for this long after a placement
+AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
 _LineKey = tuple[str, frozenset[str]]
 
 
 class Binding(NamedTuple):
-    """What became of one who waited."""
+    """A queued request's ticket, with its decision or error."""
 
     ticket: Ticket
     result: Decision | RoostError
 
 
 Waits = Callable[[PlacementRequest, Deferral, float], None]
-"""Told of each request that was asked for, or tried again, and waits; and of the time."""
+"""Called with the request, its deferral and the time, whenever a new or retried request is deferred."""
 
 
 class Dispatcher:
-    """Mutable, one owner. Time is the caller's, in seconds. `waits`, if there is one, can have workers told to load a model.
+    """Owns the per-model queues. `on_deferred`, if given, may order workers to load models.
 
-    At most `capacity` wait, or `per_slot` for each slot of the fleet where that is more, and never more than MOST_WAITING. Nobody waits for
-    longer than `longest_wait_s`, so nobody begins to for a worker that is barred for longer.
+    The queues hold `capacity` requests in total, or `per_slot` per fleet slot if that is more, up to HARD_QUEUE_LIMIT. A request is not
+    queued if all its workers are in backoff for longer than `longest_wait_s`.
     """
 
     def __init__(
@@ -79,13 +78,13 @@ class Dispatcher:
         self._lines: dict[_LineKey, ModelQueue] = {}
         self._turns = StarvationDeadlines(placer.fleet, placer.estimates)
         self._passing = QueueBypass(placer, aging_s=aging_s, longest_wait_s=longest_wait_s)
-        self.count = 0  # of those who wait; not to be written
+        self.count = 0  # queued requests; read-only
 
     def place(self, request: PlacementRequest, now: float) -> Decision | None:
-        """The decision, or None if the request has to wait and may: then `wait`. Raises what `Placer.decide` raises.
+        """Return a decision, or None if the caller should `enqueue` the request. Raises the errors of `Placer.decide`.
 
-        One that may not wait goes into a worker's queue, where tenants are not told apart. Raises NoCapacity instead if its tenant has had
-        more than another one who is there.
+        A request that may not queue here waits at a worker, where there is no tenant fairness. It is therefore rejected with NoCapacity if
+        it would have to wait and its tenant has used more than another active tenant.
         """
         if not request.may_queue:
             if request.tenant is None or not self._has_had_more(request.tenant, now):
@@ -93,7 +92,7 @@ class Dispatcher:
             self._placer.asked(request, now)
             found = self._placer.decide_or_wait(request, self._waiting_before(request, now), now)
             if isinstance(found, Deferral):
-                raise NoCapacity("no slot is free, and other tenants have had less: let the request wait (allow_queueing)", RETRY_S)
+                raise NoCapacity("no slot is free and this tenant is over its fair share; set allow_queueing to wait", RETRY_S)
             return found
         try:
             self._placer.asked(request, now)
@@ -109,7 +108,7 @@ class Dispatcher:
         return result
 
     def wait(self, request: PlacementRequest, now: float) -> Ticket:
-        """The request waits from now on, and is tried at the next `bind`. Raises NoCapacity, TenantLimit."""
+        """Queue the request, to be tried by `bind`. Raises NoCapacity or TenantLimit."""
         if request.tenant is not None:
             self._shares.check_may_wait(request.tenant)
         if self.count >= self._capacity:
@@ -127,15 +126,15 @@ class Dispatcher:
         return ticket
 
     def _check_room(self, request: PlacementRequest) -> None:
-        """Beyond `capacity`. Raises NoCapacity, with when a load under way will have a line served."""
+        """Raise NoCapacity if the queues are full. The retry hint is the end of the next load that will serve a queue."""
         room = min(MOST_WAITING, max(self._capacity, self._per_slot * self._placer.fleet.slots()))
         if self.count >= room and not self._shares.is_crowded_out(request.tenant or NOBODY, room):
             ready_in_s = self._placer.fleet.next_ready_in_s(key[0] for key in self._lines)
             retry_s = 1.0 if ready_in_s is None else min(LATEST_ROOM_S, max(SOONEST_ROOM_S, ready_in_s))
-            raise NoCapacity(f"{self.count} requests wait for a worker already", retry_s)
+            raise NoCapacity(f"the queue is full: {self.count} requests are waiting for a worker", retry_s)
 
     def take_out(self, ticket: Ticket) -> bool:
-        """The caller does not wait any more. False if it was answered before."""
+        """Remove a queued request. Return False if it is no longer queued."""
         key = (ticket.request.model, ticket.request.excluded)
         line = self._lines.get(key)
         if line is None or not line.remove(ticket):
@@ -147,9 +146,9 @@ class Dispatcher:
         return True
 
     def bind(self, now: float, changed: str = "", *, has_opened: bool = False) -> list[Binding]:
-        """Binds everyone for whom there is room now: the `changed` worker may have some, and lines whose time has come are tried anyway.
+        """Bind every request that can be placed now. Tries the queues that are due and those that worker `changed` can serve.
 
-        `has_opened`: the changed worker takes requests that it may not have taken before.
+        `gained_capability` means that this worker can take requests that it could not before.
         """
         if not self._lines:
             return []
@@ -170,36 +169,36 @@ class Dispatcher:
         return bound
 
     def next_timer(self) -> float:
-        """When `bind` should be called at the latest; infinite while nobody waits for time to pass."""
+        """Return the time at which `bind` is next due; infinite if nothing is queued."""
         return min((line.retry_at for line in self._lines.values()), default=math.inf)
 
     def waiting(self) -> list[Ticket]:
-        """Everyone who waits."""
+        """Return the tickets of all queued requests."""
         return [ticket for line in self._lines.values() for ticket in line.tickets]
 
     def models(self) -> tuple[str, ...]:
-        """Those that requests wait for."""
+        """Return the models that have queued requests."""
         return tuple(dict.fromkeys(model for model, _ in self._lines))
 
     @property
     def given(self) -> int:
-        """The number of the last ticket."""
+        """The number of the last ticket issued."""
         return self._given
 
     def standing(self, ticket: Ticket, now: float) -> tuple[int, float]:
-        """How many come before it, and the seconds until a load under way of its model ends; 0.0 where there is none."""
+        """Return the number of requests ahead of the ticket, and the seconds until its model finishes loading (0.0 if not loading)."""
         model = ticket.request.model
         line = self._lines.get((model, ticket.request.excluded))
         ahead = 0 if line is None else line.place(ticket, now)
         return ahead, self._placer.fleet.next_ready_in_s((model,)) or 0.0
 
     def is_moving(self, ticket: Ticket) -> bool:
-        """Whether it waits in a line that some worker can serve."""
+        """Return whether the ticket is in a queue that some worker can serve."""
         line = self._lines.get((ticket.request.model, ticket.request.excluded))
         return line is not None and ticket in line.tickets and not line.is_stuck
 
     def __contains__(self, ticket: object) -> bool:
-        """Whether it still waits."""
+        """Return whether the ticket is still queued."""
         if not isinstance(ticket, Ticket):
             return False
         line = self._lines.get((ticket.request.model, ticket.request.excluded))
@@ -209,11 +208,11 @@ class Dispatcher:
         return self.count
 
     def snapshot(self) -> tuple[ModelQueueSnapshot, ...]:
-        """Everyone who waits, line by line, and when each line is tried again."""
+        """Return each queue's tickets and retry state."""
         return tuple(ModelQueueSnapshot(tuple(line.tickets), line.retry_at, line.is_stuck, line.served_at) for line in self._lines.values())
 
     def go_on(self, lines: Iterable[ModelQueueSnapshot], given: int) -> None:
-        """From a snapshot: the tickets in it are those that wait from now on, and `given` is the number of the last one."""
+        """Replace the queues with those of a snapshot. `last_ticket` is the number of the last ticket issued."""
         self._given = given
         self._turns = StarvationDeadlines(self._placer.fleet, self._placer.estimates)
         self._lines = {}
@@ -231,14 +230,14 @@ class Dispatcher:
             pass
 
     def _bind_in_turns(self, lines: list[ModelQueue], now: float, bound: list[Binding]) -> None:
-        """Between tenants it counts what each has had, and that is more with each that is bound."""
+        """Bind requests one at a time in fair-share order, which changes with every binding."""
         while firsts := [(line.turn(ticket, now), at, ticket) for at, line in enumerate(lines) if (ticket := line.first(now)) is not None]:
             _, at, ticket = min(firsts)
             if not self._bind_one(lines[at], ticket, now, bound):
                 del lines[at]
 
     def _bind_one(self, line: ModelQueue, ticket: Ticket, now: float, bound: list[Binding]) -> bool:
-        """False if it has to wait on, and its line with it."""
+        """Try to bind or reject the ticket. Return False if it, and so its queue, must keep waiting."""
         result = self._try(line, ticket, now)
         if result is None:
             return False
@@ -250,7 +249,7 @@ class Dispatcher:
         return True
 
     def _try(self, line: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:
-        request = self._placer.named(ticket.request)  # which nobody may have known when it came
+        request = self._placer.named(ticket.request)  # the alias may have been unknown on arrival
         due_in_s = self._due_in_s(line, request, now)
         try:
             if request.deadline_s:
@@ -275,7 +274,7 @@ class Dispatcher:
         if isinstance(result, Deferral):
             if self._waits is not None:
                 self._waits(request, result, now)
-            until_turn_s = due_in_s if due_in_s > 0 else RETRY_S  # whose turn has come waits for a slot, as others do
+            until_turn_s = due_in_s if due_in_s > 0 else RETRY_S  # an overdue queue still has to wait for a slot
             line.retry_at = now + max(SOONEST_RETRY_S, min(RETRY_S, result.retry_in_s, until_turn_s))
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
@@ -284,8 +283,10 @@ class Dispatcher:
         return result
 
     def _due_in_s(self, line: ModelQueue, request: PlacementRequest, now: float) -> float:
-        """Until the line's turn. Where there are tenants a load takes only part of its line along, and the rest has had that turn. One who
-        asks for a model that nobody has need not wait until another's crowd has had a turn for each of its models.
+        """Return the time until the queue's starvation deadline.
+
+        With tenants, a load serves only part of a queue, so serving a request restarts the deadline. A request for an unloaded model is due
+        at once if another tenant has far more requests queued.
         """
         tenant = request.tenant
         if tenant is not None and not self._placer.fleet.has_ready(request.model) and self._shares.is_outnumbered(tenant):
@@ -293,11 +294,11 @@ class Dispatcher:
         return self.turn_s(request.model, now) - (now - max(line.oldest_since(), line.served_at))
 
     def _is_too_late(self, request: PlacementRequest, barred_s: float, waited_s: float = 0.0) -> bool:
-        """Whether those who could take it are barred for longer than it will wait. Where there is nobody, somebody may come any moment."""
+        """Return whether the backoff outlasts the request's remaining wait. An infinite backoff means no worker yet, and one may join."""
         return min(request.deadline_s or math.inf, self._longest_wait_s - waited_s) < barred_s < math.inf
 
     def turn_s(self, model: str, now: float) -> float:
-        """How long the first request for the model waits at most before it is bound whatever it costs others."""
+        """Return how long the model's oldest request may wait before it is bound whatever that costs other requests."""
         return self._turns.turn_s(model, len(self._lines), self._longest_wait_s, now)
 
     def _waiting_before(self, request: PlacementRequest, now: float) -> QueueState:
@@ -313,8 +314,9 @@ class Dispatcher:
         return self._shares.are_several and self._shares.would_be_ahead(tenant, 0.0, since=now - PRESENT_S)
 
     def _has_its_share(self, request: PlacementRequest, now: float) -> bool:
-        """Whether its tenant has a worker for the model, or one loads it, and would have had more than others who are there if it paid for
-        another one: then a crowd of its requests is no reason to put out what those others use.
+        """Return whether another replica of the model would put the request's tenant over its fair share.
+
+        If so, the tenant's backlog must not justify evicting other tenants' models. False if the model has no replica yet.
         """
         tenant = request.tenant
         if tenant is None or not self._shares.are_several:

@@ -1,7 +1,7 @@
-"""How tenants share what a cluster can do: whoever has had least of it, for their weight, is next.
+"""Weighted fair sharing between tenants: the tenant with the least usage per weight goes next.
 
-These are the shares of deficit round robin, without its rounds: who is next can be asked without changing anything, and what a request
-costs may be known only once it is placed (start-time fair queueing: Goyal, Vin, Cheng, SIGCOMM 1996, section 2).
+This is start-time fair queueing (Goyal, Vin, Cheng, SIGCOMM 1996, section 2). It gives the same shares as deficit round robin. Unlike that,
+it can name the next tenant without changing state, and charge a request after it is placed.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 from roost.cluster.errors import TenantLimit
 from roost.cluster.names import PRIORITIES
 
-MOST_REMEMBERED: Final = 1_000  # beyond it those who are owed nothing are forgotten, which changes nothing for them
-RETRY_S: Final = 1.0  # requests that wait are served, or refused, one after the other
-OUTNUMBERS, BY_AT_LEAST = 4, 8  # so many times as many requests, and so many more: tenants that ask alike seldom differ by that
+MOST_REMEMBERED: Final = 1_000  # beyond this, accounts at or below the virtual time are dropped, which does not affect ordering
+RETRY_S: Final = 1.0  # retry hint for a tenant at its queue limit
+OUTNUMBERS, BY_AT_LEAST = 4, 8  # a ratio and a margin that tenants with equal traffic rarely reach
 
 
 class Tenant(NamedTuple):
-    """For whom a request is; an empty name stands for all who have none. `most_waiting` of theirs wait at once, 0: as many as may."""
+    """The tenant of a request; the empty name means no tenant. `max_queued` limits its queued requests (0: no limit)."""
 
     name: str = ""
     weight: float = 1.0
@@ -29,14 +29,14 @@ NOBODY: Final = Tenant()
 
 
 class Account(NamedTuple):
-    """`had_s`: slot seconds by weight, in the time that all share. `served_at`: when a request was placed last."""
+    """A tenant's usage in virtual time (slot seconds per weight), and the time of its last placement."""
 
     had_s: float
     served_at: float
 
 
 class SharesSnapshot(NamedTuple):
-    """Who has had what, written down: name, `had_s`, `served_at`."""
+    """Saved fair-share state: the virtual time, and (name, `usage_s`, `served_at`) for each tenant."""
 
     level_s: float = 0.0
     accounts: tuple[tuple[str, float, float], ...] = ()
@@ -45,13 +45,13 @@ class SharesSnapshot(NamedTuple):
 NOTHING_SHARED: Final = SharesSnapshot()
 
 Turn = tuple[int, float, float]
-"""Compares requests of different tenants; the smallest is next."""
+"""A sort key for requests of different tenants; the smallest goes next."""
 
 
 class Shares:
-    """State: the accounts of who has had something, and how many requests of each wait.
+    """Tracks each tenant's usage and number of queued requests.
 
-    Invariants: `_level_s` only grows, and nobody counts as having had less: whoever was away has saved up nothing.
+    Invariant: the virtual time only grows and is a floor for every tenant's usage, so an idle tenant accumulates no credit.
     """
 
     def __init__(self) -> None:
@@ -61,40 +61,40 @@ class Shares:
 
     @property
     def are_needed(self) -> bool:
-        """Whether requests of several tenants wait."""
+        """Whether more than one tenant has queued requests."""
         return len(self._waiting) > 1
 
     @property
     def are_several(self) -> bool:
-        """Whether requests of several tenants were placed."""
+        """Whether requests of more than one tenant have been placed."""
         return len(self._accounts) > 1
 
     def came(self, tenant: Tenant) -> None:
-        """A request of theirs waits from now on."""
+        """Count a newly queued request of the tenant."""
         self._waiting[tenant.name] += 1
 
     def went(self, tenant: Tenant) -> None:
-        """One that waited does so no more."""
+        """Count a request of the tenant as no longer queued."""
         self._waiting[tenant.name] -= 1
         if not self._waiting[tenant.name]:
             del self._waiting[tenant.name]
 
     def check_may_wait(self, tenant: Tenant) -> None:
-        """Raises TenantLimit if as many of theirs wait as may."""
+        """Raise TenantLimit if the tenant has reached its limit of queued requests."""
         if 0 < tenant.most_waiting <= self._waiting[tenant.name]:
-            raise TenantLimit(tenant.name, f"{tenant.most_waiting} requests that wait for a worker", "waiting", RETRY_S)
+            raise TenantLimit(tenant.name, f"{tenant.most_waiting} requests waiting for a worker", "waiting", RETRY_S)
 
     def is_crowded_out(self, tenant: Tenant, room: int) -> bool:
-        """Whether a full room is full of others' requests, and so has to have some more for theirs."""
+        """Return whether the tenant holds less than an equal share of a full queue, and may therefore exceed its `capacity`."""
         tenants = len(self._waiting) + (tenant.name not in self._waiting)
         return tenants > 1 and self._waiting[tenant.name] * tenants < room
 
     def is_outnumbered(self, tenant: Tenant) -> bool:
-        """Whether far more requests of another one wait than of theirs."""
+        """Return whether another tenant has far more queued requests than this one."""
         return max(self._waiting.values(), default=0) >= OUTNUMBERS * self._waiting[tenant.name] + BY_AT_LEAST
 
     def charge(self, tenant: Tenant, seconds: float, now: float) -> None:
-        """A request of theirs was placed, or something done because of it, that takes so long."""
+        """Charge the tenant `seconds` of slot time, for a placement or a load made on its behalf."""
         account = self._accounts.get(tenant.name)
         if account is not None:
             self._level_s = max(self._level_s, account.had_s)
@@ -103,9 +103,9 @@ class Shares:
         self._accounts[tenant.name] = Account(self._level_s + seconds / tenant.weight, now)
 
     def turn(self, name: str, priority: int, since: float, now: float, *, aging_s: float) -> Turn:
-        """Of the first of a tenant's requests: by priority, which grows while none of theirs is placed, and then by who has had less.
+        """Return the sort key of a tenant's first request: aged priority, then lowest usage, then arrival.
 
-        What grows with each request's own waiting would make the longest queue the first.
+        Aging counts from the tenant's last placement. Aging by each request's own wait would favor the tenant with the longest queue.
         """
         account = self._accounts.get(name)
         unserved_s = now - since if account is None else min(now - since, now - account.served_at)
@@ -113,21 +113,21 @@ class Shares:
         return -min(PRIORITIES - 1, priority + int(unserved_s / aging_s)), had_s, since
 
     def would_be_ahead(self, tenant: Tenant, seconds: float, since: float) -> bool:
-        """Whether, charged with so much more, it would have had more for its weight than another one that was served `since` then."""
+        """Return whether a charge of `seconds` would put the tenant's usage above that of another tenant served after `since`."""
         account = self._accounts.get(tenant.name)
         had_s = max(self._level_s, 0.0 if account is None else account.had_s) + seconds / tenant.weight
         return any(each.had_s < had_s and each.served_at >= since for name, each in self._accounts.items() if name != tenant.name)
 
     def snapshot(self) -> SharesSnapshot:
-        """All but who waits, which the lines know."""
+        """Return the accounts. Queued counts are omitted; the queues rebuild them."""
         return SharesSnapshot(self._level_s, tuple((name, *account) for name, account in self._accounts.items()))
 
     def go_on(self, snapshot: SharesSnapshot) -> None:
-        """From a snapshot; nobody waits yet."""
+        """Restore the accounts from a snapshot and reset the queued counts."""
         self._level_s = snapshot.level_s
         self._accounts = {name: Account(had_s, served_at) for name, had_s, served_at in snapshot.accounts}
         self._waiting.clear()
 
     def __repr__(self) -> str:
         owed = ", ".join(f"{name or 'others'} +{each.had_s - self._level_s:.3g} s" for name, each in self._accounts.items())
-        return f"<Shares {owed or 'of nobody'}>"
+        return f"<Shares {owed or 'empty'}>"

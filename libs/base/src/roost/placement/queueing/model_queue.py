@@ -1,4 +1,4 @@
-"""Who waits for the same model in a decider: their tickets, in the order in which they are bound, and how long they have waited."""
+"""The scheduler's queue for one model, with the tickets of its waiting requests."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from roost.placement.request import PlacementRequest
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Ticket:
-    """One waiting request, compared by identity. `number` names it among those of one decider, from 1; it waits since `since`.
+    """A handle for a queued request, compared by identity. `number` counts from 1 per scheduler; `since` is the arrival time.
 
-    `found_ready`: when it came, some worker had its model ready.
+    `found_ready` records whether the model was ready on some worker at arrival.
     """
 
     number: int
@@ -26,7 +26,7 @@ class Ticket:
 
 
 class ModelQueueSnapshot(NamedTuple):
-    """Those who wait for the same model, by arrival; never nobody."""
+    """A saved queue. `tickets` is in arrival order and never empty."""
 
     tickets: tuple[Ticket, ...]
     retry_at: float
@@ -35,19 +35,19 @@ class ModelQueueSnapshot(NamedTuple):
 
 
 class ModelQueue:
-    """Those who wait for the same model: each tenant's in an order of their own, and between tenants by `shares`."""
+    """The queued requests for one model: a priority queue per tenant, with `shares` ordering the tenants."""
 
     def __init__(self, capacity: int, aging_s: float, shares: Shares) -> None:
         self._capacity = capacity
         self._aging_s = aging_s
         self._shares = shares
-        self._queues: dict[Tenant, PriorityQueue[Ticket]] = {}  # none is empty
+        self._queues: dict[Tenant, PriorityQueue[Ticket]] = {}  # empty queues are removed
         self.tickets: OrderedDict[Ticket, QueueHandle] = OrderedDict()  # by arrival
         self.weight = 0.0
         self.weighted_arrivals = 0.0
         self.retry_at = 0.0
-        self.served_at = -math.inf  # when a request of a tenant was bound from it last
-        self.is_stuck = False  # no worker can take them: only one that opens can change that
+        self.served_at = -math.inf  # when a tenant's request was last bound from this queue
+        self.is_stuck = False  # no worker is eligible; only a new or changed worker can help
 
     def add(self, ticket: Ticket) -> None:
         tenant = _tenant_of(ticket.request)
@@ -71,12 +71,12 @@ class ModelQueue:
         return True
 
     def first(self, now: float) -> Ticket | None:
-        """The best by tenant, priority and age: it is bound next, unless an equal may pass it."""
+        """Return the head of the queue by tenant share, priority and age, or None if the queue is empty."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
         return min(firsts, key=lambda ticket: self.turn(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
 
     def newest_of_equals(self) -> Ticket | None:
-        """Who came last, if all are of one tenant and one priority."""
+        """Return the newest ticket if all tickets have the same tenant and priority, else None."""
         if len(self._queues) != 1:
             return None
         newest = next(reversed(self.tickets))
@@ -84,23 +84,23 @@ class ModelQueue:
         return newest if depths[newest.request.own_priority] == len(self.tickets) else None
 
     def turn(self, ticket: Ticket, now: float) -> Turn:
-        """Of the first of a tenant's, to be compared with other tenants' in any line."""
+        """Return the fair-share sort key of a tenant's first ticket. Keys are comparable across queues."""
         request = ticket.request
         return self._shares.turn(_tenant_of(request).name, request.priority, ticket.since, now, aging_s=self._aging_s)
 
     def ahead_of(self, request: PlacementRequest, now: float) -> int:
-        """How many would be bound before one that came now."""
+        """Count the requests that would be bound before this one if it were queued now."""
         tenant = _tenant_of(request)
         queue = self._queues.get(tenant)
         return self._with_others(0 if queue is None else queue.ahead_of(request.own_priority, now), tenant)
 
     def place(self, ticket: Ticket, now: float) -> int:
-        """How many are bound before it, if nobody else comes."""
+        """Count the requests that will be bound before the ticket, assuming no new arrivals."""
         place, tenant = self.tickets.get(ticket), _tenant_of(ticket.request)
         return 0 if place is None else self._with_others(self._queues[tenant].place(place, now), tenant)
 
     def _with_others(self, ahead: int, tenant: Tenant) -> int:
-        """Between tenants their weights decide, as far as that can be told before."""
+        """Add to `ahead` the other tenants' requests expected to go first, in proportion to their weights."""
         others = [(other.weight / tenant.weight, len(queue)) for other, queue in self._queues.items() if other != tenant]
         return ahead + sum(min(waiting, int((ahead + 1) * ratio)) for ratio, waiting in others)
 

@@ -1,9 +1,8 @@
-"""Which line is tried first for a slot, of those of one tenant: that of the highest priority, which grows with waiting.
+"""Order one tenant's model queues for a free slot: by aged priority, then by highest response ratio next (Brinch Hansen, 1971).
 
-Among equal priorities it is the one that has waited longest for the length of its answers: highest response ratio next (Brinch Hansen,
-1971). A short answer that goes first holds a long one up for a moment, and would else wait for all of it. Answers that differ by no more
-than ALIKE are served by their arrival, and haste is worth less than one priority: a line that has waited for `aging_s` is passed by no
-younger one of its priority, and no line passes a higher priority sooner than by aging.
+The response ratio favors short requests, which delay a long request only briefly. Service times within a factor of SIMILAR_RATIO are served
+in arrival order. The boost is below 1 priority level. A queue that has waited `aging_s` is therefore never passed by a younger one of its
+priority, and only aging passes a higher priority.
 """
 
 from __future__ import annotations
@@ -14,17 +13,17 @@ from roost.placement.cost.service_times import ServiceTimes
 from roost.placement.queueing.model_queue import ModelQueue, Ticket
 from roost.placement.queueing.priority_queue import TOP_PRIORITY
 
-ALIKE = 2.0  # times as long: means of twenty answers differ by as much among some dozens of models that are the same
-MOST_HASTE = 0.999  # priorities
+ALIKE = 2.0  # among dozens of identical models, means of 20 samples differ by this factor
+MOST_HASTE = 0.999  # in priority levels
 
 
 def urgency(priority: int, aged: float, shorter: float) -> float:
-    """The priority of one who has waited for `aged` times `aging_s`, for answers so many times `shorter` than the longest."""
+    """Return the effective priority after waiting `aged` times `aging_s`. `shorter` is the longest service time divided by this one."""
     return min(TOP_PRIORITY, priority + max(aged, min(MOST_HASTE, aged * shorter / ALIKE)))
 
 
 def in_order(lines: Sequence[ModelQueue], services: ServiceTimes, aging_s: float, now: float) -> Sequence[ModelQueue]:
-    """First to be tried first. Answers that nobody has measured count as the longest."""
+    """Sort the queues into the order in which to try them. An unmeasured service time counts as the longest."""
     if len(lines) <= 1:
         return lines
     firsts = [(first, services.usual_s(first.request.model), line) for line in lines if (first := line.first(now)) is not None]

@@ -1,11 +1,11 @@
-"""Requests that wait, best first: by priority, which grows with waiting, and first come first served among equals.
+"""A bounded priority queue with aging, FIFO among equal priorities.
 
-State: the waiting items, each in exactly one of two orders. An item's effective priority is `priority + waited / aging_s`, at most 9. Below
-9 the order of two items never changes, because both age alike: it is the order of `priority * aging_s - arrival`, which is computed once.
-At 9 aging ends and arrival alone counts; an item moves over once, at `arrival + (9 - priority) * aging_s`, and they do so in their order.
-An item that has waited elsewhere before (in a scheduler) counts as having arrived that much earlier, but at 9 it stands as it came.
-Invariants: at most `capacity` items; none is lost or served twice; nothing that arrives after an item has reached 9 is served before it
-while both are ready, so an item waits for those that were there by then and for no others: nothing starves.
+An item's effective priority is `priority + waited / aging_s`, capped at 9. Below 9 all items age equally, so they are sorted once by
+`priority * aging_s - arrival`. An item that reaches 9 moves to a second list, sorted by arrival. Time already spent in another queue counts
+toward aging, but not toward that arrival order.
+
+Invariants: no item is lost or served twice. Nothing starves: once an item reaches 9, no later arrival is served before it while both are
+ready.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from roost.cluster.names import PRIORITIES, check_priority
 from roost.placement.state.sorted_list import Ordered, ordered
 
 TOP_PRIORITY = PRIORITIES - 1
-RETRY_AFTER_S = 1.0  # a full queue moves on within about one service time
+RETRY_AFTER_S = 1.0  # a full queue advances within about one service time
 
 _NOBODY_WAITS = (0,) * PRIORITIES
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class QueueHandle:
-    """One pushed item's place: names it, so that it can be taken out again."""
+    """Identifies a pushed item, so that it can be removed."""
 
     number: int
 
@@ -42,7 +42,7 @@ class _Waiting(Generic[T]):
 
 
 class PriorityQueue(Generic[T]):
-    """Bounded and aged. Time is the caller's, in seconds, and does not go back."""
+    """A bounded priority queue with aging. Times are in seconds and must not decrease."""
 
     def __init__(self, *, capacity: int, aging_s: float = 10.0) -> None:
         if capacity < 1 or aging_s <= 0:
@@ -56,9 +56,9 @@ class PriorityQueue(Generic[T]):
         self._next_number = 0
 
     def push(self, item: T, priority: int, now: float, waited_s: float = 0.0) -> QueueHandle:
-        """Add an item that has waited for `waited_s` elsewhere and ages by it, too.
+        """Add an item. `waited_s` is time already spent in another queue, and counts toward aging.
 
-        Raises NoCapacity if the queue is full, InvalidField if the priority is not 0-9.
+        Raises NoCapacity if the queue is full, or InvalidField if the priority is not 0-9.
         """
         check_priority(priority)
         if len(self._waiting) >= self._capacity:
@@ -76,7 +76,7 @@ class PriorityQueue(Generic[T]):
         return QueueHandle(number)
 
     def pop(self, now: float, ready: Callable[[T], bool] | None = None) -> T | None:
-        """Take out the best item for which `ready(item)`, or None. Items that are not ready are passed over, at O(1) each."""
+        """Remove and return the first item for which `ready(item)` holds, or None. Each skipped item costs O(1)."""
         self._promote(now)
         for number in self._top:
             if ready is None or ready(self._waiting[number].item):
@@ -87,20 +87,20 @@ class PriorityQueue(Generic[T]):
         return None
 
     def first(self, now: float) -> tuple[QueueHandle, T] | None:
-        """The best item and its ticket; it stays."""
+        """Return the first item's handle and the item without removing it, or None if the queue is empty."""
         self._promote(now)
         number = self._top[0] if self._top else self._aging[0][1] if self._aging else None
         return None if number is None else (QueueHandle(number), self._waiting[number].item)
 
     def remove(self, ticket: QueueHandle) -> bool:
-        """Take an item out. False if it is not waiting any more."""
+        """Remove an item. Return False if it is no longer queued."""
         if ticket.number not in self._waiting:
             return False
         self._take(ticket.number)
         return True
 
     def ahead_of(self, priority: int, now: float, waited_s: float = 0.0) -> int:
-        """How many items would be served before one of this priority that came now, having waited elsewhere, if all were ready."""
+        """Count the items that would be served before one pushed now with these arguments, if all were ready."""
         self._promote(now)
         urgency_s = priority * self._aging_s - (now - waited_s)
         if self._is_at_top(urgency_s, priority, now):
@@ -108,7 +108,7 @@ class PriorityQueue(Generic[T]):
         return len(self._top) + self._aging.bisect_right((-urgency_s, self._next_number))
 
     def place(self, ticket: QueueHandle, now: float) -> int:
-        """How many items would be served before this one if all were ready; 0 for one that waits no more."""
+        """Count the items that would be served before this one if all were ready; 0 if it is no longer queued."""
         self._promote(now)
         waiting = self._waiting.get(ticket.number)
         if waiting is None:
@@ -118,7 +118,7 @@ class PriorityQueue(Generic[T]):
         return len(self._top) + self._aging.bisect_right((-waiting.urgency_s, ticket.number)) - 1
 
     def depth_by_priority(self) -> tuple[int, ...]:
-        """Waiting items by the priority they came with, index 0-9."""
+        """Count the queued items by original priority, indexed 0-9."""
         return tuple(self._depths) if self._waiting else _NOBODY_WAITS
 
     def __len__(self) -> int:
@@ -132,7 +132,7 @@ class PriorityQueue(Generic[T]):
         return priority >= TOP_PRIORITY or urgency_s >= TOP_PRIORITY * self._aging_s - now
 
     def _promote(self, now: float) -> None:
-        """Move over the items that have reached 9: those with `urgency_s >= 9 * aging_s - now`."""
+        """Move the items that have aged to priority 9 into the top list."""
         while self._aging and -self._aging[0][0] >= TOP_PRIORITY * self._aging_s - now:
             _, number = self._aging.pop(0)
             self._waiting[number].is_at_top = True

@@ -1,15 +1,14 @@
-"""Late binding at the worker: who waits in one worker's queue goes to another one that is expected to serve it sooner.
+"""Re-route requests queued at a sidecar's own worker to another worker that is expected to serve them sooner.
 
-A sidecar binds requests to workers' queues at once, by news that may be half a second old, for slots that are free are taken before news of
-them come to whoever waits for one. So it looks again, for its own worker's waiting requests, of which it knows all: where they would go if
-they were asked for now. If that costs clearly less than to stay, some are handed on, and asked for anew. Each is so in its HAND_ON_ATTEMPTS
-only: a mistake costs one question more, and nobody goes round in circles. For a load one goes at a time, and only to a worker that has a
-slot and memory for it at once: each look is one more chance to put out what others use.
+A sidecar binds requests immediately, from gossip that may be 0.5 s old. To correct mistakes, it reruns the policy for its own worker's
+queue, which it knows exactly. If another worker is clearly cheaper, some requests are sent back to be scheduled again. A request is
+re-routed only during its first few attempts, so it cannot loop. If the move needs a load, only 1 request moves, and only to a worker with a
+free slot and free memory.
 
-Sidecars that hear of the same cheap place in memory all send their loads there before they hear of each other, and these then wait in a
-line for it. So the load that is last in that line goes as a whole, with all who wait for it, where it would be ready clearly sooner.
+Sidecars may also send many loads to the same worker before they see each other's. The load that is last in line for memory is then
+re-routed with all its requests, if it would be ready clearly sooner elsewhere.
 
-Prefers answers that take longer than news do. Behaves badly where they are far shorter, for what was free is taken when the request comes.
+Works well when requests take longer than gossip. With much shorter requests, the free slot is gone by the time the request arrives.
 """
 
 from __future__ import annotations
@@ -27,18 +26,18 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.failures import without
 
-PAUSE_S = 0.02  # until a request that is handed on has reached its next worker
-LOAD_MARGIN = 1.5  # times what a load costs, with what others lose by it
-STUCK_LOADS = 2.2  # until a load is ready, of its own: it waits for more than one other. At 1.5 a quarter more loads are made
-LOOKED_AT = 2  # models, those of which most wait: each costs as much as a decision
-# All sidecars hear of a free slot at once. The one with the longest queue takes it; the next one what is free still after a turn: the other
-# worker has told by then what came.
+PAUSE_S = 0.02  # time for a re-routed request to reach its next worker
+LOAD_MARGIN = 1.5  # safety factor on the cost of a load, including evictions
+STUCK_LOADS = 2.2  # in load times: the load waits behind more than 1 other. At 1.5 there are 25% more loads
+LOOKED_AT = 2  # models with the longest queues; each costs as much as a decision
+# All sidecars see a free slot at once, so the one with the longest queue goes first. Each next one waits this much longer, by when the
+# target worker has reported what it received.
 TURN_S = 0.6
-LOOKS_EVERY_S = 0.05  # as often as a worker reports; of a hundred others there are news all the time
+LOOKS_EVERY_S = 0.05  # one report interval; in a large cluster, updates arrive continuously
 
 
 class _Gain(NamedTuple):
-    """So many requests for the model can go `to` that worker, of which the last gains `seconds`."""
+    """A possible re-route of `requests` queued requests to worker `to`. The last of them saves `seconds`."""
 
     seconds: float
     model: str
@@ -47,9 +46,7 @@ class _Gain(NamedTuple):
 
 
 class Rerouter:
-    """`own` is the worker whose requests are handed on. State: when it is next worth a look, and its last report by which
-    some were: the next one shows what came of it.
-    """
+    """Proposes re-routes for the queue of `local_worker`, at most one per report of that worker."""
 
     def __init__(self, placer: Placer, own: str) -> None:
         self._placer = placer
@@ -59,12 +56,12 @@ class Rerouter:
 
     @property
     def is_looking(self) -> bool:
-        """Whether requests wait there, and news of other workers may help them."""
+        """Whether the local worker has queued requests, which updates from other workers could help."""
         own = self._placer.fleet.get(self._own)
         return own is not None and own.state.queue_depth > 0
 
     def look(self, now: float) -> RerouteEffect | None:
-        """What to hand on now, if anything: of the model that gains most."""
+        """Return a re-route for the model that gains most, or None if none is worthwhile."""
         own = self._placer.fleet.get(self._own)
         if now < self._looks_at or own is None or not own.state.queue_depth or own.state is self._acted_on:
             return None
@@ -81,7 +78,7 @@ class Rerouter:
         return RerouteEffect(self._own, best.model, f"{best.to} is expected to serve it {best.seconds:.2f} s sooner", best.requests)
 
     def _gain(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
-        """Of those who wait for a slot, now or when the load has ended. None where staying is as good."""
+        """Evaluate re-routing the model's requests that wait for a slot. Return None if staying is as good."""
         model = status.name
         staying_s = self._staying_s(own, model)
         if staying_s <= PAUSE_S or (choice := self._elsewhere(model, now)) is None:
@@ -99,7 +96,7 @@ class Rerouter:
         return _Gain(gained_s, model, max(1, min(free - ahead, status.queued)), other.node_id)
 
     def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
-        """Of all who wait for a load that has no memory yet: when they have gone it is not begun."""
+        """Evaluate re-routing all requests of a load that still waits for memory, which cancels the load."""
         if status.ready_in_s < STUCK_LOADS * self._placer.ground.costs.estimates.whole_load_s(own, status.name):
             return None
         choice = self._elsewhere(status.name, now)
@@ -109,28 +106,28 @@ class Rerouter:
         return _Gain(gained_s, status.name, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
     def _elsewhere(self, model: str, now: float) -> Choice | None:
-        """Where a request would go now that may not stay."""
+        """Return the policy's choice for a new request that excludes the local worker."""
         placer, request = self._placer, PlacementRequest("", model, excluded=frozenset({self._own}))
         choice = placer.choose(without(request, placer.failures.passed_over(request, placer.fleet, now)))
         return choice if isinstance(choice, Choice) else None
 
     def _ahead(self, own: Candidate, other: Candidate, model: str) -> int:
-        """How many workers with the model have longer queues, from which requests may go there first."""
+        """Count the model's other workers that have longer queues, and so may re-route to `other` first."""
         place = own.state.queue_depth, own.node_id
         holders = self._placer.fleet.ready_on(model).values()
         return sum((each.state.queue_depth, each.node_id) > place for each in holders if each is not other)
 
     def _staying_s(self, own: Candidate, model: str) -> float:
-        """What the last of them waits: as long as one more would, but for one turn."""
+        """Estimate the wait of the model's last queued request: that of a new request, minus one slot interval."""
         costs = self._placer.ground.costs
         cost, _ = costs.of(own, PlacementRequest("", model))
         return cost.queue_s + cost.load_s + cost.memory_s - costs.estimates.own_service_s(own, model) / own.state.slots
 
     def __repr__(self) -> str:
-        return f"<HandingOn for {self._own}>"
+        return f"<Rerouter for {self._own}>"
 
 
 def _idle_load_s(choice: Choice) -> float:
-    """What it costs where nothing but the load is waited for, and nothing else is on its way there; else infinite."""
+    """Return the choice's cost if it waits only for its own load on a worker with no other load or reservation; else infinite."""
     cost, there = choice.cost, choice.candidate
     return math.inf if cost is None or cost.queue_s or cost.memory_s or there.loading or there.reserved.count else cost.total_s

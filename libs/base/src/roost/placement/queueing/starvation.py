@@ -1,13 +1,12 @@
-"""When a line that waits for a load is due, whatever that costs others: a fair turn.
+"""Starvation deadlines: when a queue's model must be loaded, whatever that costs other requests.
 
-Where M models are in use and there are memory spaces for S, each space serves M / S models in turn, and a turn takes as long as a load, the
-time the model stays, and the time what runs in its place needs to end. So a line that is loaded after M / S turns is treated as all are,
-and one that insists on less only puts out others that insist, too: with every line due, nothing is served between loads. Where the models
-fit, that is a turn or less, and the turn is TURN_LOADS of the model's own loads.
+With M models in use and memory for S, each memory space serves M / S models in rotation. One turn is a load, the minimum residency and the
+time to drain running requests. A fair deadline is one cycle of M / S turns. With a shorter one every queue is overdue, and nothing is
+served between loads. If all models fit, the deadline is MIN_DEADLINE_LOADS load times.
 
-Waits scatter about that cycle, and each line that is due puts out a model in use, whose slots then stand idle. So the further models
-outnumber spaces, the more cycles a turn is, up to MOST_CYCLES: as far as the load still begins long before its requests give up.
-Where even one cycle is longer than they wait, the line is due shortly before: else it would be refused without ever having had a turn.
+Waits vary around that cycle, and every overdue queue evicts a model in use. So the deadline stretches to MAX_CYCLES cycles as models
+outnumber spaces, while staying well before the queue timeout. If even one cycle exceeds the timeout, the deadline falls shortly before the
+timeout.
 """
 
 from __future__ import annotations
@@ -19,28 +18,25 @@ from roost.placement.cost.eviction import RESIDENCY_LOADS
 from roost.placement.cost.queueing_theory import drain_s
 from roost.placement.state.fleet import Fleet
 
-# Waiting longer than two loads to spare others a load of theirs would be no fairness where there is room for all. At least a second,
-# because a load that takes no time is no reason to be hasty.
+# If all models fit, a request should not wait more than 2 load times to spare others a load. The 1 s floor covers very fast loads.
 TURN_LOADS = 2.0
 SHORTEST_TURN_S = 1.0
-# With twice as many models as spaces; one where they just fit. With fewer, drawn clusters of one or two spaces a worker wait longer on
-# average; with more, p99 grows.
+# Reached at 2 models per space. In simulated clusters with 1-2 spaces per worker, a lower value raises the mean wait and a higher one
+# raises p99.
 MOST_CYCLES = 3.0
-DUE_WITHIN, DUE_AT_THE_LATEST = 0.5, 0.9  # of the longest wait
-COUNTED_FOR_S = 0.5  # how many models and spaces there are is counted again after that
+DUE_WITHIN, DUE_AT_THE_LATEST = 0.5, 0.9  # shares of the queue timeout
+COUNTED_FOR_S = 0.5  # how long the counts of models and spaces are reused
 
 
 def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float, stretches_to_s: float) -> float:
-    """How long the first of a line waits at most before its model's load is due. More cycles than one come to `stretches_to_s` at most."""
+    """Return how long a queue's head may wait before its model must be loaded. Extra cycles extend this only up to `stretches_to_s`."""
     cycle_s = models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots))
     cycles = 1.0 + (MOST_CYCLES - 1.0) * min(1.0, models_per_space - 1.0)
     return max(SHORTEST_TURN_S, TURN_LOADS * load_s, cycle_s, min(cycles * cycle_s, stretches_to_s))
 
 
 class StarvationDeadlines:
-    """State: the models that are in memory somewhere, the spaces there are, and whether those and the ones that are waited for would fit
-    into them; counted `as_of` then.
-    """
+    """Computes starvation deadlines from cached counts of resident models and memory spaces."""
 
     def __init__(self, fleet: Fleet, estimates: WaitEstimator) -> None:
         self._fleet = fleet
@@ -51,7 +47,7 @@ class StarvationDeadlines:
         self._all_fit = True
 
     def turn_s(self, model: str, waiting: int, longest_wait_s: float, now: float) -> float:
-        """For the model's line, with lines for so many models `waiting`, whose requests are refused after `longest_wait_s`."""
+        """Return the model's starvation deadline in seconds. `waiting` is the number of queues; `longest_wait_s` is the queue timeout."""
         for group in self._fleet.groups_for(model):
             some = group.members[0]
             if not 0 <= now - self._as_of <= COUNTED_FOR_S:
@@ -63,7 +59,7 @@ class StarvationDeadlines:
         return SHORTEST_TURN_S
 
     def _count(self, now: float) -> None:
-        """A worker's spaces are as many as fit of what it holds on average; one that holds nothing has one."""
+        """Recount resident models and memory spaces. A worker has as many spaces as models of its mean resident size fit, at least 1."""
         self._as_of, self._held, self._spaces = now, set(), 0.0
         for candidate in self._fleet.candidates():
             models, capacity = candidate.state.models, candidate.state.memory_capacity_bytes
@@ -73,4 +69,4 @@ class StarvationDeadlines:
         self._all_fit = len(self._held.union(self._estimates.demand.lines)) <= self._spaces
 
     def __repr__(self) -> str:
-        return f"<Turns {len(self._held)} models in {self._spaces:.1f} spaces>"
+        return f"<StarvationDeadlines {len(self._held)} models in {self._spaces:.1f} spaces>"

@@ -1,1 +1,1 @@
-"""Decisions written down with all that they were made of, so that they can be made again: by the same policy, or by another."""
+"""Record a scheduler's inputs and decisions, and replay them with the same policy or another one."""

@@ -1,8 +1,8 @@
-"""Runs recorded requests through another policy and sets both beside each other.
+"""Run recorded requests through another policy and compare the results.
 
-It is open-loop: the reports are those of the cluster that followed the recorded decisions. The other policy's decisions count as on their
-way, until their requests' recorded outcomes or the bound, but no worker ever gets the requests it would have been sent. So this tells how
-two policies judge the same situations, and not what a cluster under the other policy would have come to; the simulator tells that.
+The comparison is open-loop: worker reports still reflect the recorded decisions. The other policy's decisions stay reserved until the
+recorded outcome arrives or they expire, but never load a worker. This shows how two policies judge the same situations. Use the simulator
+to see how a cluster would behave under the other policy.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from roost.placement.request import PlacementRequest
 
 @dataclass(slots=True)
 class PolicyResult:
-    """What became of one request under one policy. `answer` None: it gave up, or still waited at the end."""
+    """One request's result under one policy. `answer` is None if it was cancelled or still queued at the end."""
 
     answer: events.Answer | None = None
     waited_s: float = 0.0
@@ -32,13 +32,13 @@ class PolicyResult:
 
     @property
     def expected_wait_s(self) -> float | None:
-        """From its coming until it runs, as its decider expected: waited there, and estimated for the worker. None if none took it."""
+        """The time queued in the scheduler plus the estimated wait at the worker; None if the request was not placed."""
         return self.waited_s + self.answer.estimated_wait_s if isinstance(self.answer, Decision) else None
 
 
 @dataclass(frozen=True, slots=True)
 class ResultPair:
-    """One recorded request, and both fates."""
+    """One recorded request, with its results under both policies."""
 
     request: PlacementRequest
     since: float
@@ -47,18 +47,15 @@ class ResultPair:
 
 
 class PolicyComparison:
-    """One file. State: every request so far; who of them waits under which policy; which decision of each is which of the other.
-
-    The other policy's decider is driven as a service would: told each fact, and woken when its own time has come.
-    """
+    """Feeds one recording to a scheduler with another policy, running that scheduler's own timers, and pairs up the results."""
 
     def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, policy: str) -> None:
-        """Raises InvalidField if there is no such policy."""
+        """Raises InvalidField if the policy is unknown."""
         self._decider = decider_of(beginning, make_rng, policy=policy)
         self.asked: list[ResultPair] = []
-        self._recorded: dict[int, int] = {}  # the recorded ticket's number -> its place in `asked`
-        self._other: dict[Ticket, int] = {}  # likewise
-        self._asked_by: dict[str, int] = {}  # recorded decision -> likewise
+        self._recorded: dict[int, int] = {}  # recorded ticket number -> index in `pairs`
+        self._other: dict[Ticket, int] = {}  # the other scheduler's ticket -> index
+        self._asked_by: dict[str, int] = {}  # recorded decision id -> index
         self._now = beginning.state.placer.now
         for line in beginning.state.lines:
             for ticket in line.tickets:
@@ -69,7 +66,7 @@ class PolicyComparison:
         return len(self.asked) - 1
 
     def take(self, event: events.Event) -> None:
-        """The next one."""
+        """Process the next recorded event."""
         self._pass(event.now)
         match event:
             case events.RecordedEvent(fact, now, answers):
@@ -78,14 +75,14 @@ class PolicyComparison:
             case events.RecordedRequest():
                 self._was_asked(event)
             case events.RecordedDryRun():
-                pass  # no request came of it
+                pass  # a dry run places no request
             case events.RecordedCancel(number):
                 self._gave_up(number)
             case events.RecordedTimer(_, answers):
                 self._were_answered(answers)
 
     def _pass(self, now: float) -> None:
-        """The other decider's own times up to then."""
+        """Fire the other scheduler's timers that are due by `now`."""
         while (at := self._decider.next_timer()) is not None and at <= now:
             self._now = max(self._now, at)
             self._decider.handle_timer(self._now)
@@ -97,7 +94,7 @@ class PolicyComparison:
             fact = replace(fact, state=replace(fact.state, outcomes=self._as_other(fact.state.outcomes)))
         try:
             self._decider.hear(fact, now)
-        except RoostError:  # a full table refuses
+        except RoostError:  # the worker table is full
             return
         self._settle()
 
@@ -119,7 +116,7 @@ class PolicyComparison:
             other.answer = answer
 
     def _settle(self) -> None:
-        """What the other decider answered to those who waited."""
+        """Collect the other scheduler's results for queued requests."""
         for effect in self._decider.effects():
             if isinstance(effect, AnswerEffect):
                 asked = self.asked[self._other.pop(effect.ticket)]
@@ -149,7 +146,7 @@ class PolicyComparison:
             asked.other.gave_up, asked.other.waited_s = True, self._now - asked.since
 
     def _as_other(self, outcomes: Iterable[DecisionOutcome]) -> tuple[DecisionOutcome, ...]:
-        """Which of the other policy's decisions have reached a worker, as far as their requests were decided at all."""
+        """Translate reported outcomes to the other policy's decision ids, dropping requests that it did not place."""
         found: list[DecisionOutcome] = []
         for outcome in outcomes:
             position = self._asked_by.pop(outcome.decision_id, None)
@@ -163,7 +160,7 @@ class PolicyComparison:
 
 
 def compare(happened: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, policy: str) -> list[ResultPair]:
-    """One file from its beginning to its end. Raises InvalidField if there is no such policy, and what reading it raises."""
+    """Compare a whole recording with `policy`. Raises InvalidField if the policy is unknown, or BadRecording."""
     comparison: PolicyComparison | None = None
     for each in format1.as_today(happened):
         if isinstance(each, events.RecordingHeader):

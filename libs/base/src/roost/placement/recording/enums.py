@@ -1,4 +1,4 @@
-"""The strings that recordings store for enum members. They are part of the file format, whatever the members are called in Python."""
+"""The strings that recordings store for enum members. They are part of the file format and independent of Python names."""
 
 from __future__ import annotations
 

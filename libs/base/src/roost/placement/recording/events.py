@@ -1,7 +1,6 @@
-"""What happens to a decider, in the order in which it happened: each is one line of a recording.
+"""The entries of a recording: one per call to the scheduler, with its results.
 
-Each holds what came of it: its answer, or the tickets that were answered by it. Times are the decider's own, in seconds. Nothing here is
-ever changed, so an event can be handed to another thread as it is.
+Times are scheduler time in seconds. Entries are immutable, so they can be passed to the writer thread.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from roost.placement.request import PlacementRequest
 
 
 class RecordedRejection(NamedTuple):
-    """A refusal as it is written down: its machine-readable word and its sentence."""
+    """A recorded rejection: the error's reason code and message."""
 
     reason: str
     message: str
@@ -29,11 +28,11 @@ class RecordedRejection(NamedTuple):
 
 Answer = Decision | RecordedRejection
 Answers = tuple[tuple[int, Answer], ...]
-"""Tickets that were answered, by their numbers, in order."""
+"""The results for queued requests, as (ticket number, result), in order."""
 
 
 class RecordedEvent(NamedTuple):
-    """`Decider.hear`."""
+    """A recorded call to `Decider.handle_event`."""
 
     fact: Fact
     now: float
@@ -41,7 +40,7 @@ class RecordedEvent(NamedTuple):
 
 
 class RecordedRequest(NamedTuple):
-    """`Decider.ask`. The answer, or the number of the ticket under which the request waits from now on."""
+    """A recorded call to `Decider.schedule`. `answer` is the result, or the ticket number if the request was queued."""
 
     request: PlacementRequest
     now: float
@@ -49,7 +48,7 @@ class RecordedRequest(NamedTuple):
 
 
 class RecordedDryRun(NamedTuple):
-    """`Decider.preview`: nothing came of it but that it drew on chance."""
+    """A recorded call to `Decider.preview`. It must be replayed because it consumes random numbers."""
 
     request: PlacementRequest
     now: float
@@ -57,14 +56,14 @@ class RecordedDryRun(NamedTuple):
 
 
 class RecordedCancel(NamedTuple):
-    """`Decider.give_up` of one that still waited."""
+    """A recorded call to `Decider.cancel` for a request that was still queued."""
 
     number: int
     now: float
 
 
 class RecordedTimer(NamedTuple):
-    """`Decider.handle_timer`."""
+    """A recorded call to `Decider.handle_timer`."""
 
     now: float
     answers: Answers = ()
@@ -74,7 +73,7 @@ Event = RecordedEvent | RecordedRequest | RecordedDryRun | RecordedCancel | Reco
 
 
 class Origin(NamedTuple):
-    """Where a recording comes from. `remember`: how many decisions its decider kept; `wall_offset_s`: wall clock minus its clock."""
+    """A recording's source. `remember` is the scheduler's decision record capacity; `wall_offset_s` is wall time minus scheduler time."""
 
     plane: str
     remember: int
@@ -82,7 +81,7 @@ class Origin(NamedTuple):
 
 
 class RecordingHeader(NamedTuple):
-    """The first thing in a file: all from which the decider itself went on. `seed` is of the chance that it drew on from there."""
+    """The start of a recording: the scheduler's configuration, state and random seed at that point."""
 
     terms: SchedulerConfig
     origin: Origin

@@ -1,6 +1,6 @@
-"""Recordings of format 1: what was done to a decider's parts, one by one. They are read and replayed, and written no more.
+"""Read-only support for recording format 1, which logged calls to the view, placer and dispatcher separately.
 
-The parts are told as they were; for a comparison, what happened is told as it would be written today (`as_today`).
+`V1Player` replays those calls directly. `to_current_format` converts them for policy comparisons.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from roost.placement.request import PlacementRequest
 
 FORMAT: Final = 1
 
-# --- the view is told ----------------------------------------------------------------------------------
+# --- calls to the view ---
 
 
 class V1Report(NamedTuple):
-    """`ClusterView.apply`."""
+    """A recorded call to `ClusterView.apply`."""
 
     state: WorkerState
     now: float
@@ -35,7 +35,7 @@ class V1Report(NamedTuple):
 
 
 class V1StreamLost(NamedTuple):
-    """`ClusterView.stream_lost`."""
+    """A recorded call to `ClusterView.stream_lost`."""
 
     node_id: str
     epoch: int
@@ -44,7 +44,7 @@ class V1StreamLost(NamedTuple):
 
 
 class V1Liveness(NamedTuple):
-    """`ClusterView.judge`."""
+    """A recorded call to `ClusterView.set_liveness`."""
 
     node_id: str
     liveness: Liveness
@@ -52,13 +52,13 @@ class V1Liveness(NamedTuple):
 
 
 class V1Forgotten(NamedTuple):
-    """`ClusterView.forget`."""
+    """A recorded call to `ClusterView.forget`."""
 
     node_id: str
 
 
 class V1Left(NamedTuple):
-    """`ClusterView.leave`."""
+    """A recorded call to `ClusterView.leave`."""
 
     node_id: str
     epoch: int
@@ -66,17 +66,17 @@ class V1Left(NamedTuple):
 
 
 class V1SilenceCheck(NamedTuple):
-    """`ClusterView.advance`."""
+    """A recorded call to `ClusterView.advance`."""
 
     now: float
     expected_interval_s: float | None
 
 
-# --- the placer is told --------------------------------------------------------------------------------
+# --- calls to the placer ---
 
 
 class V1Settled(NamedTuple):
-    """`Placer.settle`."""
+    """A recorded call to `Placer.settle`."""
 
     node_id: str
     outcomes: tuple[DecisionOutcome, ...]
@@ -84,23 +84,23 @@ class V1Settled(NamedTuple):
 
 
 class V1Seen(NamedTuple):
-    """`Placer.seen`."""
+    """A recorded call to `Placer.confirm_reservations`."""
 
     node_id: str
     made_before: float
 
 
 class V1TimePassed(NamedTuple):
-    """`Placer.advance`."""
+    """A recorded call to `Placer.advance`."""
 
     now: float
 
 
-# --- the dispatcher is asked ---------------------------------------------------------------------------
+# --- calls to the dispatcher ---
 
 
 class V1Placed(NamedTuple):
-    """`Dispatcher.place`; None: the request had better wait."""
+    """A recorded call to `Dispatcher.place`. `answer` is None if the request was deferred."""
 
     request: PlacementRequest
     now: float
@@ -108,7 +108,7 @@ class V1Placed(NamedTuple):
 
 
 class V1Queued(NamedTuple):
-    """`Dispatcher.wait`. The waiter's number names it from now on; 0 where there was no room, and `refusal` says so."""
+    """A recorded call to `Dispatcher.enqueue`. `number` is the ticket number, or 0 with a `rejection` if the queue was full."""
 
     request: PlacementRequest
     now: float
@@ -117,13 +117,13 @@ class V1Queued(NamedTuple):
 
 
 class V1GaveUp(NamedTuple):
-    """`Dispatcher.take_out` of one that still waited."""
+    """A recorded call to `Dispatcher.remove` for a request that was still queued."""
 
     number: int
 
 
 class V1Bound(NamedTuple):
-    """`Dispatcher.bind`, with each waiter that was answered, by its number."""
+    """A recorded call to `Dispatcher.bind`, with its results by ticket number."""
 
     now: float
     changed: str
@@ -149,12 +149,13 @@ Event = (
 
 
 KINDS: Final = (
-    V1Report, V1StreamLost, V1Liveness, V1Forgotten, V1Left, V1SilenceCheck, V1Settled, V1Seen, V1TimePassed, V1Placed, V1Queued, V1GaveUp, V1Bound,
+    V1Report, V1StreamLost, V1Liveness, V1Forgotten, V1Left, V1SilenceCheck, V1Settled, V1Seen, V1TimePassed, V1Placed, V1Queued,
+    V1GaveUp, V1Bound,
 )  # fmt: skip
 
 
 class V1Player:
-    """Tells a decider's parts what they were told. State: the tickets of those who wait, by their numbers."""
+    """Replays format 1 events on a scheduler's view, placer and dispatcher."""
 
     def __init__(self, decider: Decider, beginning: events.RecordingHeader) -> None:
         self._decider = decider
@@ -162,7 +163,7 @@ class V1Player:
         self._now = beginning.state.placer.now
 
     def tell(self, event: Event) -> list[ReplayedAnswer]:
-        """The next one: what both answered, in order."""
+        """Replay one event, and return its recorded and replayed results in pairs."""
         self._now = getattr(event, "now", self._now)
         match event:
             case V1Placed(request, now, answer):
@@ -223,7 +224,7 @@ class V1Player:
         del self._numbers[ticket]
         if self._decider.waiting.take_out(ticket):
             waited_s = self._now - ticket.since
-            self._refused(ticket.request, NoWorkers(f"it gave up after about {waited_s:.1f} s of waiting for a worker"))
+            self._refused(ticket.request, NoWorkers(f"cancelled after waiting about {waited_s:.1f} s for a worker"))
 
     def _bind(self, event: V1Bound) -> list[ReplayedAnswer]:
         bound = self._decider.waiting.bind(event.now, event.changed, has_opened=event.has_opened)
@@ -249,7 +250,7 @@ def _request_id(ticket: Ticket | None, answer: Answer | None) -> str:
 
 
 def as_today(happened: Iterable[events.RecordingHeader | events.Event | Event]) -> Iterator[events.RecordingHeader | events.Event]:
-    """What happened as it would be written today; what is written today already passes."""
+    """Convert format 1 events to the current format. Other entries pass through unchanged."""
     translation = _Translation()
     for each in happened:
         if isinstance(each, KINDS):
@@ -260,7 +261,7 @@ def as_today(happened: Iterable[events.RecordingHeader | events.Event | Event]) 
 
 
 class _Translation:
-    """State: the last report, if what follows it may be of it; the last request that was to wait; and the time."""
+    """Converts format 1 events. It holds back each report and deferred request, to merge it with the next event."""
 
     def __init__(self) -> None:
         self._report: V1Report | None = None
@@ -312,7 +313,7 @@ _FACTS: Final[Mapping[type, Callable[..., inputs.Fact]]] = MappingProxyType(
         V1TimePassed: lambda _: inputs.TimePassed(),
     }
 )
-"""Those that no other event tells, too: outcomes are in the report before them."""
+"""Converters to scheduler inputs. V1Settled needs none, because the preceding report carries its outcomes."""
 
 
 def _reported(report: V1Report) -> events.RecordedEvent:

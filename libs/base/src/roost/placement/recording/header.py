@@ -1,4 +1,4 @@
-"""The two lines that a recording begins with, read: what it is, and what its decider knew."""
+"""Parse the first 2 lines of a recording: the scheduler's configuration and its state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from roost.placement.state.reservations import Reservation
 
 
 def terms_of(head: Fields, file_format: int) -> SchedulerConfig:
-    """In format 1 sidecars let nobody wait who could be placed, and no setting reached the aging and the longest wait."""
+    """Parse the scheduler's configuration. In format 1, sidecars never deferred requests."""
     given: dict[str, Any] = head
     is_first_format = file_format == format1.FORMAT
     default = SchedulerConfig(decider=given["decider"])
@@ -49,7 +49,7 @@ def terms_of(head: Fields, file_format: int) -> SchedulerConfig:
         beside=given.get("beside", default.beside),
         capacity=given.get("capacity", default.capacity),
         lets_wait=not given["is_view_shared"] if is_first_format else given.get("lets_wait", default.lets_wait),
-        waiting_per_slot=given.get("waiting_per_slot", 0),  # before there was one
+        waiting_per_slot=given.get("waiting_per_slot", 0),  # older files had no per-slot limit
         plans=tuple(given.get("plans", default.plans) if is_first_format else given["plans"]),
     )
 
@@ -59,7 +59,7 @@ def origin_of(head: Fields) -> events.Origin:
 
 
 def snapshot_of(fields: Fields) -> DeciderSnapshot:
-    """What the decider knew, in either format."""
+    """Parse the scheduler's state, in either format."""
     lines = tuple(_line(line) for line in cast("Sequence[Fields]", fields["lines"]))
     most = max((ticket.number for line in lines for ticket in line.tickets), default=0)
     given = cast("int", fields.get("given", most))
@@ -82,7 +82,7 @@ def _view(fields: Fields) -> ViewSnapshot:
         number(fields["now"]),
         number(fields["advanced_at"]),
         -math.inf if silence is None else number(silence),
-        number(fields.get("settle_s", 0.0)),  # earlier deciders waited for nobody to come back
+        number(fields.get("settle_s", 0.0)),  # absent in older files
         number(fields.get("settled_at", 0.0)),
         cast("int", fields["version"]),
     )
@@ -117,7 +117,7 @@ def _line(fields: Fields) -> ModelQueueSnapshot:
 
 def _placer(fields: Fields) -> PlacerSnapshot:
     demand = cast("Sequence[tuple[str, float, float]]", fields["demand"])
-    told = cast("Sequence[tuple[str, object]]", fields.get("demand_told", ()))  # earlier files have none
+    told = cast("Sequence[tuple[str, object]]", fields.get("demand_told", ()))  # absent in older files
     since = fields["demand_since"]
     return PlacerSnapshot(
         cast("int", fields["decisions"]),

@@ -1,7 +1,7 @@
-"""Writes down what a decider is told and asked, and what it answers: a tap on what goes in and comes out.
+"""An observer that records a scheduler's inputs and results.
 
-State: the decider, and where it is written to. A file begins with a snapshot from which the decider itself goes on, too
-(`Decider.go_on`): so whoever reads it needs nothing that the snapshot leaves out.
+Each file starts with a snapshot, and the live scheduler restores itself from that same snapshot. A replay therefore starts from exactly the
+same state, even though snapshots omit some details.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 
 Sink = Callable[[RecordingHeader | Event], bool]
-"""Takes what is to be written, in order. True: the recording should begin anew now, in another file."""
+"""Receives recording entries in order. Returns True to start a new file."""
 FreshChance = Callable[[], tuple[int, Rng]]
-"""A seed that nobody has used, and the chance that comes of it."""
+"""Returns a new seed and a random generator seeded with it."""
 
 
 class Journal:
-    """Told of everything, in its order, right after it happened. `wall_offset_s`: wall clock minus the decider's clock."""
+    """Records each scheduler call; invoke it right after the call. `wall_offset_s` is wall time minus scheduler time."""
 
     def __init__(self, decider: Decider, sink: Sink, fresh_chance: FreshChance, *, plane: str, wall_offset_s: float) -> None:
         self._decider = decider
@@ -62,7 +62,7 @@ class Journal:
         self._put(RecordedTimer(now, answers_of(effects)))
 
     def begin(self) -> None:
-        """A file begins, and the decider goes on from what it says."""
+        """Start a new file with a snapshot, and restore the scheduler from it."""
         seed, rng = self._fresh_chance()
         snapshot = self._decider.snapshot()
         self._decider.go_on(snapshot, rng)
@@ -74,10 +74,10 @@ class Journal:
 
 
 def answers_of(effects: Iterable[Effect]) -> Answers:
-    """The tickets among them."""
+    """Extract the results for queued requests from a list of effects."""
     return tuple([(each.ticket.number, written(each.result)) for each in effects if isinstance(each, AnswerEffect)])
 
 
 def written(answer: Decision | RoostError) -> Answer:
-    """As it is written down."""
+    """Convert a decision or error to its recorded form."""
     return RecordedRejection.of(answer) if isinstance(answer, RoostError) else answer

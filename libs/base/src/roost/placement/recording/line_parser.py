@@ -1,6 +1,6 @@
-"""What the lines of a recording tell, in each format that is read.
+"""Parse the event lines of a recording, in every supported format.
 
-State: what the lines so far have told, as `Writer` has it: each worker's last report, the catalogues, and who waits under which number.
+Lines are delta-encoded, so the parser tracks each worker's last report, the catalogues and the queued tickets.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ Kinds = Mapping[str, Callable[[dict[str, Any]], events.Event | format1.Event]]
 
 
 class LineParser:
-    """`kinds` understands one line of the format, by its "op". What cannot be understood raises what Python raises, or InvalidField."""
+    """`parsers` maps a line's "op" to its parser. A malformed line raises InvalidField or a built-in exception."""
 
     def __init__(self, policy: str, file_format: int) -> None:
         self._policy = policy
-        self._ids: dict[int, str] = {}  # the request_id of each ticket, which answers do not repeat
+        self._ids: dict[int, str] = {}  # ticket number -> request_id, which results omit
         self._reports: dict[str, WorkerState] = {}
         self._outcomes: dict[str, tuple[DecisionOutcome, ...]] = {}
         self._catalogues: list[tuple[CatalogueModel, ...]] = []
@@ -36,12 +36,12 @@ class LineParser:
     def begin(
         self, entries: Iterable[WorkerEntry], catalogues: Iterable[tuple[CatalogueModel, ...]], lines: Iterable[ModelQueueSnapshot]
     ) -> None:
-        """What the beginning of the file has told."""
+        """Initialize the delta state from the recording's header."""
         self._catalogues = list(catalogues)
         self._reports = {entry.node_id: entry.state for entry in entries}
         self._ids = {ticket.number: ticket.request.request_id for line in lines for ticket in line.tickets}
 
-    # --- as it is written ---------------------------------------------------------------------------
+    # --- current format ---
 
     def _kinds(self) -> Kinds:
         return MappingProxyType(
@@ -96,7 +96,7 @@ class LineParser:
         told = cast("Sequence[tuple[int, Fields]]", fields.get("answers", ()))
         return tuple((ticket, self._answer(answer, self._ids.pop(ticket, ""))) for ticket, answer in told)
 
-    # --- as it was written in format 1 --------------------------------------------------------------
+    # --- format 1 ---
 
     def _earlier_kinds(self) -> Kinds:
         return MappingProxyType(
@@ -144,7 +144,7 @@ class LineParser:
         changed, has_opened = str(fields.get("node_id", "")), bool(fields.get("has_opened"))
         return format1.V1Bound(number(fields["now"]), changed, has_opened, self._answers(fields))
 
-    # --- in both ------------------------------------------------------------------------------------
+    # --- both formats ---
 
     def _state(self, fields: Fields) -> WorkerState:
         node_id, catalogue = str(fields["node_id"]), None
@@ -182,7 +182,7 @@ def rates_from_json(rows: object) -> Rates:
 
 
 def number(value: object) -> float:
-    """Raises TypeError if it is none."""
+    """Return the value, or raise TypeError if it is not a number."""
     if not isinstance(value, int | float):
-        raise TypeError(f"{value!r} is no number")
+        raise TypeError(f"{value!r} is not a number")
     return value

@@ -1,4 +1,4 @@
-"""A decider made again from a recording's beginning, that is told and asked what the recorded one was."""
+"""Rebuild a scheduler from a recording's header and feed it the recorded calls."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 
 MakeRng = Callable[[int], Rng]
-"""The chance that comes of a seed: `random.Random`, as the recorded decider had it."""
+"""Builds a random generator from a seed. It must match the recorded scheduler's: `random.Random`."""
 
 
 def decider_of(
     beginning: events.RecordingHeader, make_rng: MakeRng, *, policy: str = "", records: DecisionRecords | None = None
 ) -> Decider:
-    """`policy`: another one than the recorded. Raises InvalidField if there is no such policy (any more)."""
+    """Rebuild the recorded scheduler, with `policy` instead of the recorded policy if given. Raises InvalidField if that is unknown."""
     terms = replace(beginning.terms, policy=policy) if policy else beginning.terms
     view = ClusterView.restored(beginning.state.view)
     decider = Decider(view, terms, rng=make_rng(beginning.seed), records=records)
@@ -32,7 +32,7 @@ def decider_of(
 
 
 class ReplayedAnswer(NamedTuple):
-    """One answer of the recorded decider and of the one made again; None: to wait, or none."""
+    """A request's recorded result and its replayed result. None means that it was queued or got no result."""
 
     request_id: str
     recorded: events.Answer | None
@@ -40,19 +40,19 @@ class ReplayedAnswer(NamedTuple):
 
 
 class Player:
-    """State: the decider, and the tickets of those who wait, by their numbers."""
+    """Replays recorded calls on a rebuilt scheduler."""
 
     def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
         self.decider = decider_of(beginning, make_rng, records=records)
         self._tickets = {ticket.number: ticket for line in beginning.state.lines for ticket in line.tickets}
 
     def tell(self, event: events.Event) -> list[ReplayedAnswer]:
-        """The next one: what both answered, in order."""
+        """Replay one event, and return its recorded and replayed results in pairs."""
         match event:
             case events.RecordedEvent(fact, now, answers):
                 try:
                     self.decider.hear(fact, now)
-                except RoostError:  # a full table refuses
+                except RoostError:  # the worker table is full
                     return []
                 return self._compared(answers)
             case events.RecordedRequest(request, now, answer):
@@ -97,7 +97,7 @@ class Player:
         return told
 
     def __repr__(self) -> str:
-        return f"<Retelling {self.decider!r}>"
+        return f"<Player {self.decider!r}>"
 
 
 def _answer(answer: events.Answer | int) -> events.Answer | None:

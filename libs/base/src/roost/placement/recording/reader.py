@@ -1,4 +1,4 @@
-"""Lines of a recording, read back. What cannot be understood is an error that names its line; a torn last line is only noted."""
+"""Read a recording. A malformed line raises an error with its line number; a truncated last line only sets a note."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ FORMATS: Final = (format1.FORMAT, FORMAT)
 
 
 class BadRecording(InvalidField):
-    """What was read is no recording, or not one that can be replayed. The message says where and why."""
+    """The file is not a recording, or cannot be replayed."""
 
     def __init__(self, problem: str) -> None:
         super().__init__("file", problem)
 
 
 class RecordingReader:
-    """Reads one file. State: where it is; `note` says how the file ended, "" if as it should."""
+    """Reads one recording file. `note` describes an abnormal end of the file, and is empty otherwise."""
 
     def __init__(self) -> None:
         self.note = ""
-        self.line = 0  # the number of the line read last, from 1
+        self.line = 0  # last line read, counting from 1
         self._lines = LineParser("", FORMAT)
 
     def read(self, lines: Iterable[str]) -> Iterator[events.RecordingHeader | events.Event | format1.Event]:
-        """The beginning, then what happened. Raises BadRecording."""
+        """Yield the header, then each event. Raises BadRecording."""
         numbered = iter(lines)
         yield self._beginning(self._next(numbered), self._next(numbered))
         for text in numbered:
@@ -52,7 +52,7 @@ class RecordingReader:
     def _beginning(self, head: str, state: str) -> events.RecordingHeader:
         about = self._head(head)
         if not state.endswith("\n"):
-            raise BadRecording("was cut off before all that its decider knew was written; nothing can be replayed")
+            raise BadRecording("is truncated within the scheduler state on line 2, so nothing can be replayed")
         try:
             terms, origin, seed = terms_of(about, int(str(about[MARK]))), origin_of(about), int(str(about["seed"]))
             self._lines = LineParser(terms.policy, int(str(about[MARK])))
@@ -61,7 +61,7 @@ class RecordingReader:
             raise self._bad(error) from error
         fields = self._fields(state)
         if fields is None or fields.get("op") != "state":
-            raise BadRecording("line 2: is not what the decider knew")
+            raise BadRecording("line 2: expected the scheduler state")
         try:
             known = snapshot_of(fields)
         except (KeyError, TypeError, ValueError, IndexError, InvalidField) as error:
@@ -75,33 +75,33 @@ class RecordingReader:
         except ValueError:
             head = None
         if not isinstance(head, dict) or MARK not in head:
-            raise BadRecording("is not a recording of decisions; those are made by --record of the coordinator or of a sidecar")
+            raise BadRecording("is not a decision recording; create one with --record on the coordinator or a sidecar")
         if head[MARK] not in FORMATS:
             read = " and ".join(map(str, FORMATS))
-            raise BadRecording(f"is of format {head[MARK]}, and this version of Roost reads formats {read}; use the one that wrote it")
+            raise BadRecording(f"has format {head[MARK]}, but this Roost reads formats {read}; use the version that wrote it")
         return head
 
     def _fields(self, text: str, *, is_last_chance: bool = False) -> Fields | None:
-        """None for a line that was not written to its end: the last one of a process that was killed."""
+        """Parse a line as a JSON object. Return None for a truncated last line, as left by a killed process."""
         try:
             fields = json.loads(text)
         except ValueError as error:
             if is_last_chance:
-                self.note = f"line {self.line} was not written to its end; it is left out"
+                self.note = f"line {self.line} is truncated and was skipped"
                 return None
             raise self._bad(error) from error
         if not isinstance(fields, dict):
-            raise BadRecording(f"line {self.line}: is no object")
+            raise BadRecording(f"line {self.line}: is not a JSON object")
         return fields
 
     def _event(self, fields: Fields) -> events.Event | format1.Event:
         kind = self._lines.kinds.get(str(fields.pop("op", "")))
         if kind is None:
-            raise BadRecording(f"line {self.line}: is of no kind that is known here")
+            raise BadRecording(f"line {self.line}: has an unknown op")
         try:
             return kind(fields)
         except (KeyError, TypeError, ValueError, IndexError, InvalidField) as error:
             raise self._bad(error) from error
 
     def _bad(self, error: Exception) -> BadRecording:
-        return BadRecording(f"line {self.line}: cannot be understood ({type(error).__name__}: {error})")
+        return BadRecording(f"line {self.line}: cannot be parsed ({type(error).__name__}: {error})")

@@ -1,4 +1,4 @@
-"""Replays recorded decisions with the policy that made them, and finds whether they come out the same: worker, action and wait."""
+"""Replay a recording with its own policy, and check that every decision has the same worker, action and wait."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from roost.placement.recording.player import MakeRng, Player, ReplayedAnswer
 
 
 class Difference(NamedTuple):
-    """Where a replay came out otherwise first: `number` of the decision it would have been, and both answers (None: to wait)."""
+    """The first mismatch in a replay: the decision's `number` and both results (None if the request was queued)."""
 
     number: int
     request_id: str
@@ -22,7 +22,7 @@ class Difference(NamedTuple):
 
 
 class Verified(NamedTuple):
-    """Decisions and refusals that came out the same, of so many; nothing after a difference is looked at, but counted."""
+    """The result of a replay: `identical` of `decisions` results matched. Those after the first `difference` are only counted."""
 
     decisions: int = 0
     identical: int = 0
@@ -39,7 +39,7 @@ class Verified(NamedTuple):
 
 
 class Replay:
-    """One file. State: how far it agreed. `records`: where its decisions are kept, to be explained."""
+    """Replays one recording and counts matching results. `records` stores the replayed decisions for `roost explain`."""
 
     def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
         self._retelling = Player(beginning, make_rng, records=records)
@@ -49,7 +49,7 @@ class Replay:
         self._difference: Difference | None = None
 
     def take(self, event: events.Event | format1.Event) -> None:
-        """The next one."""
+        """Replay the next event and compare its results."""
         if self._difference is not None:
             self._decisions += _answers_in(event)
             return
@@ -98,7 +98,7 @@ def _answers_in(event: events.Event | format1.Event) -> int:
 def verify(
     happened: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, *, records: DecisionRecords | None = None
 ) -> Verified:
-    """One file from its beginning to its end. Raises InvalidField if its policy is not known here, and what reading it raises."""
+    """Replay a whole recording. Raises InvalidField if its policy is unknown, or BadRecording."""
     replay: Replay | None = None
     for each in happened:
         if isinstance(each, events.RecordingHeader):

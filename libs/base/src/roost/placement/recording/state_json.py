@@ -1,4 +1,4 @@
-"""Workers' reports, catalogues and requests as JSON values, and back. What is at its default, or as it was, is left out.
+"""Convert worker reports, catalogues and requests to and from JSON values, omitting defaults and unchanged values.
 
 Frequent records are stored as rows. Every key and column is spelled out here, so renaming or reordering fields cannot change the format.
 New columns go at the end of a row, with a default for older files.
@@ -33,7 +33,7 @@ V = TypeVar("V")
 
 
 def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
-    """All but the catalogue. `before` is the worker's report that the reader has read last, None if it has read none."""
+    """Encode a report, without its catalogue, as a delta from `before`: the worker's previous report in the file, or None."""
     known = before or _BLANK
     fields: Fields = {"node_id": state.node_id}
     previous = _scalars(known)
@@ -160,13 +160,13 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
 
 
 def _measured(timing: ModelTiming) -> tuple[float, ...]:
-    """Without the zeros at the end: earlier files end after two, or three."""
+    """Encode a timing as a row without trailing zeros. Rows have at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
     return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]
 
 
 def _is_same(one: Mapping[str, V], other: Mapping[str, V]) -> bool:
-    """Their order counts, because sums are added up in it."""
+    """Compare two mappings including their order, which affects floating-point sums."""
     return one is other or (one == other and list(one) == list(other))
 
 
@@ -195,7 +195,7 @@ def catalogue_to_json(catalogue: Sequence[CatalogueModel]) -> Json:
 
 
 def _copies(model: CatalogueModel) -> Sequence[tuple[float, ...]]:
-    """At least, at most, and what a cold start is worth, at the end of the row where any is said; earlier files end after two."""
+    """Return the optional last column of a catalogue row: (min_copies, max_copies[, cold_start_worth_s])."""
     said = (model.min_copies, model.max_copies, model.cold_start_worth_s)
     return [said if said[2] else said[:2]] if any(said) else []
 

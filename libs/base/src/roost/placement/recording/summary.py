@@ -1,4 +1,4 @@
-"""What a comparison comes to: each policy's decisions and expected waits, and where they go apart, in all and by model."""
+"""Summarize a policy comparison: each policy's results and expected waits, overall and by model."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from roost.placement.recording.events import RecordedRejection
 
 @dataclass(frozen=True, slots=True)
 class PolicySummary:
-    """Waits are in seconds, of the requests that were given a worker; None where none was."""
+    """One policy's result counts, and the expected waits of its placed requests in seconds (None if it placed none)."""
 
     served: int
     cold_starts: int
@@ -26,7 +26,7 @@ class PolicySummary:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """`elsewhere` requests of `asked` got another worker, or a worker from one policy alone."""
+    """Both policies' summaries. `different` of the `requests` went to different workers, or were placed by only one policy."""
 
     asked: int
     elsewhere: int
@@ -35,13 +35,13 @@ class Compared:
 
 
 def summary(asked: Sequence[ResultPair]) -> Compared:
-    """Of all requests."""
+    """Summarize the comparison over all given requests."""
     elsewhere = sum(_worker(each.recorded) != _worker(each.other) for each in asked)
     return Compared(len(asked), elsewhere, _summary([each.recorded for each in asked]), _summary([each.other for each in asked]))
 
 
 def by_model(asked: Iterable[ResultPair]) -> dict[str, Compared]:
-    """Of each model's requests; those first of which most go elsewhere."""
+    """Summarize the comparison per model, most differences first."""
     found: dict[str, list[ResultPair]] = {}
     for each in asked:
         found.setdefault(each.request.model, []).append(each)

@@ -1,7 +1,7 @@
-"""What happens to a decider, as lines of a recording.
+"""Encode recording entries as JSON lines.
 
-State: of the file under way, each worker's last report and the catalogues, so that what repeats is not written again.
-Every key and column is spelled out, here and in the readers: the file format does not follow Python names.
+Reports and catalogues are delta-encoded within a file. Every key and column is spelled out, here and in the readers, so the format does not
+depend on Python names.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _to_text = JSONEncoder(ensure_ascii=False, separators=(",", ":"), check_circular
 
 
 class RecordingWriter:
-    """Used by one thread. A `Beginning` begins a file."""
+    """Encodes the entries of a recording. Not thread-safe. `first_lines` starts a new file."""
 
     def __init__(self) -> None:
         self._reports: dict[str, WorkerState] = {}
@@ -64,7 +64,7 @@ class RecordingWriter:
         )
 
     def line(self, event: events.Event) -> str:
-        """With its end."""
+        """Encode an event as one line, including the newline."""
         match event:
             case events.RecordedEvent(fact, now, answers):
                 fields = {**self._kinds[type(fact)](fact), "now": now, **_answers(answers)}
@@ -79,7 +79,7 @@ class RecordingWriter:
         return _to_text(fields) + "\n"
 
     def first_lines(self, beginning: events.RecordingHeader) -> str:
-        """The two lines that a file begins with: what it is, and what the decider knew."""
+        """Encode the 2 header lines (configuration and state), and reset the delta encoding."""
         known = beginning.state
         self._reports = {entry.node_id: entry.state for entry in known.view.entries}
         self._catalogues = {catalogue.source: number for number, catalogue in enumerate(known.view.shared)}
@@ -177,7 +177,7 @@ def _answers(answers: events.Answers) -> Fields:
 
 
 def _answer(answer: events.Answer) -> Json:
-    """A decision's fields but for those that stand elsewhere; a refusal's word and sentence."""
+    """Encode a decision, without the fields stored elsewhere, or a rejection's reason code and message."""
     if isinstance(answer, Decision):
         fields: Fields = {
             "worker": answer.worker_id,

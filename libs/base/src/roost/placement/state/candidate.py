@@ -1,4 +1,4 @@
-"""One worker that may get new work, and the group of those that can load the same models."""
+"""A worker that can take new requests, and groups of workers that can load the same models."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from roost.placement.state.reservations import ReservationTotals
 
 @value
 class Estimate:
-    """`wait_s` until the request starts, with `ahead` others waiting for a slot before it. `load_s` is None if the model is ready.
+    """A request's expected wait on one worker: `wait_s` until it starts, with `ahead` requests queued before it.
 
-    `memory_s` is the part of `load_s` that the load waits for memory.
+    `load_s` is the time until the model is ready, or None if it already is. `memory_s` is the part of `load_s` spent waiting for memory.
     """
 
     wait_s: float
@@ -29,12 +29,12 @@ class Estimate:
 
 
 A_SLOT_IS_LEFT = Estimate(0.0, 0, None, False)
-DEPENDS_ON_MODEL = Estimate(-1.0, 0, None, False)  # no estimate: that there is none for all models that are ready there
+DEPENDS_ON_MODEL = Estimate(-1.0, 0, None, False)  # sentinel: the wait differs between the worker's ready models
 
 
 @dataclass(frozen=True, slots=True)
 class GroupKey:
-    """What the members can load: `loadable`, and where `is_open` (no catalogue was sent) all that fits into `room_bytes`."""
+    """The models that a group can load: `loadable` and, if `is_open` (no catalogue reported), any that fits in `room_bytes`."""
 
     loadable: frozenset[str]
     is_open: bool = False
@@ -42,7 +42,7 @@ class GroupKey:
 
 
 class Group:
-    """Candidates that can load the same models. Changed by the fleet; compared by identity."""
+    """Candidates that can load the same models. Maintained by `Fleet` and compared by identity."""
 
     __slots__ = ("is_open", "key", "loadable", "members", "outstanding", "room_bytes")
 
@@ -51,7 +51,7 @@ class Group:
         self.loadable = key.loadable
         self.is_open = key.is_open
         self.room_bytes = key.room_bytes
-        self.members: list[Candidate] = []  # in no order that means anything
+        self.members: list[Candidate] = []  # unordered
         self.outstanding = 0  # requests waiting, running and reserved on all members
 
     def add(self, candidate: Candidate) -> None:
@@ -72,13 +72,11 @@ class Group:
 
 
 class Candidate:
-    """One worker that may get new work. Compared by identity.
+    """A worker that can take new requests. Compared by identity.
 
-    Written in this module alone: by the fleet through `renew`, `reserve` and their like, and by whoever works something out of it through
-    `keep_...`, which lasts until the next report or the next reservation.
-
-    `queue_depth` and `outstanding` (waiting, running and reserved) count the decider's own reservations in; `room_bytes` is what its pins
-    leave (0: not known).
+    Change it only through its methods. The `cache_*` methods store derived values until the next report or reservation. `queue_depth` and
+    `outstanding` (queued + running) include this scheduler's reservations. `unpinned_bytes` is the memory not held by pinned models, or 0
+    if unknown.
     """
 
     __slots__ = (
@@ -116,18 +114,18 @@ class Candidate:
         self.reserved = reserved
         self.ready: AbstractSet[str] = frozenset()
         self.loading: AbstractSet[str] = frozenset()
-        self.ready_since: dict[str, float] = {}  # of models that were seen to become ready, the decider's time
+        self.ready_since: dict[str, float] = {}  # scheduler time at which each model was seen to become ready
         self.position = 0
-        # Of indexes by model: the `base_s` by which each was last asked for its key (it is filed there or below), and the largest of them.
+        # For the per-model indexes: the `base_s` last used as each model's key (the stored key is at most this), and their maximum.
         self.filed_at: dict[str, float] = {}
         self.filed_below = 0.0
-        self.remeasured: tuple[str, ...] | None = None  # by the last report; None: whatever is ready
-        self.has_limits = False  # whether a model there runs fewer requests at once than there are slots
-        self.has_unsized = False  # whether a model there has no size yet, because it waits for memory
+        self.remeasured: tuple[str, ...] | None = None  # models whose timings changed in the last report; None means all
+        self.has_limits = False  # some model's concurrency limit is below the slot count
+        self.has_unsized = False  # some model has no size yet, because it waits for memory
         self._take(entry, room_bytes(entry.state), None)
 
     def renew(self, entry: WorkerEntry, room: int, said: ReportDelta | None) -> None:
-        """A newer report, what its pins leave by that, and what it says itself has changed."""
+        """Apply a newer report. `delta` lists what changed in it, if known."""
         before = self.outstanding
         self._take(entry, room, said)
         self.group.outstanding += self.outstanding - before
@@ -150,38 +148,38 @@ class Candidate:
         self.entry = entry
         self.room_bytes = room
         self.state = state
-        # Of what runs there, waits for a model and keeps memory; worked out by `Estimates` once a report, when they are needed.
+        # Computed lazily by `WaitEstimator`, once per report.
         self.service_time_s: float | None = None
         self.held_up: int | None = None
         self.held_memory: HeldMemory | None = None
-        self.residents: Residents | None = None  # by `Costs`
+        self.residents: Residents | None = None  # computed lazily by `EvictionCosts`
         self._count_load()
 
     def recount(self) -> bool:
-        """Reservations were dropped: True if it is lighter by that."""
+        """Recompute the load after reservations were dropped. Return True if it decreased."""
         before = self.outstanding
         self._count_load()
         self.group.outstanding += self.outstanding - before
         return self.outstanding < before
 
     def _count_load(self) -> None:
-        """Bring the sums up to date with the report and the reservations."""
+        """Recompute the request counts from the report and the reservations."""
         self.queue_depth = self.state.queue_depth + self.reserved.count
         self.outstanding = self.queue_depth + self.state.busy_slots
-        # A report or a reservation changes what was worked out of its load: by `Estimates`, by `Costs`, and by indexes.
-        self.plain: Estimate | None = None  # at priority 0 for any model that is ready there
+        # Invalidate the cached values that depend on the load.
+        self.plain: Estimate | None = None  # the wait at priority 0 for any ready model
         self.weighed: EvictionCandidate | None = None
         self.base_s: float | None = None  # the part of an index's key that is the same for all models
 
     def reserve(self) -> None:
-        """One more reservation was made for it: what `recount` would find."""
+        """Count one more reservation. A faster equivalent of `recount`."""
         self.queue_depth += 1
         self.outstanding += 1
         self.group.outstanding += 1
         self.plain = self.weighed = self.base_s = None
 
     def set_ready(self, ready: AbstractSet[str], *, is_new: bool) -> tuple[AbstractSet[str], AbstractSet[str]]:
-        """Which models it has lost, and which it has gained. `is_new`: nobody saw when its models became ready."""
+        """Set the ready models and return (lost, gained). `is_new` means the worker just joined, so their load times are unknown."""
         before, self.ready = self.ready, ready
         lost, gained = before - ready, ready - before
         for model in lost:
@@ -191,25 +189,25 @@ class Candidate:
         return lost, gained
 
     def set_loading(self, loading: AbstractSet[str]) -> AbstractSet[str]:
-        """What it was loading before."""
+        """Set the loading models and return the previous set."""
         before, self.loading = self.loading, loading
         return before
 
     def go_on(self, ready_since: Mapping[str, float]) -> None:
-        """When its models became ready, as somebody else saw it."""
+        """Restore the times at which the worker's models became ready."""
         self.ready_since = dict(ready_since)
 
     def has_or_loads(self, model: str) -> bool:
-        """Whether the model is there, or will be by what was decided."""
+        """Return whether the model is resident, loading, or about to be loaded for a reservation."""
         return model in self.state.models or model in self.reserved.by_model
 
     def aside(self) -> Candidate:
-        """The same worker, in no group, for a question that no decision is to notice: what is worked out for it is kept there."""
+        """Return a copy outside any group, so that values cached while pricing it cannot affect real decisions."""
         other = Candidate(self.entry, self.reserved)
         other.ready, other.loading, other.ready_since = self.ready, self.loading, self.ready_since
         return other
 
-    # --- what others have worked out ---------------------------------------------------------------
+    # --- cached derived values ---
 
     def keep_service_time(self, seconds: float) -> float:
         self.service_time_s = seconds

@@ -1,9 +1,8 @@
-"""What fails where: a worker that failed to do something for a model is not asked for that model again before a while has passed. Pure.
+"""A circuit breaker per (worker, model): skip a worker for a model after it fails to load or serve that model. Pure.
 
-State: for each model the workers that have told of failures with it, what they told, and when each may be tried again. Invariants: after
-the n-th of its strikes in a row a worker is barred for `backoff_s(n)`, less up to a quarter by chance; then it is half-open, tried with one
-request at a time, until one goes well. What a worker no longer tells of is forgotten: it went well, its catalogue was read anew, or it
-began another life. Where nothing fails there is nothing here, and `by_model` is empty.
+After n consecutive strikes the worker is in backoff for `backoff_s(n)`, minus up to 25% jitter. It is then half-open and gets one request
+at a time until one succeeds. The entry is dropped when the worker stops reporting the failure: after a success, a catalogue reload or a
+restart.
 """
 
 from __future__ import annotations
@@ -19,22 +18,22 @@ from roost.placement.state.fleet import Fleet
 
 FIRST_BACKOFF_S: Final = 1.0
 LONGEST_BACKOFF_S: Final = 300.0
-JITTER: Final = 0.25  # of a backoff, so that deciders, and workers that failed together, do not try again together
-HALF_OPEN_AFTER: Final = 2  # calls in a row: a worker's engine may break once for a reason that lies in the request
-MAX_TOLD: Final = 64  # passed over: more are one cause that 64 tell as well
+JITTER: Final = 0.25  # share of a backoff; keeps schedulers, and workers that failed together, from retrying in step
+HALF_OPEN_AFTER: Final = 2  # consecutive failed calls; a single failure may be the request's fault
+MAX_TOLD: Final = 64  # skipped workers kept per decision record
 
-_MOST_DOUBLINGS: Final = 9  # 512 s are past the longest
+_MOST_DOUBLINGS: Final = 9  # 2**9 s exceeds LONGEST_BACKOFF_S
 
 
 class ModelBackoff(NamedTuple):
-    """What one worker told of one model, and until when, by the decider's clock, it is not asked."""
+    """A model's reported failures on one worker, and the scheduler time at which the backoff ends."""
 
     failing: ModelFailure
     until: float
 
 
 class SkippedWorker(NamedTuple):
-    """A worker that could have been asked. `until` is when it may be, by the decider's clock; past where it is being tried now."""
+    """A worker that was skipped because of backoff. `until` is scheduler time; it is in the past while a probe request runs."""
 
     node_id: str
     why: str
@@ -42,30 +41,30 @@ class SkippedWorker(NamedTuple):
 
 
 Bars = tuple[tuple[str, str, ModelBackoff], ...]
-"""Each with its model and its worker."""
+"""Snapshot of all backoffs, as (model, worker, backoff)."""
 
 
 def backoff_s(strikes_in_a_row: int) -> float:
-    """How long a worker is not asked for a model after so many strikes, at most; 0.0 after none."""
+    """Return the backoff before jitter after this many consecutive strikes; 0.0 for none."""
     if strikes_in_a_row <= 0:
         return 0.0
     return min(LONGEST_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(strikes_in_a_row - 1, _MOST_DOUBLINGS))
 
 
 def strikes(failing: ModelFailure) -> int:
-    """How often in a row it has failed so that it is not asked for a while: each failed load counts, and lost calls from the second."""
+    """Count consecutive strikes: every failed load, and every failed call after the first."""
     return failing.failed_loads + max(0, failing.lost_calls - HALF_OPEN_AFTER + 1)
 
 
 class FailureTracker:
-    """Mutable, one owner (the placer)."""
+    """Tracks which workers are in backoff for which models. Owned by the placer."""
 
     def __init__(self) -> None:
         self.by_model: dict[str, dict[str, ModelBackoff]] = {}
         self._models_of: dict[str, list[str]] = {}
 
     def heard(self, state: WorkerState, now: float, rng: Rng) -> None:
-        """The worker's report, the whole of what fails there."""
+        """Replace the worker's backoffs from the failures in its report."""
         node_id = state.node_id
         known = {model: self.by_model[model][node_id] for model in self._models_of.get(node_id, ())}
         self.forget(node_id)
@@ -74,7 +73,7 @@ class FailureTracker:
                 self._keep(model, node_id, _bar(known.get(model), failing, now, rng))
 
     def forget(self, node_id: str) -> None:
-        """The worker tells of no failures any more."""
+        """Drop all of the worker's backoffs."""
         for model in self._models_of.pop(node_id, ()):
             bars = self.by_model[model]
             del bars[node_id]
@@ -82,9 +81,10 @@ class FailureTracker:
                 del self.by_model[model]
 
     def passed_over(self, request: PlacementRequest, fleet: Fleet, now: float) -> tuple[SkippedWorker, ...]:
-        """Those who could take the request and are not to be asked now, ordered by name.
+        """Return the eligible workers that the request must skip because of backoff, sorted by name.
 
-        Who may be well is asked where nobody else is: one caller's bad requests take the model from nobody.
+        If no other worker is left, workers that may be healthy are not skipped. One client's bad requests then cannot block the model for
+        everyone.
         """
         model = request.model
         bars = self.by_model.get(model)
@@ -104,7 +104,7 @@ class FailureTracker:
         return tuple(sorted(SkippedWorker(node_id, _why(bar.failing), bar.until) for node_id, bar in barred.items()))
 
     def barred_for_s(self, request: PlacementRequest, fleet: Fleet, now: float) -> float:
-        """How long until the first who could take the request may be asked: infinite if there is none, 0.0 if one may be, or is tried."""
+        """Return the time until an eligible worker leaves backoff: 0.0 if one is usable or being probed, infinite if none exists."""
         passed_over = self.passed_over(request, fleet, now)
         names = without(request, passed_over).excluded
         if any(each.node_id not in names for group in fleet.groups_for(request.model) for each in group.members):
@@ -112,15 +112,15 @@ class FailureTracker:
         return soonest_s(passed_over, now)
 
     def told(self, model: str) -> tuple[SkippedWorker, ...]:
-        """Every worker that the model fails on, ordered by name, whether or not it may be tried by now."""
+        """Return every worker that reports failures for the model, sorted by name, even if its backoff has ended."""
         return tuple(sorted(SkippedWorker(node_id, _why(bar.failing), bar.until) for node_id, bar in self.by_model.get(model, {}).items()))
 
     def snapshot(self) -> Bars:
         return tuple((model, node_id, bar) for model, bars in self.by_model.items() for node_id, bar in bars.items())
 
     def go_on(self, bars: Bars) -> None:
-        """From a snapshot."""
-        self.by_model.clear()  # whoever looks into it goes on looking into the same one
+        """Replace all backoffs with those of a snapshot."""
+        self.by_model.clear()  # clear in place: the placer holds a reference
         self._models_of.clear()
         for model, node_id, bar in bars:
             self._keep(model, node_id, bar)
@@ -130,18 +130,18 @@ class FailureTracker:
         self._models_of.setdefault(node_id, []).append(model)
 
     def __repr__(self) -> str:
-        return f"<Failures {sum(map(len, self.by_model.values()))} of {len(self.by_model)} models on {len(self._models_of)} workers>"
+        return f"<FailureTracker {sum(map(len, self.by_model.values()))} of {len(self.by_model)} models on {len(self._models_of)} workers>"
 
 
 def _bar(before: ModelBackoff | None, failing: ModelFailure, now: float, rng: Rng) -> ModelBackoff:
-    """A strike more bars anew; what only says the same again does not."""
+    """Start a new backoff if the strike count grew; otherwise keep the current end time."""
     if before is not None and strikes(failing) <= strikes(before.failing):
         return ModelBackoff(failing, before.until)
     return ModelBackoff(failing, now + backoff_s(strikes(failing)) * (1.0 - JITTER * rng.random()))
 
 
 def _is_tried(candidate: Candidate, model: str) -> bool:
-    """Whether a request for the model is there already, or on its way."""
+    """Return whether a request for the model is already on the worker or reserved for it."""
     if candidate.reserved.by_model.get(model):
         return True
     status = candidate.state.models.get(model)
@@ -150,15 +150,15 @@ def _is_tried(candidate: Candidate, model: str) -> bool:
 
 def _why(failing: ModelFailure) -> str:
     loads, calls = failing.failed_loads, failing.lost_calls
-    what = f"{loads} load{'s' * (loads != 1)} in a row failed" if loads else f"{calls} requests in a row failed there"
+    what = f"{loads} consecutive load{'s' * (loads != 1)} failed" if loads else f"{calls} consecutive requests failed"
     return f"{what} ({failing.why})" if failing.why else what
 
 
 def soonest_s(passed_over: Iterable[SkippedWorker], now: float) -> float:
-    """How long until the first of them may be tried; 0.0 where one is being tried now, infinite where there is none."""
+    """Return the time until the first backoff ends: 0.0 if a worker is being probed, infinite if the list is empty."""
     return min((max(0.0, each.until - now) for each in passed_over), default=float("inf"))
 
 
 def without(request: PlacementRequest, passed_over: Iterable[SkippedWorker]) -> PlacementRequest:
-    """The request as policies are asked: none of those may be chosen for it."""
+    """Return the request with the skipped workers excluded."""
     return request.excluding([each.node_id for each in passed_over])

@@ -1,9 +1,8 @@
-"""The workers that may get new work, in the shape that choosing needs.
+"""The workers that can take new requests, indexed for the policies.
 
-State: one `Candidate` for each live, non-draining worker of the view, with the decider's own reservations counted in; candidates that can
-load the same models are in one `Group`. Invariants: a candidate is in exactly one group; `ready_on(model)` are the candidates whose last
-report has the model ready; a group's `outstanding` is the sum over its members. The placer passes the view's events in; policies follow
-by `FleetFollower` and are told when a candidate may have become lighter, but not when it became heavier (`LoadIndex` says why).
+Each live, non-draining worker has one `Candidate`, in the `Group` of workers that can load the same models. Invariants: `ready_on(model)`
+matches the latest reports; a group's `outstanding` is the sum over its members. A `FleetListener` is notified when a candidate's load may
+have decreased, but not when it increased (see `LoadIndex`).
 """
 
 from __future__ import annotations
@@ -21,30 +20,30 @@ from roost.placement.state.candidate import Candidate, Group, GroupKey
 from roost.placement.state.reservations import Reservations
 
 _NOBODY: Mapping[str, Candidate] = {}
-_READY = ModelPhase.READY  # an enum's member is looked up in Python each time it is named: too slow for each model of each report
+_READY = ModelPhase.READY  # cached: enum member lookup is too slow for every model of every report
 
 
 class FleetFollower(Protocol):
-    """A policy's index of the fleet."""
+    """Receives fleet changes, to keep a policy's index up to date."""
 
     def joined(self, candidate: Candidate) -> None:
-        """It may get work from now on. What it has ready follows by `gained`."""
+        """Handle a new candidate. `on_model_ready` follows for each of its ready models."""
 
     def left(self, candidate: Candidate) -> None:
-        """It may not any more. What it had ready went before by `lost`."""
+        """Handle a removed candidate. `on_model_lost` was already called for each of its ready models."""
 
     def lighter(self, candidate: Candidate) -> None:
-        """Its load changed and may have become less."""
+        """Handle a change that may have decreased the candidate's load."""
 
     def gained(self, candidate: Candidate, model: str) -> None:
-        """A model became ready there."""
+        """Handle a model that became ready on the candidate."""
 
     def lost(self, candidate: Candidate, model: str) -> None:
-        """A model is not ready there any more."""
+        """Handle a model that is no longer ready on the candidate."""
 
 
 class Fleet:
-    """Mutable, one owner (the placer), which keeps the `reservations`."""
+    """The current candidates, by name, group and model. Owned by the placer, which also maintains `reservations`."""
 
     def __init__(self, view: ClusterView, reservations: Reservations) -> None:
         self._view = view
@@ -58,10 +57,10 @@ class Fleet:
         self._loading_on: dict[str, dict[str, Candidate]] = {}
         self._followers: list[FleetFollower] = []
 
-    # --- what policies ask ------------------------------------------------------------------------
+    # --- queries ---
 
     def follow(self, follower: FleetFollower) -> None:
-        """Tell `follower` of each change, and now of each candidate."""
+        """Register a listener and replay the current candidates to it."""
         self._followers.append(follower)
         for candidate in self._candidates.values():
             follower.joined(candidate)
@@ -72,7 +71,7 @@ class Fleet:
         return self._candidates.get(node_id)
 
     def candidates(self) -> Iterable[Candidate]:
-        """All of them, in the order they came."""
+        """Return all candidates, in the order in which they joined."""
         return self._candidates.values()
 
     def __len__(self) -> int:
@@ -82,7 +81,7 @@ class Fleet:
         return self._groups.values()
 
     def groups_for(self, model: str) -> Sequence[Group]:
-        """The groups whose members can take a request for the model."""
+        """Return the groups whose members can take a request for the model."""
         named = self._groups_by_model.get(model, [])
         return self._with_open_groups(named, model) if self._open_groups else named
 
@@ -92,88 +91,86 @@ class Fleet:
         return named + [group for group in self._open_groups if fits(size_bytes, group.room_bytes) and group not in named]
 
     def in_order_for(self, model: str) -> Sequence[Candidate]:
-        """Those that can take a request for the model. All who know the same workers and models have the same order, and each model one
-        that begins with another worker, as far as there are enough.
-        """
+        """Return the model's eligible workers in an order that all schedulers agree on. Each model starts at a different worker."""
         members = sorted((each for group in self.groups_for(model) for each in group.members), key=attrgetter("node_id"))
         first = sum(name < model for name in self._view.catalogue()) % max(1, len(members))
         return members[first:] + members[:first]
 
     def has_room_for_all(self) -> bool:
-        """Whether there is memory for a copy of each known model."""
+        """Return whether the cluster's memory could hold one replica of every known model."""
         wanted = sum(known.size_bytes for known in self._view.catalogue().values())
         return wanted <= sum(room_bytes(candidate.state) for candidate in self.candidates())
 
     def ready_on(self, model: str) -> Mapping[str, Candidate]:
-        """The candidates that have the model ready, by node_id."""
+        """Return the candidates that have the model ready, by node_id."""
         return self._ready_on.get(model, _NOBODY)
 
     def has_ready(self, model: str) -> bool:
-        """Whether a candidate has the model ready."""
+        """Return whether any candidate has the model ready."""
         return model in self._ready_on
 
     def loading_on(self, model: str) -> Mapping[str, Candidate]:
-        """The candidates that are loading the model, by node_id."""
+        """Return the candidates that are loading the model, by node_id."""
         return self._loading_on.get(model, _NOBODY)
 
     def about_to_load(self, model: str) -> Sequence[Candidate]:
-        """The candidates that were told to load the model, and whose reports do not show it yet."""
+        """Return the candidates that were ordered to load the model but have not reported the load yet."""
         told = self._reservations.about_to_load(model)
         return [candidate for node_id in told if (candidate := self._candidates.get(node_id)) is not None] if told else ()
 
     def copies(self, model: str) -> int:
-        """How many candidates have the model ready, or are loading it."""
+        """Count the candidates that have the model ready or loading."""
         return len(self.ready_on(model)) + len(self.loading_on(model))
 
     def bounded(self) -> Sequence[CatalogueModel]:
-        """Models of which there should be so many copies at least, or at most."""
+        """Return the models that set `min_copies` or `max_copies`."""
         return self._view.bounded
 
     def must_keep(self, model: str) -> bool:
-        """Whether there are no more copies than there should be at least."""
+        """Return whether evicting a replica would leave the model below `min_copies`."""
         known = self._view.model(model) if self._view.bounded else None
         return known is not None and self.copies(model) <= known.min_copies
 
     def may_copy(self, model: str) -> bool:
-        """Whether one more candidate may load a model that others have."""
+        """Return whether `max_copies` allows another replica of the model."""
         known = self._view.model(model) if self._view.bounded else None
         return known is None or not known.max_copies or self.copies(model) < known.max_copies
 
     def cold_start_worth_s(self, model: str) -> float:
-        """For how long to hold an idle copy to spare one, as the decider's own catalogue says; 0.0 where it does not."""
+        """Return the catalogue's value of avoiding one cold start, in seconds of keeping an idle replica; 0.0 if unset."""
         known = self._view.model(model)
         return 0.0 if known is None else known.cold_start_worth_s
 
     def ready_models(self) -> Iterable[str]:
-        """Every model that a candidate has ready."""
+        """Return every model that is ready on some candidate."""
         return self._ready_on.keys()
 
     def ready_there(self, node_id: str) -> AbstractSet[str]:
-        """The models that a worker has ready, if it may get new work."""
+        """Return the models that are ready on a worker; empty if it is not a candidate."""
         candidate = self.get(node_id)
         return frozenset() if candidate is None else candidate.ready
 
     def next_ready_in_s(self, models: Iterable[str]) -> float | None:
-        """When the first load under way of one of the models is expected to end; None while none is."""
+        """Return the time until the first load in progress of any of these models ends, or None if none is loading."""
         loading = [each.state.models[model] for model in models for each in self.loading_on(model).values()]
         return min((status.ready_in_s for status in loading), default=None)
 
     def slots(self) -> int:
-        """Of all workers that may get new work."""
+        """Return the total slot count of all candidates."""
         return sum(candidate.state.slots for candidate in self.candidates())
 
     def draining(self) -> Mapping[str, WorkerEntry]:
-        """Live workers that take nothing new."""
+        """Return the live workers that are draining, by node_id."""
         return self._draining
 
     def ready_since(self) -> Iterable[tuple[str, Mapping[str, float]]]:
-        """When models were seen to become ready, by candidate."""
+        """Return, for each candidate, the times at which its models were seen to become ready."""
         return ((name, candidate.ready_since) for name, candidate in self._candidates.items() if candidate.ready_since)
 
-    # --- how it changes ---------------------------------------------------------------------------
+    # --- updates ---
 
     def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None) -> None:
-        """The view's entry of one worker changed (`ViewListener`)."""
+        """Apply a change to one worker's entry in the view (a `ViewListener`)."""
         entry = after or before
         if entry is None:
             return
@@ -193,7 +190,7 @@ class Fleet:
             self._draining[node_id] = after
 
     def recount(self, node_id: str) -> None:
-        """The worker's reservations became fewer. Followers are not told of heavier candidates (`Candidate.reserve`)."""
+        """Recompute a worker's load after reservations were dropped, and notify listeners if it decreased."""
         candidate = self._candidates.get(node_id)
         if candidate is None:
             return
@@ -222,7 +219,7 @@ class Fleet:
             self._drop_group(group)
 
     def _update(self, candidate: Candidate, entry: WorkerEntry, said: ReportDelta | None) -> None:
-        """A newer report of a worker that stays in the fleet."""
+        """Apply a newer report from a worker that remains a candidate."""
         room = room_bytes(entry.state)
         holds_the_same = said is not None and _holds_the_same(candidate, entry.state, said)
         if self._changes_group(candidate, entry, room, holds_the_same=holds_the_same):
@@ -238,7 +235,7 @@ class Fleet:
             follower.lighter(candidate)
 
     def _set_ready(self, candidate: Candidate, *, is_new: bool) -> None:
-        """`is_new`: nobody saw when its models became ready."""
+        """Update the ready and loading indexes. `is_new` means the worker just joined, so its load times are unknown."""
         models = candidate.state.models
         ready = {name for name, status in models.items() if status.phase is _READY}
         if len(ready) != len(models) or candidate.loading:
@@ -246,7 +243,7 @@ class Fleet:
         if ready == candidate.ready:
             return
         lost, gained = candidate.set_ready(ready, is_new=is_new)
-        for model in sorted(lost):  # sets of names have another order in each process, and a run must be repeatable
+        for model in sorted(lost):  # sorted for reproducibility: set order differs between processes
             self._lose(candidate, model)
         for model in sorted(gained):
             self._ready_on.setdefault(model, {})[candidate.node_id] = candidate
@@ -287,9 +284,7 @@ class Fleet:
         return group
 
     def _key_of(self, entry: WorkerEntry) -> GroupKey:
-        """What a worker can load: what its catalogue has and its memory has room for beside what is pinned; without a catalogue all that
-        has room; and what is there.
-        """
+        """Return the group key: the resident models, plus those that fit in unpinned memory (from its catalogue, if it has one)."""
         state, room = entry.state, room_bytes(entry.state)
         if entry.catalogue is not None:
             loadable = _fitting(entry.catalogue, room)
@@ -315,7 +310,7 @@ class Fleet:
 
 
 def _holds_the_same(candidate: Candidate, state: WorkerState, said: ReportDelta) -> bool:
-    """Whether, by what a newer report says itself, the same models are ready and loading."""
+    """Return whether a report's delta leaves the sets of ready and loading models unchanged."""
     models, ready, loading = state.models, candidate.ready, candidate.loading
     for name in said.changed_models:
         status = models.get(name)
@@ -335,7 +330,7 @@ def _unlist(table: dict[str, dict[str, Candidate]], model: str, candidate: Candi
 
 
 def _fitting(catalogue: SharedCatalogue, room: int) -> frozenset[str]:
-    """The models of a catalogue that fit; where all do, one set for all workers that share it."""
+    """Return the catalogue's models that fit in `unpinned` bytes. If all fit, the catalogue's shared set is reused."""
     if fits(catalogue.largest_bytes, room):
         return catalogue.names
     return frozenset(name for name, model in catalogue.models.items() if fits(model.size_bytes, room))

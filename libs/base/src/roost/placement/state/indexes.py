@@ -1,4 +1,4 @@
-"""Load indexes that follow the fleet: one for each group, or one for each model that is ready somewhere."""
+"""Load indexes that track the fleet: one per group, or one per ready model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from roost.placement.state.load_index import LoadIndex
 
 
 class IndexByGroup(FleetFollower):
-    """Every candidate, filed in its group's index. Invariant: a group with members has an index that holds exactly them."""
+    """Keeps one `LoadIndex` per non-empty group, holding exactly that group's members."""
 
     def __init__(self, fleet: Fleet, key_of: Callable[[Candidate], float]) -> None:
         self._fleet = fleet
@@ -19,7 +19,7 @@ class IndexByGroup(FleetFollower):
         fleet.follow(self)
 
     def for_model(self, model: str) -> list[LoadIndex]:
-        """The indexes of those that can take a request for the model."""
+        """Return the indexes of the groups that can take a request for the model."""
         return [self._indexes[group] for group in self._fleet.groups_for(model)]
 
     def joined(self, candidate: Candidate) -> None:
@@ -45,10 +45,10 @@ class IndexByGroup(FleetFollower):
 
 
 class IndexByModel(FleetFollower):
-    """The candidates that have a model ready, filed in the model's index. Invariant: exactly `Fleet.ready_on`.
+    """Keeps one `LoadIndex` per model, holding exactly the candidates in `Fleet.ready_on(model)`.
 
-    `key_for` a model gives the function that its index files by. `lowered` names the models whose keys may be below where a candidate that
-    became lighter is filed, where that can be told without asking for each.
+    `key_for(model)` returns that index's key function. `lowered(candidate)` returns the models whose key may have dropped below the stored
+    one, which avoids recomputing every key.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class IndexByModel(FleetFollower):
         self._lowered = lowered
         self._indexes: dict[str, LoadIndex] = {}
         self.get: Callable[[str], LoadIndex | None] = self._indexes.get
-        """A model's index, None if it is ready nowhere."""
+        """Return a model's index, or None if the model is not ready anywhere."""
         fleet.follow(self)
 
     def joined(self, candidate: Candidate) -> None:

@@ -1,8 +1,8 @@
-"""Finding the lightest of many candidates without looking at all of them.
+"""A lazy priority index that finds the least loaded candidate without a scan.
 
-The trick is that placing a request only makes a candidate heavier. So nothing is moved when that happens: an index files each candidate
-under a key that is at most its true key, and puts it right when it comes up as the lightest. Only becoming lighter is told at once.
-A decision thus costs O(log n) amortised, whatever number of models each worker holds, and a report O(1) for each index the worker is in.
+Placing a request only increases a candidate's load, so increases are not applied eagerly. Each candidate is stored under a key at most its
+true key, and is corrected when it surfaces as the minimum. Only decreases are applied at once. A decision costs amortized O(log n), however
+many models a worker holds; a report costs O(1) per index that contains the worker.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from heapq import heapify, heappop, heappush, heapreplace
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 
-_SLACK = 64  # emptied keys an index may carry before it is worth rebuilding
+_SLACK = 64  # empty buckets tolerated before a rebuild
 
 
 @dataclass(eq=False, slots=True)
 class _Place:
-    """Where a candidate is filed: `at` that position of the key's bucket."""
+    """A candidate's stored key, its bucket, and its position `at` in that bucket."""
 
     candidate: Candidate
     key: float
@@ -29,10 +29,10 @@ class _Place:
 
 
 class LoadIndex:
-    """Candidates filed by a key.
+    """Candidates in buckets by key, with a min-heap of the keys.
 
-    State: buckets of candidates by key, a heap of the keys, and each candidate's place. Invariants: a candidate is in one bucket, whose key
-    is at most its true key; each bucket's key is in the heap once; buckets are at most twice as many as candidates, plus a slack.
+    Invariants: each candidate is in one bucket, whose key is at most its true key; each bucket's key is in the heap once; there are at most
+    2 buckets per candidate, plus _SLACK.
     """
 
     __slots__ = ("_buckets", "_heap", "_key_of", "_places")
@@ -55,7 +55,7 @@ class LoadIndex:
         _take(self._places.pop(candidate))
 
     def lighter(self, candidate: Candidate) -> None:
-        """The candidate's key changed. Cheap where it did not fall below where it is filed."""
+        """Move the candidate if its true key has dropped below its stored key."""
         true_key = self._key_of(candidate)
         place = self._places[candidate]
         if true_key < place.key:
@@ -63,7 +63,7 @@ class LoadIndex:
             self._file(place, true_key)
 
     def lightest_key(self) -> float | None:
-        """The key of the first bucket that is not empty. No candidate's true key is below it."""
+        """Return the smallest stored key, a lower bound on all true keys; None if the index is empty."""
         while self._heap:
             key = self._heap[0]
             if self._buckets[key]:
@@ -73,11 +73,11 @@ class LoadIndex:
         return None
 
     def filed_under(self, key: float) -> int:
-        """How many are in the key's bucket."""
+        """Count the candidates stored under the key."""
         return len(self._buckets[key])
 
     def lightest(self, rng: Rng) -> Candidate | None:
-        """The candidate with the smallest true key, uniformly among equals: `lightest` over this index alone, without its detours."""
+        """Return the candidate with the smallest true key, breaking ties at random. A fast path of `pick_min` for one index."""
         key_of, heap, buckets = self._key_of, self._heap, self._buckets
         while heap:
             key = heap[0]
@@ -91,7 +91,7 @@ class LoadIndex:
             true_key = key_of(place.candidate)
             if true_key == key:
                 return place.candidate
-            if filed == 1 and true_key not in buckets:  # alone under its key, as most are: the bucket goes with it
+            if filed == 1 and true_key not in buckets:  # common case, a bucket of one: re-key the bucket itself
                 heapreplace(heap, true_key)
                 del buckets[key]
                 buckets[true_key] = bucket
@@ -99,11 +99,11 @@ class LoadIndex:
                 continue
             _take(place)
             self._file(place, true_key)
-            heap, buckets = self._heap, self._buckets  # it may have rebuilt them
+            heap, buckets = self._heap, self._buckets  # `_insert` may have rebuilt them
         return None
 
     def near(self, count: int) -> list[Candidate]:
-        """Up to `count` candidates of those that are filed lightest, none of them moved: the first of the heap and what is next to it."""
+        """Return up to `count` candidates from the top of the heap, without correcting their keys."""
         found: list[Candidate] = []
         for key in self._heap[:count]:
             for place in self._buckets[key]:
@@ -113,7 +113,7 @@ class LoadIndex:
         return found
 
     def draw(self, key: float, position: int) -> Candidate | None:
-        """The candidate at this position of the key's bucket, or None if it turns out heavier: then it is filed anew."""
+        """Return the candidate at this bucket position. If its stored key is stale, re-insert it and return None."""
         place = self._buckets[key][position]
         true_key = self._key_of(place.candidate)
         if true_key == key:
@@ -142,7 +142,7 @@ class LoadIndex:
 
 
 def _take(place: _Place) -> None:
-    """Out of its bucket: the last one moves there."""
+    """Remove an entry from its bucket by moving the last entry into its position."""
     last = place.bucket.pop()
     if last is not place:
         place.bucket[place.at] = last
@@ -150,10 +150,10 @@ def _take(place: _Place) -> None:
 
 
 def lightest(indexes: Sequence[LoadIndex], rng: Rng, excluded: AbstractSet[str] = frozenset()) -> Candidate | None:
-    """The candidate with the smallest true key over all `indexes`, chosen uniformly among equals; None if there is none.
+    """Return the candidate with the smallest true key in any of `indexes`, or None. Ties are broken uniformly at random.
 
-    Uniform because each draw is uniform over what is filed under the smallest key, and a draw that hits a heavier or an excluded candidate
-    takes it from there and is repeated. Excluded ones are put back at the end.
+    Each draw is uniform over the entries under the smallest key. A stale or excluded entry is taken out and the draw is repeated. Excluded
+    entries are put back at the end.
     """
     if len(indexes) == 1 and not excluded:
         return indexes[0].lightest(rng)
@@ -175,17 +175,17 @@ def lightest(indexes: Sequence[LoadIndex], rng: Rng, excluded: AbstractSet[str] 
 
 
 def _first(indexes: Sequence[LoadIndex]) -> tuple[float | None, list[LoadIndex]]:
-    """The smallest key under which anything is filed, and the indexes that have it."""
+    """Return the smallest stored key and the indexes that contain it."""
     keys = [index.lightest_key() for index in indexes]
     smallest = min((key for key in keys if key is not None), default=None)
     return smallest, [index for index, key in zip(indexes, keys, strict=True) if key == smallest]
 
 
 def _position(indexes: Sequence[LoadIndex], key: float, rng: Rng) -> tuple[LoadIndex, int]:
-    """One of all the positions under `key`, each equally likely."""
+    """Pick one entry under `key` uniformly at random, and return its index and position."""
     position = int(rng.random() * sum(index.filed_under(key) for index in indexes))
     for index in indexes:
         if position < index.filed_under(key):
             return index, position
         position -= index.filed_under(key)
-    raise AssertionError("a position below the sum is in one of them")
+    raise AssertionError("position exceeds the total bucket size")

@@ -1,17 +1,17 @@
-"""What a worker's report and the reservations since say of its slots and its queue, without any estimate."""
+"""Exact slot and queue counts for a worker, from its last report and the reservations made since."""
 
 from __future__ import annotations
 
 from roost.placement.state.candidate import Candidate
 
-SCARCE_FROM = 0.75  # requests for each slot, below which a slot's idle moment is no loss
+SCARCE_FROM = 0.75  # requests per slot; below this, a briefly idle slot costs no throughput
 
 
 def ahead_and_free(candidate: Candidate, priority: int) -> tuple[int, int]:
-    """Waiting and reserved requests that are served before a new one of this priority; slots that are idle and stay so until it comes.
+    """Return (requests ahead, free slots) for a new request of this priority.
 
-    A reserved request of a lower priority gets there first, and takes one. Where requests wait while nothing runs and nothing loads, the
-    worker is a simple reporter that counts no slots: none is idle.
+    A lower-priority reserved request arrives first, so it still takes a free slot. A worker that reports a queue while nothing runs or
+    loads does not report slot usage; it is assumed to have no free slot.
     """
     state, reserved = candidate.state, candidate.reserved
     at_or_above = reserved.at_or_above(priority) if priority else reserved.count
@@ -23,7 +23,7 @@ def ahead_and_free(candidate: Candidate, priority: int) -> tuple[int, int]:
 
 
 def held_up_requests(candidate: Candidate) -> int:
-    """Waiting requests that a slot cannot serve yet, because their model is loading or runs all it can: a ready model's request passes."""
+    """Count the queued requests that cannot use a free slot, because their model is loading or at its concurrency limit."""
     held_up = candidate.held_up
     if held_up is None:
         held_up = 0
@@ -36,16 +36,16 @@ def held_up_requests(candidate: Candidate) -> int:
 
 
 def untold_queue(candidate: Candidate) -> int:
-    """Waiting requests of which the report does not say for which model: gossip tells how long a queue is, and not whose."""
+    """Count the queued requests whose model is unknown. Gossip carries only the total queue depth."""
     state = candidate.state
     return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))
 
 
 def has_slots_to_spare(candidate: Candidate, more: int = 0) -> bool:
-    """Whether the workers of its group have little to do, with so many `more` requests, if they have as many slots as it has."""
+    """Return whether the candidate's group stays lightly loaded with `more` extra requests, assuming equal slot counts."""
     return candidate.group.outstanding + more < SCARCE_FROM * candidate.state.slots * len(candidate.group.members)
 
 
 def idle_slots(candidate: Candidate) -> int:
-    """Of the workers of its group, if they have as many slots as it has; less than none where more requests than slots are there."""
+    """Return the idle slots in the candidate's group, assuming equal slot counts. Negative if requests outnumber slots."""
     return candidate.state.slots * len(candidate.group.members) - candidate.group.outstanding

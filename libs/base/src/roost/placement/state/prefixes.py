@@ -1,8 +1,7 @@
-"""Which workers have read how a prompt begins, as far as this decider has sent them there. Pure.
+"""Track which workers probably have a prompt prefix in their KV cache, based on where this scheduler sent it. Pure.
 
-State: for each model and block of a beginning the workers that were sent it, and when. As a block's number stands for all before it, this
-is a radix tree without its edges. Invariants: at most MAX_KNOWN blocks, of which the longest unused go first, and at most MAX_HOLDERS
-workers each. It is a guess: an engine forgets beginnings as it needs the memory, and tells nobody.
+Each block hash covers all preceding blocks, so a flat table acts as a radix tree. It holds at most MAX_BLOCKS_TRACKED blocks (LRU) with
+MAX_HOLDERS workers each. It is approximate: engines evict prefixes without reporting it.
 """
 
 from __future__ import annotations
@@ -11,27 +10,27 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-MAX_KNOWN: Final = 65_536  # of some 350 bytes: 23 MB, and thousands of long conversations
-MAX_HOLDERS: Final = 8  # what more of them have read is cheap to find anywhere
+MAX_KNOWN: Final = 65_536  # about 350 bytes each: 23 MB, or thousands of long conversations
+MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
 
 
 class CachedPrefix(NamedTuple):
-    """So many blocks of the beginning, last sent there at that time."""
+    """The number of prefix blocks that a worker has cached, and when the prefix was last sent to it."""
 
     blocks: int
     sent_at: float
 
 
 class PrefixIndex:
-    """Mutable, one owner."""
+    """Maps (model, block hash) to the workers that were sent that prefix."""
 
     def __init__(self) -> None:
         self._sent: OrderedDict[tuple[str, int], dict[str, float]] = OrderedDict()
 
     def sent(self, model: str, prefix: Sequence[int], node_id: str, now: float) -> None:
-        """A prompt that begins so goes to that worker."""
+        """Record that a prompt with this prefix was sent to the worker."""
         known = self._sent
-        for block in reversed(prefix):  # the first blocks, which most prompts share, are forgotten last
+        for block in reversed(prefix):  # reversed so that the most shared (first) blocks are evicted last
             key = (model, block)
             holders = known.setdefault(key, {})
             known.move_to_end(key)
@@ -43,7 +42,7 @@ class PrefixIndex:
             known.popitem(last=False)
 
     def known(self, model: str, prefix: Sequence[int]) -> Mapping[str, CachedPrefix]:
-        """How much of the beginning each worker has read."""
+        """Return the longest cached part of the prefix for each worker."""
         found: dict[str, CachedPrefix] = {}
         for blocks, block in enumerate(prefix, 1):
             holders = self._sent.get((model, block))
@@ -57,4 +56,4 @@ class PrefixIndex:
         return len(self._sent)
 
     def __repr__(self) -> str:
-        return f"<Prefixes {len(self._sent)} blocks>"
+        return f"<PrefixIndex {len(self._sent)} blocks>"

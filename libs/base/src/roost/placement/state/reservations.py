@@ -1,12 +1,9 @@
-"""Decisions that no report has shown yet, so that a burst between two reports spreads instead of piling up.
+"""Reservations: decisions that no worker report reflects yet. They spread a burst between two reports over several workers.
 
-So do loads that workers were told to begin: until a report shows one, it counts as a request that is on its way to its model, and the
-memory as taken. Else whoever decides next would have another model loaded there, and each would put out the other. Whoever wants to know
-whether a worker was told, policies and plans alike, asks here.
+A load command is reserved too, as one request for its model plus the model's memory. Otherwise the next decision could load a second model
+on the same worker, and the two would evict each other.
 
-State: open reservations in the order they were made, and one `ReservationTotals` a worker that holds and sums its own. Invariants: a tally's counts
-are the sums of its open reservations; none is older than the bound after `expire`. Whoever drops reservations is told which workers
-became lighter. Time never goes back.
+Invariants: each worker's `ReservationTotals` sums its open reservations; none is older than `bound_s` after `expire`; time never decreases.
 """
 
 from __future__ import annotations
@@ -21,15 +18,15 @@ from roost.cluster.tracking.worker_entry import WorkerEntry, is_later_life
 from roost.cluster.values import value
 from roost.cluster.worker_state import DecisionOutcome
 
-SIMPLE_REPORTER_BOUND_S = 1.0  # a reporter that lists no arrivals has counted a request by its next report after this
-TOLD_FOR_S = 1.0  # a worker that was told to load a model reports that it does by then, or has not heard of it
+SIMPLE_REPORTER_BOUND_S = 1.0  # a worker that reports no outcomes is assumed to include a request in its reports after this
+TOLD_FOR_S = 1.0  # a load command that is not reported within this time is assumed lost
 
 
 @dataclass(slots=True)
 class ReservationTotals:
-    """Open reservations of one worker, oldest first, and their counts: in all, by model, and by each priority above the lowest.
+    """One worker's open reservations, oldest first, with counts in total, by model and by priority (above 0).
 
-    `loads` are the models of those that stand for a load.
+    `loads` maps the id of each load reservation to its model.
     """
 
     open: dict[str, Reservation] = field(default_factory=dict)
@@ -39,18 +36,18 @@ class ReservationTotals:
     loads: dict[str, str] = field(default_factory=dict)
 
     def at_or_above(self, priority: int) -> int:
-        """Those that a request of this priority has to let go first."""
+        """Count the reservations with at least this priority."""
         if priority == 0:
             return self.count
         counts, total = self.by_priority, 0
-        for above in range(priority, PRIORITIES):  # compiled, a fifth of the time of a sum of a slice
+        for above in range(priority, PRIORITIES):  # 5 times faster than sum() of a slice when compiled
             total += counts[above]
         return total
 
 
 @value
 class Reservation:
-    """One decision on its way. `made_at` is the decider's time in seconds."""
+    """One unconfirmed decision. `made_at` is scheduler time, in seconds."""
 
     node_id: str
     model: str
@@ -59,21 +56,21 @@ class Reservation:
 
 
 class Reservations:
-    """Bounded by time: at most what was decided within `bound_s`."""
+    """All open reservations, in creation order. Each expires after `bound_s`."""
 
     def __init__(self, *, bound_s: float) -> None:
         self._bound_s = bound_s
         self._open: dict[str, Reservation] = {}
         self._tallies: dict[str, ReservationTotals] = {}
-        self._about_to_load: dict[str, dict[str, None]] = {}  # by model the workers, in the order in which they were told
-        self.next_expiry = math.inf  # none reaches the bound before: asked with each decision, when nearly always none has
+        self._about_to_load: dict[str, dict[str, None]] = {}  # model -> workers, in command order
+        self.next_expiry = math.inf  # lower bound on the next expiry; a cheap check for every decision
 
     def open(self) -> tuple[tuple[str, Reservation], ...]:
-        """Every open one by its decision, in the order they were made."""
+        """Return all open reservations as (decision id, reservation), oldest first."""
         return tuple(self._open.items())
 
     def tally(self, node_id: str) -> ReservationTotals:
-        """The worker's tally; the same object until the worker is forgotten."""
+        """Return the worker's totals. The object stays the same until the worker is forgotten."""
         tally = self._tallies.get(node_id)
         if tally is None:
             tally = self._tallies[node_id] = ReservationTotals()
@@ -84,7 +81,7 @@ class Reservations:
         return 0 if tally is None else tally.count
 
     def make(self, decision_id: str, reservation: Reservation, tally: ReservationTotals | None = None) -> None:
-        """Keep one, in the worker's `tally` where the caller has it at hand."""
+        """Add a reservation. Pass the worker's `totals` if they are at hand, to skip a lookup."""
         model, priority = reservation.model, reservation.priority
         if not self._open:
             self.next_expiry = reservation.made_at + self._bound_s
@@ -99,7 +96,7 @@ class Reservations:
         by_model[model] = by_model[model] + 1 if model in by_model else 1
 
     def make_for_load(self, node_id: str, model: str, now: float) -> None:
-        """The worker was told to load the model."""
+        """Add a reservation for a load command, unless one is already open."""
         name = _name_of_load(node_id, model)
         if name not in self._open:
             self.make(name, Reservation(node_id, model, 0, now))
@@ -107,11 +104,11 @@ class Reservations:
             self._about_to_load.setdefault(model, {})[node_id] = None
 
     def about_to_load(self, model: str) -> Collection[str]:
-        """The workers that were told to load the model, and whose reports do not show it yet."""
+        """Return the workers that were ordered to load the model but have not reported the load yet."""
         return self._about_to_load.get(model, ())
 
     def go_on(self, reservations: Iterable[tuple[str, Reservation]]) -> None:
-        """With those that were `open` elsewhere."""
+        """Add the reservations from a snapshot taken with `open`."""
         for name, reservation in reservations:
             if name == _name_of_load(reservation.node_id, reservation.model):
                 self.make_for_load(reservation.node_id, reservation.model, reservation.made_at)
@@ -119,7 +116,7 @@ class Reservations:
                 self.make(name, reservation)
 
     def drop(self, decision_id: str) -> str | None:
-        """Drop one. The worker it was for, or None if it is not open."""
+        """Drop a reservation and return its worker, or None if it is not open."""
         reservation = self._open.pop(decision_id, None)
         if reservation is None:
             return None
@@ -142,22 +139,23 @@ class Reservations:
         return node_id
 
     def reported(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:
-        """Drop what this report answers: loads it shows, decisions it names, and unnamed ones of an earlier life or for a simple reporter.
+        """Drop the reservations that a report confirms or makes obsolete.
 
-        `is_whole`: it tells all that there is, not only what has changed.
+        These are the loads and decisions it lists, all of them after a restart, and old ones of a worker that reports no outcomes.
+        `is_whole` means a full report, not a delta.
         """
         state = after.state
         if self._about_to_load:
             self.drop_loads(state.node_id, state.models, after.received_at)
         if is_whole and before is not None and is_later_life(before.state, state):
             self.drop_made_before(state.node_id, math.inf)
-        elif state.outcomes:  # the placer settles them; without their reservations its followers hear of this worker once, not twice
+        elif state.outcomes:  # drop them before `settle` would, so that fleet listeners are notified only once
             self.drop_reached(state.node_id, state.outcomes)
         elif state.epoch == 0:
             self.drop_made_before(state.node_id, after.received_at - SIMPLE_REPORTER_BOUND_S)
 
     def drop_reached(self, node_id: str, outcomes: tuple[DecisionOutcome, ...]) -> None:
-        """Drop those for this worker that its report names."""
+        """Drop the worker's reservations for the decisions listed in `outcomes`."""
         tally = self._tallies.get(node_id)
         if tally is None:
             return
@@ -166,7 +164,7 @@ class Reservations:
                 self.drop(outcome.decision_id)
 
     def drop_loads(self, node_id: str, shown: Container[str], now: float) -> None:
-        """Drop the loads that the worker's report has `shown`, and those that it should have."""
+        """Drop the worker's load reservations whose model is in `reported` or that are older than LOAD_COMMAND_TIMEOUT_S."""
         tally = self._tallies.get(node_id)
         if tally is not None and tally.loads:
             for name, model in tuple(tally.loads.items()):
@@ -174,7 +172,7 @@ class Reservations:
                     self.drop(name)
 
     def drop_made_before(self, node_id: str, before: float) -> bool:
-        """Drop the worker's reservations that were made before then; True if there were any."""
+        """Drop the worker's reservations made before the given time. Return whether there were any."""
         tally = self._tallies.get(node_id)
         if tally is None or tally.count == 0:
             return False
@@ -184,7 +182,7 @@ class Reservations:
         return bool(old)
 
     def expire(self, now: float) -> AbstractSet[str]:
-        """Drop those that have reached the bound; the workers they were for."""
+        """Drop the expired reservations and return the affected workers."""
         if now < self.next_expiry:
             return frozenset()
         expired: list[str] = []
@@ -194,11 +192,11 @@ class Reservations:
                 self.next_expiry = reservation.made_at + self._bound_s
                 break
             expired.append(decision_id)
-        # In order, so that a run can be repeated.
+        # A dict keeps the order, for reproducibility.
         return dict.fromkeys([node_id for decision_id in expired if (node_id := self.drop(decision_id)) is not None]).keys()
 
     def forget(self, node_id: str) -> None:
-        """The worker is not known any more."""
+        """Drop all state of a removed worker."""
         self.drop_made_before(node_id, float("inf"))
         self._tallies.pop(node_id, None)
 
@@ -211,5 +209,5 @@ class Reservations:
 
 
 def _name_of_load(node_id: str, model: str) -> str:
-    """No decision is called so."""
+    """Return the id of a load reservation. It cannot collide with a decision id."""
     return f"load of {model} on {node_id}"

@@ -1,4 +1,4 @@
-"""Drawing candidates by chance at a cost that does not grow with the fleet."""
+"""Sample candidates at random, in time independent of the fleet size."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate, Group
 from roost.placement.state.fleet import Fleet
 
-# Draws that may hit an excluded candidate before the others are listed. A request excludes at most 256: at 2,560 candidates, eight such
-# draws in a row happen once in a hundred million requests.
+# Random draws before falling back to listing all candidates. A request excludes at most 256 workers, so with 2,560 candidates 8 consecutive
+# misses happen once in 10**8 requests.
 _DRAWS = 8
 
 
 def draw(fleet: Fleet, request: PlacementRequest, rng: Rng, count: int) -> list[Candidate]:
-    """Up to `count` different candidates that can take the request, each set of them equally likely."""
+    """Return up to `count` distinct eligible candidates, sampled uniformly."""
     groups = fleet.groups_for(request.model)
     total = len(groups[0].members) if len(groups) == 1 else sum(len(group.members) for group in groups)
     wanted = min(count, total)

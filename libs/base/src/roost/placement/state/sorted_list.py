@@ -1,4 +1,4 @@
-"""The typed face of `sortedcontainers.SortedList`, as far as it is used here."""
+"""Type annotations for the parts of `sortedcontainers.SortedList` that the scheduler uses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class Ordered(Protocol[T]):
-    """A multiset kept in order; adding, removing and finding a place cost O(log n)."""
+    """A sorted multiset with O(log n) insertion, removal and search."""
 
     def add(self, value: T) -> None: ...
     def remove(self, value: T) -> None: ...
@@ -24,5 +24,5 @@ class Ordered(Protocol[T]):
 
 
 def ordered(values: Iterable[T] = ()) -> Ordered[T]:
-    """An `Ordered` that holds `values`."""
+    """Return a sorted list of `values`."""
     return cast("Ordered[T]", SortedList(values))

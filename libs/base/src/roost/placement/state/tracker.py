@@ -1,7 +1,6 @@
-"""What a placer decides from, kept up to date: the workers, what they have measured, what is on its way to them, and what fails there.
+"""Keep the placer's fleet, estimates, reservations and backoffs in step with the cluster view.
 
-State: these four, which others read. Invariants: each change of the view is in all of them before anybody decides; where reservations are
-dropped, the worker's load is counted anew.
+Invariants: each view change reaches all four before the next decision; dropping a reservation recomputes its worker's load.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation, Reservations
 
 ReadySince = tuple[tuple[str, tuple[tuple[str, float], ...]], ...]
-"""When models were seen to become ready, by worker."""
+"""The times at which models were seen to become ready, by worker."""
 
 
 class StateTracker:
-    """Mutable, one owner (the placer), which passes the view's changes in. `bound_s`: how long a reservation lasts at most."""
+    """Applies view changes to the placer's state. `bound_s` is the maximum lifetime of a reservation."""
 
     def __init__(self, view: ClusterView, rng: Rng, *, bound_s: float) -> None:
         self._view = view
@@ -33,7 +32,7 @@ class StateTracker:
         self.failures = FailureTracker()
 
     def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None) -> None:
-        """The view's entry of one worker changed (`ViewListener`)."""
+        """Apply a change to one worker's entry in the view (a `ViewListener`)."""
         if after is None:
             if before is not None:
                 self.estimates.learn(before, None)
@@ -49,7 +48,7 @@ class StateTracker:
         self.fleet.entry_changed(before, after, said)
 
     def settle(self, node_id: str, outcomes: Iterable[DecisionOutcome]) -> None:
-        """The worker reported which decisions have reached it: they are in its report now."""
+        """Drop the reservations of the decisions that a worker reports as received."""
         is_lighter = False
         for outcome in outcomes:
             chosen = self.reservations.drop(outcome.decision_id)
@@ -60,23 +59,23 @@ class StateTracker:
             self.fleet.recount(node_id)
 
     def seen(self, node_id: str, made_before: float) -> None:
-        """A report that names no arrivals arrived, written late enough to count what was decided before then."""
+        """Drop the worker's reservations made before `made_before`, for a report that includes them without listing outcomes."""
         if self.reservations.drop_made_before(node_id, made_before):
             self.fleet.recount(node_id)
 
     def expire(self, now: float) -> None:
-        """Drop the reservations that have reached the bound."""
+        """Drop the expired reservations."""
         for node_id in self.reservations.expire(now):
             self.fleet.recount(node_id)
 
     def ready_since(self) -> ReadySince:
-        """As it is written down."""
+        """Return the times at which models became ready, in snapshot form."""
         return tuple((name, tuple(since.items())) for name, since in self.fleet.ready_since())
 
     def go_on(
         self, rng: Rng, reservations: Iterable[tuple[str, Reservation]], learned: LearnedSnapshot, ready_since: ReadySince, bars: Bars
     ) -> None:
-        """From what was written down and the view as it is. All but the failures are others from then on."""
+        """Restore from a snapshot and the current view. `reservations`, `estimates` and `fleet` become new objects."""
         self._rng = rng
         entries: Mapping[str, WorkerEntry] = self._view.entries
         self.reservations = Reservations(bound_s=self._bound_s)
@@ -95,4 +94,4 @@ class StateTracker:
                 candidate.go_on(dict(since))
 
     def __repr__(self) -> str:
-        return f"<Bookkeeping {self.fleet!r}, {self.reservations!r}, {self.failures!r}>"
+        return f"<StateTracker {self.fleet!r}, {self.reservations!r}, {self.failures!r}>"

@@ -1,1 +1,1 @@
-"""TODO."""
+"""The default policy, `expected-wait`, and its parts. Start with `policy`."""

@@ -1,13 +1,14 @@
-"""Hedges: loads that are begun so that a request does not depend on a slot, which may come far later than expected.
+"""Hedging: start a model load so that a request does not depend on a slot that may free much later than expected.
 
-Of an exponential wait W, a load L that is begun now spares W · exp(−L / W): the request takes the slot or the copy, whichever is first.
-That must pay for the loader's time and for what others lose. As a rule only the first of a line is hedged for, by one load at a time.
+The request takes the slot or the new replica, whichever is first. For an exponential wait with mean W, a load of duration L saves W ·
+exp(−L / W). The saving must cover the loader's time and the delay to other requests. Normally only the head of a queue is hedged, with one
+load at a time.
 
-In a *quiet* cluster nobody need wait for longer than a load: slots are idle, a free slot comes with memory, and a load takes hardly longer
-than an answer. Longer waits are then the longest there are, and count QUIET_COUNTS. Each request that waits is given a slot of its own on
-a worker that loads for it: also one that would queue behind another's load, or take the slot for which another has waited.
+A cluster is *quiet* if slots are idle, free slots come with free memory, and a load takes little longer than a request. Any wait longer
+than a load is then tail latency, and is weighted by QUIET_WEIGHT. Every waiting request gets its own slot on a worker that loads for it.
+That includes one that would queue behind another request's load, or take the slot that another has waited for.
 
-Behaves badly where a load slows down what runs beside it, and where nearly half of all requests miss: the few more then lift the median.
+Weaknesses: it ignores that a load can slow running requests. If nearly half of all requests miss, the extra misses raise the median.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import idle_slots
 
-# What a copy that may not be needed must spare, in loads; more if what it puts out will have to be loaded again some day.
+# The minimum saving for a hedge, in load times. It is higher if the hedge evicts a model that must be reloaded later.
 HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
-QUIET_COUNTS = 5.0  # at 20 the longest waits are hardly shorter, and the mean is 4 % longer
-LEAVING_COUNTS = 2.0  # in place of it, where a request that could run now would wait for a load instead: at 3 medians grow
-QUIET_ANSWERS = 2.0  # that a load takes at most; beside longer loads one slot serves several who wait
-QUIET_HEADROOM = 1.5  # idle slots, in square roots of the busy ones: with fewer, the longest waits are those when none is idle
+QUIET_COUNTS = 5.0  # at 20 the tail barely improves and the mean grows by 4%
+LEAVING_COUNTS = 2.0  # replaces QUIET_WEIGHT if a request that could run now would wait for a load; at 3 the median grows
+QUIET_ANSWERS = 2.0  # longest load in service times; during a longer load, one slot serves several requests
+QUIET_HEADROOM = 1.5  # idle slots, in square roots of the busy slots; with fewer, the tail comes from moments with no idle slot
 
 
 class Hedging:
-    """Has no state of its own."""
+    """Decides when a load or a different worker is a safer bet than the cheapest choice. Stateless."""
 
     def __init__(self, fleet: Fleet, costs: CostModel, homes: LoadPlacement, coming: PendingLoads) -> None:
         self._fleet = fleet
@@ -43,7 +44,7 @@ class Hedging:
         self._coming = coming
 
     def of_wait(self, request: PlacementRequest, considered: Considered, waiting: QueueState, ready: Best) -> Best | Deferral | None:
-        """What is surer than the best worker that has the model `ready`: another worker, or to wait beside a copy; else None."""
+        """Hedge the wait at `ready`, the best worker with the model. Return another worker, a Deferral that orders a load, or None."""
         holder, cost = ready
         if not cost.queue_s and not waiting.backlog:
             return self._of_overtaking(request, considered, waiting, ready)
@@ -61,7 +62,7 @@ class Hedging:
         return self._copy(request, considered, load_s, counts * _beyond_s(wait_s, load_s))
 
     def of_load(self, request: PlacementRequest, considered: Considered, best: Best) -> Best | None:
-        """Where nobody has the model ready: a worker that has a slot for the request when its load ends, if the `best` may have none."""
+        """Hedge a cold start: return a worker sure to have a slot when its load ends, if `best` may have none."""
         model, (there, cost) = request.model, best
         if (not cost.queue_s and not cost.memory_s and self._free(there, model) > 0) or not self._is_quiet(there, model):
             return None
@@ -73,12 +74,12 @@ class Hedging:
             return None
         load_s = self._costs.estimates.whole_load_s(there, model)
         turn_s = self._costs.estimates.mixed_service_s(there, model) / there.state.slots
-        wait_s = cost.queue_s + cost.memory_s or _beyond_s(turn_s, load_s)  # or its slot is another's
+        wait_s = cost.queue_s + cost.memory_s or _beyond_s(turn_s, load_s)  # or else another request has claimed its slot
         dearer_s = cost.total_s - cost.first_token_s - load_s + (0.0 if is_join else HEDGE_LOADS_IF_MISSED * load_s)
         return self._sure_home(request, considered, load_s, dearer_s + QUIET_COUNTS * _beyond_s(wait_s, max(0.0, load_s - cost.load_s)))
 
     def _of_overtaking(self, request: PlacementRequest, considered: Considered, waiting: QueueState, ready: Best) -> Best | Deferral | None:
-        """The holder has a slot free, but perhaps only for as long as others wait there for a load."""
+        """Find an alternative if the holder's free slot is needed by requests that are waiting there for a load."""
         model, holder = request.model, ready[0]
         others_s = self._costs.overtaken_s(holder, model)
         if not others_s:
@@ -97,7 +98,7 @@ class Hedging:
         return copy if copy[1].load_s < LEAVING_COUNTS * others_s else ready
 
     def _is_quiet(self, there: Candidate, model: str) -> bool:
-        """Not by a guess: before any answer was measured, copies for short ones would take other models' homes."""
+        """Return whether the cluster is quiet (see the module docstring). Always False until a service time has been measured."""
         estimates = self._costs.estimates
         if idle_slots(there) - self._costs.demand.all_waiting < QUIET_HEADROOM * math.sqrt(there.group.outstanding):
             return False
@@ -106,16 +107,17 @@ class Hedging:
         return estimates.whole_load_s(there, model) <= QUIET_ANSWERS * estimates.mixed_service_s(there, model)
 
     def _uncovered(self, request: PlacementRequest, waiting: QueueState) -> int:
-        """How many more wait for the model, with this request, than the workers that are loading it have slots for."""
+        """Count the model's waiting requests, including this one, that no loading worker has a slot for."""
         model = request.model
         wanted = waiting.backlog + 1 if waiting.is_new else max(1, min(self._costs.demand.waiting(model), int(waiting.weight)))
         for loader in self._coming.to(request):
-            is_told = model not in loader.state.models and model in loader.reserved.loads.values()  # which counts as a request
+            # a load command's reservation occupies a slot
+            is_told = model not in loader.state.models and model in loader.reserved.loads.values()
             wanted -= max(0, self._free(loader, model) + is_told)
         return wanted
 
     def _free(self, there: Candidate, model: str) -> int:
-        """Slots that no request has or is sent to, and that nobody waits for in the decider while another model is loaded there."""
+        """Count the worker's slots not taken, reserved, or awaited by requests in the scheduler's queues for its other loads."""
         free, lines = there.state.slots - there.outstanding, self._costs.demand.lines
         for other in there.loading:
             if other != model and other in lines:
@@ -127,7 +129,7 @@ class Hedging:
         return None if found is None else Deferral(LOOKAHEAD_S, found[1], found[0].node_id, is_hedge=True)
 
     def _sure_home(self, request: PlacementRequest, considered: Considered, load_s: float, worth_s: float) -> Best | None:
-        """The cheapest worker that has a slot and memory at once, if what it costs beyond a load of `load_s` is less than `worth_s`."""
+        """Return the cheapest worker with a free slot and free memory, if its cost beyond a load of `load_s` is below `worth_s`."""
         if worth_s <= HEDGE_LOADS * load_s:
             return None
         best: Best | None = None
@@ -147,5 +149,5 @@ class Hedging:
 
 
 def _beyond_s(wait_s: float, first_s: float) -> float:
-    """What is expected to be left of an exponential wait of that mean after so many seconds."""
+    """Return the expected part of an exponential wait with mean `wait_s` that exceeds `first_s`."""
     return wait_s * math.exp(-first_s / wait_s) if wait_s else 0.0

@@ -1,4 +1,4 @@
-"""When a request had better wait in the decider than go to the best worker now: for a slot, for memory, or for others to share a load."""
+"""Decide whether a request should stay queued in the scheduler: for a slot, for memory, or to batch requests for a costly load."""
 
 from __future__ import annotations
 
@@ -12,45 +12,44 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import ahead_and_free, has_slots_to_spare, idle_slots
 
-# A request is bound to a busy worker if it would wait there no longer than this: two reports at the rate at which they come at most, so
-# that a slot that frees has its next request already, and not more, so that the best request can still be chosen.
+# A request is bound to a busy worker if it would wait there at most this long. That is 2 report intervals: enough for a freed slot to have
+# its next request, yet short enough to keep the choice of request open.
 LOOKAHEAD_S = 0.1
-# A slot that waits for its report to be answered loses about 10 ms: a twentieth of an answer of 0.2 s, and in a busy cluster a quarter more
-# waiting. So a worker has more than it needs on average, by so many standard deviations of how many slots free within LOOKAHEAD_S: where
-# all have the model, and where the line is long enough to leave no better worker without. With none, a twentieth of short slots is lost.
+# A slot idles about 10 ms between its report and its next request. That is 5% of a 0.2 s request, and adds 25% to waits in a busy cluster.
+# So workers get extra requests, in standard deviations of the slots freed within LOOKAHEAD_S. This applies if every worker has the model,
+# or if the queue is long enough to supply all workers.
 STOCK_IF_ALL_HAVE_IT, STOCK_FROM_A_LINE = 1.0, 2.0
 LONGEST_STOCK_S = 0.3
-UNTIL_TOLD_S = 0.01  # between two looks for the report that tells what a load has put out
-# However fast it is: a worker refuses what its queue has no room for, and no report says how long that is. Its default is 256.
+UNTIL_TOLD_S = 0.01  # retry interval while waiting for the report that shows what a load evicted
+# A worker rejects requests beyond its queue capacity, which is 256 by default and is not reported.
 DEEPEST_QUEUE = 128
-# A load that puts out a model in demand waits until those who wait for it have waited together as long as others are expected to wait
-# because of it. It is the question whether to rent or to buy: who buys when the rent paid has reached the price never pays more than twice
-# what the best would have paid.
+# A load that evicts a model in demand is deferred until its queue's total wait equals the eviction cost times this factor. This is the ski
+# rental rule, which costs at most twice the optimum.
 PATIENCE = 1.0
-NEGLIGIBLE_SHARE = 0.1  # of a load: losses that are not worth a delay
-# Where others lose less than so many loads, and fewer requests than so many are expected during the delay, it would double a cold start's
-# wait and spare hardly a load.
+NEGLIGIBLE_SHARE = 0.1  # in load times; smaller eviction costs do not justify a deferral
+# Do not defer if the eviction costs under CHEAP_LOADS load times and fewer than MIN_BATCH requests would arrive meanwhile. Deferring would
+# double the cold start and rarely save a load.
 CHEAP_LOADS, COMPANY = 2.0, 2.0
-# A cold start waits for the first slot that frees anywhere if that is expected so many times sooner than one of the best worker's.
+# A cold start waits for the first free slot on any worker if that is expected this many times sooner than on the best worker.
 SOONER = 2.0
-# Workers do not tell tenants apart: where there are some, what is sent to wait for a load is no more work than so many loads take. At 0.25
-# drawn clusters wait a twentieth longer, at 0 an eighth, and some put out what they have loaded before its line has come.
+# Workers have no tenant fairness, so with tenants the work sent to wait for a load is capped at this many load times. In simulated
+# clusters, waits grow 5% at 0.25 and 12% at 0, where some models are evicted before their queue is served.
 TENANTS_BATCH_LOADS = 0.5
 
 
 class LateBinding:
-    """Has no state of its own."""
+    """Decides whether to bind a request now or defer it. Stateless."""
 
     def __init__(self, fleet: Fleet, costs: CostModel) -> None:
         self._fleet = fleet
         self._costs = costs
 
     def patience(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
-        """None if the request should go now to that worker, which is the best there is."""
+        """Return a Deferral if the request should stay queued, or None to bind it now to `candidate`, the best worker."""
         if candidate.queue_depth >= DEEPEST_QUEUE:
             return Deferral(LOOKAHEAD_S, cost)
         if not candidate.has_or_loads(request.model):
-            # Loads, too, are begun there in the order in which they came: between tenants, who is next is decided here.
+            # Workers start loads in arrival order, so loads for different tenants must be ordered here.
             is_due = waiting.is_due and (request.tenant is None or not _has_loads(candidate))
             return None if is_due else self._patience_to_load(request, waiting, candidate, cost)
         begins_at_once = not (cost.queue_s or cost.load_s or waiting.backlog)
@@ -59,38 +58,39 @@ class LateBinding:
         return self._patience_for_slot(request, waiting, candidate, cost)
 
     def _patience_for_slot(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
-        """Until the worker, which has the model or is loading it, would start it soon."""
-        if not cost.load_s and self._costs.rooms.may_be_leaving(candidate, request.model):  # it would be loaded again, in place of a third
+        """Defer the request until the worker, which has the model or is loading it, can start it soon."""
+        # binding would reload it and evict a third model
+        if not cost.load_s and self._costs.rooms.may_be_leaving(candidate, request.model):
             return Deferral(UNTIL_TOLD_S, cost)
-        if waiting.backlog:  # they are served first, whatever room there is for its priority
+        if waiting.backlog:  # requests ahead in the queue go first
             return Deferral(max(LOOKAHEAD_S, cost.queue_s), cost)
-        if cost.load_s and self._is_ready_for(request):  # whoever is free first, the copy or another, can have it then
+        if cost.load_s and self._is_ready_for(request):  # stay queued for whichever replica is free first
             return Deferral(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
         if cost.queue_s <= LOOKAHEAD_S:
             return None
-        # Else one tenant's batches would keep a queue too long for another's model that is ready there.
+        # Otherwise one tenant's batches would keep the queue too long for another tenant's ready model.
         is_batch = cost.load_s or (request.tenant is not None and candidate.loading)
         waits_there_s = self._batch_s(candidate, request) if is_batch else self._waits_there_s(candidate, request, waiting)
         return None if cost.queue_s <= waits_there_s else Deferral(cost.queue_s - waits_there_s, cost)
 
     def _batch_s(self, candidate: Candidate, request: PlacementRequest) -> float:
-        """How long a request may wait for a slot at a worker that is loading, beyond what its own load takes.
+        """Return the longest slot wait allowed at a worker that is loading a model, beyond the load itself.
 
-        The batch belongs to its load: who stays behind does not keep the model there, and it is put out before they come.
+        The whole batch should go with its load: requests left in the scheduler do not keep the model from being evicted.
         """
         if request.tenant is None:
             return math.inf
         return TENANTS_BATCH_LOADS * self._costs.estimates.whole_load_s(candidate, request.model)
 
     def _waits_there_s(self, candidate: Candidate, request: PlacementRequest, waiting: QueueState) -> float:
-        """How long a request may wait at the worker, not here, so that no slot finds nothing to do when answers are short by chance.
+        """Return the longest slot wait allowed at the worker, sized so that its slots do not idle after unusually short requests.
 
-        It is the same for all models, by what runs there: one with longer answers would else take each place before the others may.
-        Workers do not tell tenants apart: where there are several, a line gives a worker its next request and no more.
+        The limit is the same for all models, or a model with long requests would always bind first. With several tenants, a long queue
+        gives a worker only its next request, because workers have no tenant fairness.
         """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
         turn_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
-        long_line = ahead + (2 if has_slots_to_spare(candidate) else 1)  # then the last of a line keeps its choice of workers and of a copy
+        long_line = ahead + (2 if has_slots_to_spare(candidate) else 1)  # keeps the last request free to use another worker or replica
         if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= long_line:
             stock = STOCK_FROM_A_LINE
         elif turn_s < LOOKAHEAD_S and any(len(self._fleet.ready_on(each)) == len(self._fleet) for each in candidate.ready):
@@ -100,15 +100,15 @@ class LateBinding:
         return min(LONGEST_STOCK_S, LOOKAHEAD_S + stock * math.sqrt(LOOKAHEAD_S * turn_s))
 
     def _in_line_for_each(self, candidate: Candidate) -> float:
-        """Its share of those who wait here for its models."""
+        """Return the worker's share of the requests queued in the scheduler for its ready models."""
         lines = self._costs.demand.lines
         return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready])
 
     def _patience_to_load(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
-        """Until there are memory and a slot, and until those who wait have waited as long as others will because of it; or for a copy."""
+        """Defer a load until memory and a slot are free and the queue's wait outweighs the eviction, or while a new replica loads."""
         is_copy = self._is_ready_for(request)
         lacks_memory = cost.memory_s > LOOKAHEAD_S
-        # A copy is loaded while the request waits, for this one or another; not behind another load, which it would put out unused.
+        # Load the replica while the request stays queued, but not behind another load, which it would evict unused.
         if is_copy and waiting.can_tell and not waiting.is_for_load and not (lacks_memory and candidate.loading):
             return Deferral(LOOKAHEAD_S, cost, candidate.node_id)
         if cost.queue_s > LOOKAHEAD_S and not is_copy and (patience := self._patience_for_any_slot(request, waiting, candidate, cost)):
@@ -123,9 +123,9 @@ class LateBinding:
         return Deferral((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
 
     def _patience_for_any_slot(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
-        """Where a load is over long before a slot is free, it is better begun on whichever worker has one first.
+        """Defer a cold start until any worker has a free slot, if that is expected much sooner than on this worker.
 
-        Others may take those slots, or memory be in use there: it waits for no longer than it would for this worker's.
+        Other requests may take those slots, so the deferral lasts no longer than the wait at this worker would.
         """
         estimates = self._costs.estimates
         if waiting.is_for_load or not estimates.is_service_known or waiting.waited_s >= waiting.weight * cost.queue_s:
@@ -135,15 +135,15 @@ class LateBinding:
         return Deferral(any_s / 2, cost) if SOONER * any_s + LOOKAHEAD_S < cost.queue_s else None
 
     def _waited_elsewhere_s(self, model: str, waiting: QueueState) -> float:
-        """What those who have asked other deciders meanwhile are expected to have waited together: they wait for the same load."""
+        """Estimate the total wait of the requests that other schedulers have queued for the same load."""
         return self._costs.demand.told_rate(model) * (waiting.waited_s / waiting.weight) ** 2 / 2
 
     def _is_ready_for(self, request: PlacementRequest) -> bool:
-        """Whether a worker that the request may go to has its model ready."""
+        """Return whether a worker that the request does not exclude has its model ready."""
         holders = self._fleet.ready_on(request.model)
         return not holders.keys() <= request.excluded if request.excluded else bool(holders)
 
 
 def _has_loads(candidate: Candidate) -> bool:
-    """Reported, or only decided."""
+    """Return whether the worker has a load in progress or reserved."""
     return bool(candidate.loading) or not candidate.reserved.by_model.keys() <= candidate.state.models.keys()

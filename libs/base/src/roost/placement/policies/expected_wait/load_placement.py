@@ -1,7 +1,7 @@
-"""Where a model that has to be loaded costs least, without looking at all workers.
+"""Find a cheap worker to load a model on, without scanning the fleet.
 
-Worth a look are the least loaded, the one with most free memory, one drawn by chance, and the lightest holders of the models that are
-cheapest to put out: six at most. In a cluster of up to ALL_LOOKED_AT workers they are all.
+The shortlist has at most 6 workers: the least loaded, the one with most free memory, a random one, and the least loaded holders of the
+models that are cheapest to evict. A cluster of up to FULL_SCAN_WORKERS workers is scanned completely.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from roost.placement.state.indexes import IndexByGroup, IndexByModel
 from roost.placement.state.load_index import lightest
 from roost.placement.state.sampling import draw
 
-ALL_LOOKED_AT = 8  # workers: of so few each is looked at
-LOOKED_AT = 3  # holders of victims; each costs as much as the rest of a decision
-DRAWN = 1  # by chance: where workers differ in ways that no index knows, such as in how fast they load, some of the best come up
+ALL_LOOKED_AT = 8
+LOOKED_AT = 3  # pricing each one costs as much as the rest of a decision
+DRAWN = 1  # finds workers that are better in ways no index tracks, such as load speed
 VICTIM_ORDER_FOR_S = 0.25
-MAX_VICTIMS = 32  # of the order by cost that are worth keeping
+MAX_VICTIMS = 32  # length of the cached list of cheapest evictions
 
 
 class LoadPlacement:
-    """State: the workers by load and by free memory, and the models that are cheapest to put out. `ready`: who has each of these."""
+    """Indexes workers by load and free memory, to shortlist them for a load. `ready` indexes each model's holders."""
 
     def __init__(self, fleet: Fleet, rng: Rng, costs: CostModel, ready: IndexByModel) -> None:
         self._fleet = fleet
@@ -41,7 +41,7 @@ class LoadPlacement:
         self._order_as_of = -math.inf
 
     def least_loaded(self, request: PlacementRequest) -> Candidate | None:
-        """Of all that can take the request."""
+        """Return the least loaded worker that can take the request."""
         return lightest(self._lightest.for_model(request.model), self._rng, request.excluded)
 
     def cheapest(
@@ -54,11 +54,10 @@ class LoadPlacement:
         has_room: bool = False,
         spared_s: float = 0.0,
     ) -> Best | None:
-        """The cheapest of those that neither have the model nor are loading it, as far as they are looked at, if it is below `at_most`.
-        `has_room`: of those that need not put anything out for it.
+        """Return the cheapest shortlisted worker that would have to load the model, if its cost is below `at_most`.
 
-        A whole line of that `weight` waits for the load: what its first would wait itself, each of them does. `spared_s`: what those who
-        would find it crowded there are spared where they would be else.
+        `without_eviction` keeps only workers with enough free memory. `weight` multiplies the request's own wait, to stand for its whole
+        queue. `spared_s` is the wait that the new replica saves elsewhere, and offsets its slot contention.
         """
         model = request.model
         best: Best | None = None
@@ -78,9 +77,9 @@ class LoadPlacement:
         return best
 
     def worth_a_look(self, request: PlacementRequest) -> list[Candidate]:
-        """One may be among them twice, and may have the model."""
+        """Return the workers worth pricing for a load. The list may contain duplicates and workers that have the model."""
         if len(self._fleet) <= ALL_LOOKED_AT:
-            return draw(self._fleet, request, self._rng, ALL_LOOKED_AT)  # in an order by chance: the first of equals is taken
+            return draw(self._fleet, request, self._rng, ALL_LOOKED_AT)  # random order, because ties go to the first
         firsts = [self.least_loaded(request), lightest(self._roomiest.for_model(request.model), self._rng, request.excluded)]
         found = [each for each in firsts if each is not None]
         found.extend(draw(self._fleet, request, self._rng, DRAWN))
@@ -95,7 +94,7 @@ class LoadPlacement:
         return found
 
     def _victims(self) -> tuple[str, ...]:
-        """The models that are cheapest to put out somewhere, cheapest first."""
+        """Return the models that are cheapest to evict, cheapest first."""
         now = self._costs.now
         if not 0 <= now - self._order_as_of <= VICTIM_ORDER_FOR_S:
             self._order_as_of = now

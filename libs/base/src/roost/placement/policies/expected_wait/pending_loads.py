@@ -1,4 +1,4 @@
-"""Where a model is on its way into memory: by the reports, and by decisions that no report has shown yet. So that loads are joined."""
+"""Track model loads that are in progress or decided but not yet reported, so that requests can join them."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-MAX_LOOKED_AT = 16  # loads of one model under way at once; more than these few are a flood in which any will do
+MAX_LOOKED_AT = 16  # concurrent loads of one model to consider; among more, any will do
 
 
 class PendingLoads:
-    """State: for each model the workers that were told to load it, by name. What is no longer true is dropped when it is looked at."""
+    """Remembers which workers are about to load each model. Stale entries are dropped on lookup."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self._sent: dict[str, list[str]] = {}
-        for candidate in fleet.candidates():  # where a decider goes on from a snapshot: what it has sent, its reservations know
+        for candidate in fleet.candidates():  # after a restore, rebuild from the reservations
             for model in candidate.reserved.by_model:
                 self.sending(candidate, model)
 
     def is_any(self, model: str) -> bool:
-        """Whether `to` might find one."""
+        """Return whether the model may have a pending load. May be a false positive."""
         return model in self._sent or bool(self._fleet.loading_on(model))
 
     def to(self, request: PlacementRequest) -> Iterator[Candidate]:
-        """Those that are loading the request's model or were told to, up to MAX_LOOKED_AT of each."""
+        """Yield the workers that are loading the request's model, then those about to, up to MAX_LOADS_CHECKED of each."""
         if loading := self._fleet.loading_on(request.model):
             yield from islice((each for name, each in loading.items() if name not in request.excluded), MAX_LOOKED_AT)
         sent = self._sent.get(request.model)
@@ -42,7 +42,7 @@ class PendingLoads:
             yield from islice((each for each in still if each.node_id not in request.excluded), MAX_LOOKED_AT)
 
     def sending(self, candidate: Candidate, model: str) -> None:
-        """A request for the model goes there: if that begins a load, others may join it from now on."""
+        """Record that a request or command for the model was sent to the worker, in case it starts a load."""
         if model not in candidate.state.models:
             sent = self._sent.setdefault(model, [])
             if candidate.node_id not in sent:
@@ -50,5 +50,5 @@ class PendingLoads:
 
 
 def _is_on_its_way(candidate: Candidate, model: str) -> bool:
-    """A request for the model was sent there, and no report has shown it."""
+    """Return whether the worker has a reservation for the model but has not reported the model yet."""
     return model in candidate.reserved.by_model and model not in candidate.state.models

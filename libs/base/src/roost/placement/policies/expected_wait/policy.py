@@ -1,17 +1,15 @@
-"""The smallest expected time to the first token over all workers, with what others are expected to lose by it counted in.
+"""The default policy: minimize the expected TTFT plus the delay caused to other requests.
 
-Prefers a worker that has the model ready until waiting there costs more than a copy: then another worker loads it, the one where load,
-memory and the models that must leave cost least. A load under way is joined, and not doubled until its queue would outlast another load,
-or may well (`Hedging`).
-Model affinity comes of what was measured: load times are those of the worker and the model, service times those of the model, and of the
-worker where they are far from the others'. So does that of prompts: where engines keep what they have read, a worker that has read how a
-prompt begins is preferred by what that saves, and no more. Behaves badly where nothing was measured and nothing is stated, for then it
-believes its defaults; where several deciders each see part of the demand, for each then believes evictions cheaper than they are; and with
-views that are older than a load takes, for then it counts on models that have gone.
+1. Take the best worker with the model ready, from an index by cost at priority 0. At higher priorities, compare the top NEAREST.
+2. If it has a queue, or there is none, consider joining a load in progress.
+3. If waiting still costs more than a new replica, pick the cheapest worker to load one on. `LoadPlacement` prices only a shortlist, so this
+   step may miss the optimum.
+4. Hedge an uncertain wait with a load (`Hedging`).
+5. Prefer a worker with the prompt prefix in its KV cache, by the prefill time that saves (`PrefixAffinity`).
+6. Bind the request, or defer it if waiting is cheaper (`LateBinding`).
 
-How it finds the smallest without looking at all workers: those that have the model ready are indexed by their cost at priority 0, so the
-best of them is exact at that priority; at higher ones, where fewer stand ahead, the NEAREST best are compared. Those that load it are all
-looked at, up to a bound. Of the others it compares a few (`LoadPlacement`), so the choice among them may cost more than the best there is.
+Weaknesses: without measurements or catalogue values it relies on defaults. Schedulers that each see part of the demand underestimate
+eviction costs. A view older than a load time may list models that were already evicted.
 """
 
 from __future__ import annotations
@@ -36,24 +34,22 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.load_index import lightest
 
-# Where there is free memory for a copy it is made a little before waiting costs more than copying: it puts out nobody, and a crowd's first
-# tell little of its last.
+# A replica in free memory is loaded slightly before it breaks even: it evicts nothing, and the start of a burst understates its size.
 COPY_HASTE = 1.1
-# A queue of more than so many loads is no chance: whoever asks next had better be crowded at a copy than wait there. At 0 copies take
-# each other's place in turn, and drawn clusters load a fifth more.
+# A queue longer than this many load times is real overload, so new requests are better off at a contended replica. At 0, replicas evict
+# each other and simulated clusters load 20% more.
 OVERRUN_LOADS = 4.0
-BY_CHANCE = 2.0  # standard deviations of a count of requests; at 3 the first seconds of 300 workers have a sixth more at p95
-# Of four, requests of priorities 7-9 wait 3-6 % less and all together no less (20 workers that are busy for 0.8 or 0.9 of their time), and
-# a decision costs a fifth more.
+BY_CHANCE = 2.0  # standard deviations of a request count; at 3, p95 in the first seconds of 300 workers grows by a sixth
+# At 4, priorities 7-9 wait 3-6% less, the overall wait is unchanged (20 workers at 80-90% utilization), and decisions are 20% slower.
 NEAREST = 2
 ALONE = QueueState()
 
 
 class ExpectedWait(Policy):
-    """State: who has a model ready, the loads that were decided and not seen yet, and where one could be loaded."""
+    """Chooses the worker with the lowest expected cost; see the module docstring."""
 
     name: ClassVar = "expected-wait"
-    because = "is expected to start it soonest"
+    because = "has the lowest expected cost"
     is_patient = True
 
     def __init__(self, fleet: Fleet, rng: Rng, costs: CostModel) -> None:
@@ -71,7 +67,8 @@ class ExpectedWait(Policy):
     def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | Deferral | None:
         considered: Considered = {}
         best = self._best_ready(request, considered)
-        if best is None or best[1].queue_s or best[0].loading or (waiting is not None and waiting.backlog):  # else none can be better
+        # otherwise no worker can be better
+        if best is None or best[1].queue_s or best[0].loading or (waiting is not None and waiting.backlog):
             ready, best = best, self._best(request, considered, ALONE if waiting is None else waiting, best)
             if best is not None and waiting is not None and waiting.can_tell and not (waiting.is_for_load or waiting.is_due):
                 if ready is None:
@@ -105,7 +102,7 @@ class ExpectedWait(Policy):
         self._spare.taken()
 
     def _best(self, request: PlacementRequest, considered: Considered, waiting: QueueState, holder: Best | None) -> Best | None:
-        """The choice and its cost, where `holder` is the best of those that have the model ready."""
+        """Return the best worker and its cost. `holder` is the best worker that has the model ready, if any."""
         late_s = self._late_s(holder, request, waiting) if holder is not None and waiting.waited_s else 0.0
         if (holder is None or holder[1].queue_s > 0) and self._coming.is_any(request.model):
             ready, holder = holder, self._best_coming(request, considered, holder, late_s)
@@ -124,7 +121,7 @@ class ExpectedWait(Policy):
             waits_s += others_wait_s
         if not waits_s:
             return holder
-        # A load costs at least what it takes, as far as this holder knows: nothing is looked for that cannot be cheaper.
+        # Skip the search if even the bare load time exceeds the wait.
         worth_s = COPY_HASTE * waits_s + first_token_s
         copy_s = self._costs.estimates.whole_load_s(holder[0], request.model)
         if worth_s <= copy_s or not self._fleet.may_copy(request.model):
@@ -139,7 +136,7 @@ class ExpectedWait(Policy):
         return copy if copy[1].total_s + load_s < worth_s else holder
 
     def _room_for_crowd(self, request: PlacementRequest, considered: Considered, crowd: int, holder: Best) -> Best | None:
-        """A worker with free memory where the last of the crowd would be served sooner: what other tenants leave is anybody's."""
+        """Return a worker with free memory that would serve an over-share tenant's backlog sooner. Free memory is open to every tenant."""
         there, cost = holder
         if not cost.queue_s or not self._fleet.may_copy(request.model):
             return None
@@ -147,8 +144,9 @@ class ExpectedWait(Policy):
         return self._homes.cheapest(request, considered, last_s, has_room=True)
 
     def _is_rash(self, holder: Candidate, there: Candidate, model: str) -> bool:
-        """Whether a copy `there` would take another model's home for a guess: all just fit, nobody knows yet how long answers take, and the
-        holder has no more requests than chance would give any worker.
+        """Return whether a replica on `target` would displace another model on too little evidence.
+
+        That holds if all models only just fit, no service time is measured yet, and the holder's load is within random variation.
         """
         estimates, fleet = self._costs.estimates, self._fleet
         if estimates.is_service_known or fleet.has_ready(model):
@@ -159,10 +157,10 @@ class ExpectedWait(Policy):
         return not self._spare.allows(there, estimates.size_bytes(there, model), self._costs.now) and fleet.has_room_for_all()
 
     def _late_s(self, ready: Best, request: PlacementRequest, waiting: QueueState) -> float:
-        """By how much a slot is expected later than the estimate says, which may have passed.
+        """Return how much longer than estimated the slot wait is likely to be, given how long the queue has already waited.
 
-        Whoever waits for a slot has waited, on average, for as long as is still to come; before the model was ready they waited for that.
-        No slot is late for a request that the worker would take now: left to younger lines, it would make an old one older for ever.
+        The remaining wait is assumed to equal the mean wait since the model became ready. It is 0.0 if the worker would take the request
+        now; otherwise an old queue would keep yielding to younger ones.
         """
         candidate, cost = ready
         if cost.queue_s <= 0 or (not waiting.is_for_load and self._patience(request, waiting, candidate, cost) is None):
@@ -170,10 +168,10 @@ class ExpectedWait(Policy):
         ready_for_s = self._costs.now - candidate.ready_since.get(request.model, -math.inf)
         return max(0.0, min(waiting.waited_s / waiting.weight, ready_for_s) - cost.queue_s)
 
-    # --- those that have it, or will ----------------------------------------------------------------
+    # --- workers that have the model or are loading it ---
 
     def _best_coming(self, request: PlacementRequest, considered: Considered, ready: Best | None, late_s: float) -> Best | None:
-        """The best of those that are loading the model, if it is better than the best that has it `ready`, so much later than estimated."""
+        """Return the best worker that is loading the model, or `ready` if that is no worse after adding `late_s`."""
         best, best_s = ready, math.inf if ready is None else ready[1].own_s + late_s
         for candidate in self._coming.to(request):
             cost, _ = considered[candidate] = self._costs.of(candidate, request)
@@ -182,7 +180,7 @@ class ExpectedWait(Policy):
         return best
 
     def _best_ready(self, request: PlacementRequest, considered: Considered) -> Best | None:
-        """The best of those that have the model ready."""
+        """Return the best worker that has the model ready, or None."""
         holders = self._ready.get(request.model)
         if holders is None:
             return None
@@ -191,23 +189,24 @@ class ExpectedWait(Policy):
             return None
         cost, estimate = considered[first] = self._costs.of(first, request)
         best = (first, cost)
-        if request.priority == 0 or cost.queue_s <= 0 or not estimate.ahead:  # it is next at its priority
+        if request.priority == 0 or cost.queue_s <= 0 or not estimate.ahead:  # no request is ahead of it
             return best
         best_s, excluded = best[1].own_s, request.excluded
         for other in holders.near(NEAREST):
             if other is first or other.node_id in excluded:
                 continue
             cost, _ = considered[other] = self._costs.of(other, request)
-            own_s = cost.queue_s + cost.first_token_s  # it is ready there
+            own_s = cost.queue_s + cost.first_token_s  # no load or memory wait
             if own_s < best_s:
                 best, best_s = (other, cost), own_s
         return best
 
-    # --- those that would have to load it -------------------------------------------------------------
+    # --- workers that would have to load the model ---
 
     def _best_home(self, request: PlacementRequest, considered: Considered, weight: float) -> Best | None:
-        """Where nobody has it. Until somebody has measured how long answers take, how crowded a worker will be is a guess, times all who
-        ask in a cluster's first moments: it chooses between those with room, and nobody waits for memory because of it.
+        """Choose the worker for a model's first replica.
+
+        Until a service time is measured, slot contention is only a guess, so workers with free memory come first.
         """
         roomy = None if self._costs.estimates.is_service_known else self._homes.cheapest(request, considered, weight=weight, has_room=True)
         return roomy or self._homes.cheapest(request, considered, weight=weight) or self._anyone(request, considered)

@@ -1,4 +1,4 @@
-"""Those that have read how a prompt begins before, and what that is worth: a conversation goes on where it was, unless that costs more."""
+"""Prefix affinity: send a request to a worker that has its prompt prefix in the KV cache, unless waiting there costs more."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from roost.placement.state.prefixes import PrefixIndex
 
 
 class PrefixAffinity:
-    """State: what was sent where, of models whose engines keep what they have read."""
+    """Tracks which prefixes were sent to which workers, for engines that have a prefix cache."""
 
     def __init__(self, fleet: Fleet, costs: CostModel) -> None:
         self._fleet = fleet
@@ -23,20 +23,21 @@ class PrefixAffinity:
         self._prefixes = PrefixIndex()
 
     def sending(self, candidate: Candidate, request: PlacementRequest) -> None:
-        """The request goes there."""
+        """Record that the request's prefix was sent to the worker."""
         if self._costs.prompt_token_s(candidate, request.model):
             self._prefixes.sent(request.model, request.prefix, candidate.node_id, self._costs.now)
 
     def best(self, request: PlacementRequest, considered: dict[Candidate, Priced], other: Cost) -> tuple[Candidate, Cost] | None:
-        """The one that tells its first token soonest, if that is before the `other`; None if none does. It waits there no longer than it
-        saves, so that no queue grows by more than that.
+        """Return the worker with the lowest TTFT after prefix cache savings, or None if none beats `other`.
+
+        A worker qualifies only if its slot wait is at most the prefill time saved, which bounds the queue growth.
         """
         model, least_s, found = request.model, other.own_s, None
         holders = self._fleet.ready_on(model)
         for node_id, known in self._prefixes.known(model, request.prefix).items():
             candidate = holders.get(node_id)
             if candidate is None or node_id in request.excluded or candidate.ready_since.get(model, -math.inf) > known.sent_at:
-                continue  # it has read nothing since it was loaded
+                continue  # includes a model reloaded since, whose cache is empty
             saved_s = known.blocks * BLOCK_TOKENS * self._costs.prompt_token_s(candidate, model)
             cost, estimate = considered.get(candidate) or self._costs.of(candidate, request)
             if cost.queue_s <= saved_s and cost.own_s - saved_s < least_s:
@@ -47,4 +48,4 @@ class PrefixAffinity:
         return found
 
     def __repr__(self) -> str:
-        return f"<Readers {self._prefixes!r}>"
+        return f"<PrefixAffinity {self._prefixes!r}>"

@@ -1,7 +1,6 @@
-"""Those that have a model ready, indexed by what one more request for it would cost there at priority 0.
+"""Index each model's ready workers by the cost of one more request at priority 0.
 
-Invariant: a key only grows by a reservation, and a candidate knows by which it was last filed, so that a report files it anew only where it
-may have become lighter.
+Invariant: a reservation only raises a key. Each candidate remembers its indexed keys, so a report updates only those that may have dropped.
 """
 
 from __future__ import annotations
@@ -17,23 +16,23 @@ from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByModel
 
 LOAD_WEIGHT_S = 1e-6
-ANYWHERE = math.inf  # an index may have filed a candidate by a key of any height
+ANYWHERE = math.inf  # marks an indexed key with no known upper bound
 
 
 def holders_by_wait(fleet: Fleet, estimates: WaitEstimator) -> IndexByModel:
-    """An index for each model, which follows the fleet from now on."""
+    """Build the per-model indexes and subscribe them to the fleet."""
     keys = ReadyWorkerKeys(estimates)
     return IndexByModel(fleet, keys.key_for, keys.lowered)
 
 
 class ReadyWorkerKeys:
-    """What such an index asks for. Has no state of its own."""
+    """Provides the key functions for `IndexByModel`. Stateless."""
 
     def __init__(self, estimates: WaitEstimator) -> None:
         self._estimates = estimates
 
     def key_for(self, model: str) -> Callable[[Candidate], float]:
-        """The cost of one more request at priority 0 where the model is ready; between equals the load decides."""
+        """Return the model's key function: the cost of one more request at priority 0, with load as a tie-breaker."""
         estimates = self._estimates
         services = estimates.services
         request = PlacementRequest("", model)
@@ -51,7 +50,7 @@ class ReadyWorkerKeys:
                     candidate.keep_base(base_s)
             if filed_at:
                 candidate.filed_at[model] = filed_at
-            elif model in candidate.filed_at:  # no report can lower it: of many models most are so
+            elif model in candidate.filed_at:  # a key of 0 cannot drop, so it needs no tracking
                 del candidate.filed_at[model]
             if filed_at > candidate.filed_below:
                 candidate.keep_filed_below(filed_at)
@@ -62,7 +61,7 @@ class ReadyWorkerKeys:
         return key
 
     def lowered(self, candidate: Candidate) -> list[str]:
-        """The models by whose index the candidate may be filed above its key of now. Most reports lower none, however many are ready."""
+        """Return the models whose indexed key for this candidate may now be too high. Most reports yield none."""
         wait_s, remeasured, ready = self._estimates.plain_wait_s(candidate), candidate.remeasured, candidate.ready
         if wait_s is None or remeasured is None:
             return list(ready)
@@ -72,6 +71,6 @@ class ReadyWorkerKeys:
             lowered += [
                 model for model, filed_at in candidate.filed_at.items() if filed_at > base_s and model in ready and model not in remeasured
             ]
-            candidate.keep_filed_below(base_s)  # until a key says otherwise
+            candidate.keep_filed_below(base_s)  # `key` raises it again if needed
         candidate.keep_base(base_s)
         return lowered

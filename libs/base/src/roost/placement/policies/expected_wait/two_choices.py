@@ -1,19 +1,16 @@
-"""Spreads what several deciders with views of different age would all send to the same worker.
+"""A policy wrapper that keeps sidecars with stale views from all choosing the same worker.
 
-Where two workers are as good as each other, give or take one request and a tenth of the cost, the policy's favourite is no better than the
-other: a coin decides. Many sidecars that see the same stale view then share a burst between two workers instead of heaping it on one
-(Mitzenmacher, "How useful is old information?", 2000). Behaves badly where one decider has a fresh view: it gives up the favourite for
-nothing, so the coordinator does without it; and where a policy spreads by itself, such as round-robin, whose turns a coin would take away.
+1. Prefer a free slot on the local worker, whose state is always fresh.
+2. If a queued request needs an eviction on another worker, proceed only with probability PERSISTENCE per retry. All schedulers see memory
+   become free at once; this way most see the first load before they send their own (p-persistent carrier sense; Kleinrock and Tobagi,
+   1975).
+3. For a load that outlasts the request, all schedulers pick the same worker per model, so that they share the load. If not all models fit
+   in the cluster, this applies only to loads into free memory.
+4. Otherwise, if the 2 best workers are within 1 request and 10% of cost, pick one at random (Mitzenmacher, "How useful is old
+   information?", 2000).
 
-Of one worker a sidecar has fresh news: a free slot of its own worker is certain, and is preferred to one that was free a moment ago.
-
-A load that takes longer than a request is the other way round: all who ask for the model had better share it, and before anybody has heard
-of it. So of workers that are as good for it all deciders take the same one, and for another model another one. Where memory is too small
-for all models that holds for free memory alone: else it matters more who holds what by now than who was meant to.
-
-Deciders in which requests wait for memory all hear at once that a place has become free, and would all send their loads there, each for
-another model. So each takes it by chance only, at each look, and most have heard of the first before their own chance comes (p-persistent
-carrier sense; Kleinrock and Tobagi, 1975). The place beside a decider is its own to take.
+The coordinator does not use it, because with a fresh view it only gives up the best choice. Nor do policies that already spread, such as
+round-robin.
 """
 
 from __future__ import annotations
@@ -27,20 +24,20 @@ from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-NEAR = 1  # requests waiting, running and reserved by which two workers may differ and still be as good as each other
-# Costs, where the policy knows them: on a full worker one request more waits for a slot, and of two loads one can put out what others use.
+NEAR = 1  # largest difference in outstanding requests between workers that count as equal
+# Largest cost ratio between workers that count as equal. Request counts alone miss slot waits and evictions.
 NEARLY = 1.1
-BUSIER = 0.5  # share of its slots: where clients all ask one sidecar, its worker is not filled while others are idle
-PERSISTENCE = 0.3  # the chance to take a place in memory at one look; more where a load is shorter than the looks that it costs
-NEXT_LOOK_S = 0.1  # by when the others have heard of a load
-# Workers up to which a cluster's first loads are shared however short they are. Among more, a model in demand is asked for so often before
-# anybody has heard of its load that one copy is too few: 300 workers found 4 points fewer hits.
+BUSIER = 0.5  # share of the local worker's slots; keeps one sidecar that gets all traffic from filling its worker while others idle
+PERSISTENCE = 0.3  # probability of claiming memory per retry; higher if the load is shorter than the retries would be
+NEXT_LOOK_S = 0.1  # by then other schedulers have seen the load
+# Up to this many workers, a cluster's first loads are shared however short they are. In larger clusters one replica is too few: with 300
+# workers, the hit rate fell by 4 percentage points.
 FEW = 20
-LOOKED_AT = 8  # workers for a load: each costs a tenth of a decision
+LOOKED_AT = 8  # per shared load; each adds 10% to the decision time
 
 
 class TwoChoices(Policy):
-    """A policy around a policy: where that would rather wait, so does this. `beside`: the worker whose news are fresh."""
+    """Wraps a policy and randomizes its near-ties. Deferrals pass through. `local_worker` is the sidecar's own worker."""
 
     def __init__(self, policy: Policy, rng: Rng, fleet: Fleet, costs: CostModel, beside: str = "") -> None:
         self._policy = policy
@@ -63,17 +60,17 @@ class TwoChoices(Policy):
         return self._agreed(first, request) if self._is_shared(first, request.model) else self._by_coin(first, request, waiting)
 
     def _by_coin(self, first: Choice, request: PlacementRequest, waiting: QueueState | None) -> Choice:
-        """The favourite, or the next best if that is as good."""
+        """Return the first choice or, with probability 0.5, an equally good second choice."""
         second = self._policy.choose(request.excluding((first.candidate.node_id,)), waiting)
         if not isinstance(second, Choice) or not _is_near(first, second, request.model):
             return first
         if request.prefix and first.cost and second.cost and first.cost.first_token_s < second.cost.first_token_s:
-            return first  # it has read more of the prompt
+            return first  # it has more of the prompt cached
         chosen = first if self._rng.random() < 0.5 else second
         return Choice(chosen.candidate, chosen.cost, {**first.considered, **second.considered}, chosen.moves)
 
     def _certain(self, first: Choice, request: PlacementRequest) -> Choice | None:
-        """The worker beside this decider, if it would begin at once, is as good as the favourite, and not far busier."""
+        """Return the local worker if it can start at once, costs about as much as the first choice, and is not much busier."""
         own = self._fleet.get(self._beside)
         if own is None or first.cost is None or request.model not in own.ready or own.node_id in request.excluded:
             return None
@@ -83,7 +80,7 @@ class TwoChoices(Policy):
         return Choice(own, cost, {**first.considered, own: priced}) if cost.total_s <= NEARLY * first.cost.total_s else None
 
     def _stands_back(self, choice: Choice, model: str, waiting: QueueState) -> bool:
-        """Whether a request that has waited for another model's place leaves it to other deciders, for one more look."""
+        """Decide at random whether a queued request that needs an eviction yields to other schedulers until its next retry."""
         candidate, cost = choice.candidate, choice.cost
         if cost is None or waiting.is_new or waiting.is_due or not waiting.waited_s or candidate.node_id == self._beside:
             return False
@@ -93,7 +90,10 @@ class TwoChoices(Policy):
         return chance > PERSISTENCE and chance * cost.load_s > NEXT_LOOK_S
 
     def _is_shared(self, choice: Choice, model: str) -> bool:
-        """Whether it is for a load that need not compete for memory, and outlasts the request or is one of a small cluster's first."""
+        """Return whether all schedulers should share this load.
+
+        The load must not compete for memory, and must outlast the request or be among a small cluster's first.
+        """
         candidate, cost, estimates = choice.candidate, choice.cost, self._costs.estimates
         if cost is None or model in candidate.ready:
             return False
@@ -103,7 +103,7 @@ class TwoChoices(Policy):
         return self._fleet.has_room_for_all() or self._costs.rooms.has_room(candidate, model)
 
     def _agreed(self, first: Choice, request: PlacementRequest) -> Choice:
-        """The first in the model's own order that is as good as the policy's favourite. A load under way is joined."""
+        """Return the first worker in the model's agreed order that is about as cheap as `first`. A load in progress is always joined."""
         model = request.model
         if first.cost is None or first.candidate.has_or_loads(model):
             return first
@@ -127,7 +127,7 @@ def _is_near(first: Choice, second: Choice, model: str) -> bool:
     one, other = first.candidate, second.candidate
     if (model in one.ready) is not (model in other.ready) or abs(one.outstanding - other.outstanding) > NEAR:
         return False
-    if one.has_or_loads(model) is not other.has_or_loads(model):  # a load under way is joined: another one takes a place in memory
+    if one.has_or_loads(model) is not other.has_or_loads(model):  # join a load in progress; a second one costs memory
         return False
     if first.cost is None or second.cost is None:
         return True
