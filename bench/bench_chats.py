@@ -78,7 +78,7 @@ class Gateway:
 
     port: int
     servers: list[int]
-    firsts_s: list[float] = field(default_factory=list)
+    ttfts_s: list[float] = field(default_factory=list)
     errors: int = 0
 
     async def chat(self, client: httpx.AsyncClient, seed: int) -> None:
@@ -97,26 +97,26 @@ class Gateway:
             await asyncio.sleep(rng.expovariate(1 / THINKING_S))
 
     async def _turn(self, client: httpx.AsyncClient, messages: list[dict[str, str]]) -> str:
-        began_at, answer = time.monotonic(), ""
+        began_at, completion = time.monotonic(), ""
         body = {"model": "mock", "messages": messages, "stream": True}
         async with client.stream("POST", f"http://127.0.0.1:{self.port}/v1/chat/completions", json=body) as response:
             response.raise_for_status()
             async for line in response.aiter_lines():
                 if line.startswith("data: {") and (choices := json.loads(line[6:])["choices"]):
                     text = choices[0]["delta"].get("content") or ""
-                    if text and not answer:
-                        self.firsts_s.append(time.monotonic() - began_at)
-                    answer += text
-        return answer
+                    if text and not completion:
+                        self.ttfts_s.append(time.monotonic() - began_at)
+                    completion += text
+        return completion
 
     async def row(self, client: httpx.AsyncClient) -> dict[str, float]:
         counts = [(await client.get(f"http://127.0.0.1:{port}/v1/models")).json() for port in self.servers]
         turns = [count["turns"] for count in counts]
         return {
-            "turns": len(self.firsts_s),
+            "turns": len(self.ttfts_s),
             "errors": self.errors,
-            "first_token_s": round(statistics.mean(self.firsts_s), 2),
-            "p95_s": round(statistics.quantiles(self.firsts_s, n=20)[-1], 2),
+            "first_token_s": round(statistics.mean(self.ttfts_s), 2),
+            "p95_s": round(statistics.quantiles(self.ttfts_s, n=20)[-1], 2),
             "read_tokens_a_turn": round(sum(count["read_tokens"] for count in counts) / sum(turns)),
             "busiest_of_mean": round(max(turns) / statistics.mean(turns), 2),
         }

@@ -32,7 +32,7 @@ SIZES = (10, 100, 1_000, 10_000)
 MODELS = 200
 READY_EACH = 8
 DECISIONS = 2_000  # per policy and size; the first 10% are warm-up
-ON_THEIR_WAY = 200  # decisions not yet confirmed by a report
+MAX_UNCONFIRMED = 200  # decisions not yet confirmed by a report
 COLD_DECISIONS = 200
 MEMORY_BYTES = READY_EACH * 13_480_000_000
 GROWS_FROM = 100
@@ -79,7 +79,7 @@ class Cluster:
     def __init__(self, policy: str, states: dict[str, WorkerState]) -> None:
         self.rng = random.Random(len(states))
         self.view = ClusterView(catalogue=CATALOGUE)
-        self.placer = Placer(self.view, policy, rng=self.rng, decider="bench")
+        self.placer = Placer(self.view, policy, rng=self.rng, scheduler_id="bench")
         self.states = dict(states)
         for state in states.values():
             self.view.apply(state, 0.0, is_streamed=True)
@@ -110,7 +110,7 @@ def measure(policy: str, states: dict[str, WorkerState]) -> Result:
     cluster = Cluster(policy, states)
     weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf popularity
     requests = [PlacementRequest(f"r{n}", model) for n, model in enumerate(cluster.rng.choices(NAMES, weights, k=DECISIONS))]
-    on_their_way: deque[tuple[str, str]] = deque()
+    unconfirmed: deque[tuple[str, str]] = deque()
     decide_ns: list[int] = []
     report_ns: list[int] = []
     now = 0.0
@@ -121,9 +121,9 @@ def measure(policy: str, states: dict[str, WorkerState]) -> Result:
         started = perf_counter_ns()
         decision = cluster.placer.decide(request, now)
         decide_ns.append(perf_counter_ns() - started)
-        on_their_way.append((decision.worker_id, decision.decision_id))
-        if len(on_their_way) > ON_THEIR_WAY:
-            name, decision_id = on_their_way.popleft()
+        unconfirmed.append((decision.worker_id, decision.decision_id))
+        if len(unconfirmed) > MAX_UNCONFIRMED:
+            name, decision_id = unconfirmed.popleft()
             state = cluster.next_report(name, (DecisionOutcome(decision_id, CacheResult.HIT),))
             started = perf_counter_ns()
             cluster.view.apply(state, now, is_streamed=True)
@@ -173,8 +173,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Measure placement decision latency.")
     parser.add_argument("--json", action="store_true", help="one JSON object per table row")
     parser.add_argument("--workers", type=int, nargs="+", default=SIZES, help="cluster sizes (default 10 100 1000 10000)")
-    asked = parser.parse_args()
-    sizes = sorted(asked.workers)
+    options = parser.parse_args()
+    sizes = sorted(options.workers)
     measured: list[Result] = []
     table = Table(title=f"Placement decisions, {MODELS} models, Python {sys.version.split()[0]}")
     for column in ("policy", "workers", "decisions/s", "median µs", "p99 µs", "cold µs", "µs per report"):
@@ -191,7 +191,7 @@ def main() -> None:
             f"{result.report_us:.1f}",
             end_section=result.workers == sizes[-1],
         )
-    if asked.json:
+    if options.json:
         for result in measured:
             print(json.dumps({"models": MODELS, **asdict(result)}))
     else:

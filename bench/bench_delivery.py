@@ -37,7 +37,7 @@ from roost.worker.requests.delivery import Deliveries, Write
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.settings import WorkerSettings
 
-MOST = 0.03
+MAX_OVERHEAD = 0.03
 CATALOGUE = """
 [models.instant]
 engine = "simulated"
@@ -48,7 +48,7 @@ options = { time_scale = 0.0001 }
 """
 
 
-async def plainly(self: Deliveries, request: GenerationRequest, write: Write) -> None:
+async def deliver_plainly(self: Deliveries, request: GenerationRequest, write: Write) -> None:
     """Write a generation's events directly: the baseline replacement for `Deliveries.deliver`."""
     async with aclosing(self._runtime.generate(request)) as events:
         async for event in events:
@@ -67,29 +67,29 @@ async def cost_s(stub: WorkerStub, calls: int, tokens: int) -> float:
     return (time.process_time() - began) / calls
 
 
-async def only(running: RunningWorker, asked: argparse.Namespace) -> None:
+async def run_variant(running: RunningWorker, options: argparse.Namespace) -> None:
     """Make the calls for one variant without measuring them."""
-    if asked.way == "plain":
-        Deliveries.deliver = plainly  # type: ignore[method-assign]
+    if options.way == "plain":
+        Deliveries.deliver = deliver_plainly  # type: ignore[method-assign]
     async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
-        await cost_s(WorkerStub(channel), asked.calls, asked.tokens)
+        await cost_s(WorkerStub(channel), options.calls, options.tokens)
 
 
-async def measure(running: RunningWorker, asked: argparse.Namespace) -> float:
+async def measure(running: RunningWorker, options: argparse.Namespace) -> float:
     """Print both variants' CPU cost and return the relative overhead of delivery."""
     deliver = Deliveries.deliver
     costs: dict[str, list[float]] = {"plain": [], "delivered": []}
     async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         stub = WorkerStub(channel)
-        await cost_s(stub, asked.calls, asked.tokens)  # loads the model, and warms up
-        for number in range(2 * asked.rounds):
+        await cost_s(stub, options.calls, options.tokens)  # loads the model, and warms up
+        for number in range(2 * options.rounds):
             name = ("plain", "delivered")[(number + number // 2) % 2]  # alternate which variant runs first
-            Deliveries.deliver = plainly if name == "plain" else deliver  # type: ignore[method-assign]
-            costs[name].append(await cost_s(stub, asked.calls, asked.tokens))
+            Deliveries.deliver = deliver_plainly if name == "plain" else deliver  # type: ignore[method-assign]
+            costs[name].append(await cost_s(stub, options.calls, options.tokens))
     plain, delivered = (statistics.median(costs[name]) for name in ("plain", "delivered"))
     added = statistics.median(one / other - 1 for one, other in zip(costs["delivered"], costs["plain"], strict=True))
     print(
-        f"a call of {asked.tokens} tokens: {plain * 1e6:.0f} us plain, {delivered * 1e6:.0f} us delivered, {added:+.1%} (median of pairs)"
+        f"a call of {options.tokens} tokens: {plain * 1e6:.0f} us plain, {delivered * 1e6:.0f} us delivered, {added:+.1%} (median of pairs)"
     )
     return added
 
@@ -100,20 +100,20 @@ async def main() -> int:
     parser.add_argument("--calls", type=int, default=60)
     parser.add_argument("--tokens", type=int, default=60)
     parser.add_argument("--way", choices=("plain", "delivered"))
-    asked = parser.parse_args()
+    options = parser.parse_args()
     logs.configure("bench", verbose=False, log_format="console", log_file=None)
     with tempfile.TemporaryDirectory() as folder:
         models = Path(folder, "models.toml")
         models.write_text(CATALOGUE)
-        if asked.way:
-            vars(delivery).update(LOOK_S=3600.0)
+        if options.way:
+            vars(delivery).update(CHECK_INTERVAL_S=3600.0)
         settings = WorkerSettings(node_id="bench", port=0, metrics_port=0, coordinator_host="", models=models, memory=100_000_000)
         async with worker(settings) as running:
-            if asked.way:
-                await only(running, asked)
+            if options.way:
+                await run_variant(running, options)
                 return 0
-            added = await measure(running, asked)
-    return 0 if added <= MOST else 1
+            added = await measure(running, options)
+    return 0 if added <= MAX_OVERHEAD else 1
 
 
 if __name__ == "__main__":

@@ -44,8 +44,8 @@ class Streams:
         self._client = client
         self._number = number
         self._tokens = tokens
-        self.here = [asyncio.Event() for _ in range(number)]
-        self.gone = [asyncio.Event() for _ in range(number)]
+        self.on_source = [asyncio.Event() for _ in range(number)]
+        self.on_target = [asyncio.Event() for _ in range(number)]
 
     async def _one(self, number: int) -> tuple[int, ...]:
         ids: list[int] = []
@@ -58,7 +58,7 @@ class Streams:
                     worker = event.to_worker
                 case Token():
                     ids.append(event.id)
-                    (self.here if worker == SOURCE else self.gone)[number].set()
+                    (self.on_source if worker == SOURCE else self.on_target)[number].set()
         return tuple(ids)
 
     def begin(self) -> asyncio.Future[list[tuple[int, ...]]]:
@@ -69,18 +69,18 @@ async def all_of(events: list[asyncio.Event]) -> None:
     await asyncio.gather(*(event.wait() for event in events))
 
 
-async def emptied_s(client: RoostClient, asked: argparse.Namespace, texts: list[tuple[int, ...]]) -> float:
+async def drain_time_s(client: RoostClient, options: argparse.Namespace, texts: list[tuple[int, ...]]) -> float:
     """Drain the source worker under load and return the seconds it took. Raises ValueError if an output differs from `texts`."""
     await client.drain_worker(TARGET)
-    streams = Streams(client, asked.streams, asked.tokens)
-    told = streams.begin()
-    await all_of(streams.here)
+    streams = Streams(client, options.streams, options.tokens)
+    outputs = streams.begin()
+    await all_of(streams.on_source)
     await client.drain_worker(TARGET, resume=True)
     began = time.perf_counter()
     await client.drain_worker(SOURCE)
-    await all_of(streams.gone)
+    await all_of(streams.on_target)
     elapsed = time.perf_counter() - began
-    if await told != texts:
+    if await outputs != texts:
         raise ValueError("a migrated stream's output differs from the reference")
     await client.drain_worker(SOURCE, resume=True)
     return elapsed
@@ -91,21 +91,21 @@ async def main() -> int:
     parser.add_argument("--streams", type=int, default=20)
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--tokens", type=int, default=1000, help="tokens per stream")
-    asked = parser.parse_args()
-    with ExitStack() as open_ones:
-        folder = Path(open_ones.enter_context(tempfile.TemporaryDirectory()))
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "models.toml").write_text(ENTRY)
-        made = LocalCluster(folder, folder / "models.toml", policy="expected-wait", worker_args=("--memory", "17GB", "--slots", "64"))
-        open_ones.callback(made.stop)
-        made.start_coordinator()
-        made.start_workers(SOURCE, TARGET)
-        made.await_live(2)
-        async with RoostClient(made.address) as client:
+        cluster = LocalCluster(folder, folder / "models.toml", policy="expected-wait", worker_args=("--memory", "17GB", "--slots", "64"))
+        stack.callback(cluster.stop)
+        cluster.start_coordinator()
+        cluster.start_workers(SOURCE, TARGET)
+        cluster.await_live(2)
+        async with RoostClient(cluster.address) as client:
             for worker in (SOURCE, TARGET):
                 await client.load_model(MODEL, worker_id=worker)
-            texts = await Streams(client, asked.streams, asked.tokens).begin()
-            times = [await emptied_s(client, asked, texts) for _ in range(asked.times)]
-    print(f"time to drain a worker with {asked.streams} running streams: median (min-max) of {asked.times} runs")
+            texts = await Streams(client, options.streams, options.tokens).begin()
+            times = [await drain_time_s(client, options, texts) for _ in range(options.times)]
+    print(f"time to drain a worker with {options.streams} running streams: median (min-max) of {options.times} runs")
     print(f"{statistics.median(times):.2f} s ({min(times):.2f}-{max(times):.2f}), all outputs intact")
     return 0
 

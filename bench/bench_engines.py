@@ -35,14 +35,14 @@ MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 512
 BARE = "llama.cpp's server, bare"
 
-Ask = Callable[[str, int], Awaitable[int]]  # (prompt, max tokens) -> tokens generated
+GenerateCall = Callable[[str, int], Awaitable[int]]  # (prompt, max tokens) -> tokens generated
 
 
 @dataclass(frozen=True)
 class Subject:
     """A generate function under test, and the PID of the process that runs the model."""
 
-    ask: Ask
+    generate: GenerateCall
     pid: int
 
 
@@ -70,29 +70,29 @@ async def bare(parallel: int) -> AsyncIterator[Subject]:
         address = (await process.stdout.readline()).decode()
         async with httpx.AsyncClient(timeout=600, limits=httpx.Limits(max_connections=None), trust_env=False) as client:
 
-            async def ask(prompt: str, tokens: int) -> int:
+            async def generate(prompt: str, tokens: int) -> int:
                 body = {"prompt": prompt, "n_predict": tokens, "temperature": 0, "ignore_eos": True, "stream": True}
-                came = 0
-                async with client.stream("POST", f"{address.strip()}/completion", json=body) as answer:
-                    async for block in answer.aiter_raw():
-                        came += block.count(b'"stop":false')
-                return came
+                received = 0
+                async with client.stream("POST", f"{address.strip()}/completion", json=body) as response:
+                    async for block in response.aiter_raw():
+                        received += block.count(b'"stop":false')
+                return received
 
-            yield Subject(ask, process.pid)
+            yield Subject(generate, process.pid)
     finally:
         process.kill()
         await process.wait()
 
 
-def through(model: LlamaServerModel | LlamaCppModel) -> Subject:
-    async def ask(prompt: str, tokens: int) -> int:
+def engine_subject(model: LlamaServerModel | LlamaCppModel) -> Subject:
+    async def generate(prompt: str, tokens: int) -> int:
         async with aclosing(model.generate(prompt, Sampling(max_tokens=tokens))) as events:
             return sum([isinstance(event, GeneratedToken) async for event in events])
 
-    return Subject(ask, model.pid)
+    return Subject(generate, model.pid)
 
 
-def processor_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     """Return the CPU seconds used by this process and by `pid`."""
     fields = Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()
     return time.process_time() + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
@@ -100,9 +100,11 @@ def processor_s(pid: int) -> float:
 
 async def rate(subject: Subject, clients: int, tokens: int, prompts: itertools.count[int]) -> tuple[float, float]:
     """Return tokens per wall second and per CPU second."""
-    began_at, used_s = time.perf_counter(), processor_s(subject.pid)
-    came = sum(await asyncio.gather(*(subject.ask(f"{next(prompts)} is the number of a story about", tokens) for _ in range(clients))))
-    return came / (time.perf_counter() - began_at), came / (processor_s(subject.pid) - used_s)
+    began_at, used_s = time.perf_counter(), cpu_s(subject.pid)
+    received = sum(
+        await asyncio.gather(*(subject.generate(f"{next(prompts)} is the number of a story about", tokens) for _ in range(clients)))
+    )
+    return received / (time.perf_counter() - began_at), received / (cpu_s(subject.pid) - used_s)
 
 
 async def measure(clients: int, tokens: int, rounds: int) -> dict[str, tuple[float, float]]:
@@ -111,16 +113,16 @@ async def measure(clients: int, tokens: int, rounds: int) -> dict[str, tuple[flo
     prompts = itertools.count(1)
     rates: dict[str, list[tuple[float, float]]] = {}
     async with bare(clients) as alone:
-        asks = {BARE: alone}
+        subjects = {BARE: alone}
         for name in ("llama-server", "llamacpp"):
             spec = ModelSpec("gemma", name, f"path:{MODEL}", MODEL.stat().st_size, context_tokens=CONTEXT_TOKENS, max_parallel=clients)
             model = await engines[name].load(spec)
             assert isinstance(model, LlamaServerModel | LlamaCppModel)
-            asks[name] = through(model)
+            subjects[name] = engine_subject(model)
         for number in range(rounds + 1):
-            order = list(asks)[number % 3 :] + list(asks)[: number % 3]
+            order = list(subjects)[number % 3 :] + list(subjects)[: number % 3]
             for name in order:
-                found = await rate(asks[name], clients, tokens, prompts)
+                found = await rate(subjects[name], clients, tokens, prompts)
                 if number:  # the first round warms up
                     rates.setdefault(name, []).append(found)
         for engine in engines.values():
@@ -143,9 +145,9 @@ def main() -> None:
     print("clients  engine                     tokens/s  of bare   tokens/CPU-second  of bare")
     for clients in map(int, chosen.clients.split(",")):
         found = asyncio.run(measure(clients, chosen.tokens, chosen.rounds))
-        for name, (per_s, per_processor_s) in found.items():
-            shares = (per_s / found[BARE][0], per_processor_s / found[BARE][1])
-            print(f"{clients:7}  {name:25} {per_s:9.1f} {shares[0]:8.2f} {per_processor_s:19.1f} {shares[1]:8.2f}", flush=True)
+        for name, (per_s, per_cpu_s) in found.items():
+            shares = (per_s / found[BARE][0], per_cpu_s / found[BARE][1])
+            print(f"{clients:7}  {name:25} {per_s:9.1f} {shares[0]:8.2f} {per_cpu_s:19.1f} {shares[1]:8.2f}", flush=True)
 
 
 if __name__ == "__main__":

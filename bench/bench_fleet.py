@@ -21,7 +21,7 @@ from pathlib import Path
 import grpc
 import httpx
 import uvloop
-from bench_gateway import await_listening, processor_s, started
+from bench_gateway import await_listening, started
 from own_ports import free_port
 from scheduler_beside_echo import MODELS, states
 
@@ -29,7 +29,7 @@ from roost.client.transport.channels import connect
 from roost.cluster.worker_state import CacheCounters, WorkerState
 from roost.service.codec.workers import state_to_wire
 from roost.service.process.lifecycle import freeze_after_start
-from roost.service.process.open_files import allow_many
+from roost.service.process.open_files import raise_open_file_limit
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.v1.coordinator_pb2 import ConnectRequest
 from roost.v1.coordinator_pb2_grpc import CoordinatorStub
@@ -74,25 +74,25 @@ class Load:
         self._due: deque[float] = deque()
 
     async def send(self, reports_per_s: float, decisions_per_s: float) -> None:
-        reporters, began_at, reported, asked = list(self._reporters.values()), time.monotonic(), 0, 0
-        questions = [ScheduleStreamRequest(request=ScheduleRequest(request_id=name, model_required=name)) for name in MODELS]
+        reporters, began_at, reported, sent = list(self._reporters.values()), time.monotonic(), 0, 0
+        requests = [ScheduleStreamRequest(request=ScheduleRequest(request_id=name, model_required=name)) for name in MODELS]
         while True:
             await asyncio.sleep(TICK_S)
             passed_s = time.monotonic() - began_at
             while reported < passed_s * reports_per_s:
                 await reporters[reported % len(reporters)].report()
                 reported += 1
-            while asked < passed_s * decisions_per_s:
-                self._due.append(began_at + asked / decisions_per_s)
-                await self._call.write(questions[asked % len(questions)])
-                asked += 1
+            while sent < passed_s * decisions_per_s:
+                self._due.append(began_at + sent / decisions_per_s)
+                await self._call.write(requests[sent % len(requests)])
+                sent += 1
 
-    async def hear(self) -> None:
-        while isinstance(answer := await self._call.read(), ScheduleStreamResponse):
-            if answer.HasField("refusal"):
-                raise RuntimeError(f"a request was rejected: {answer.refusal}")
+    async def receive(self) -> None:
+        while isinstance(response := await self._call.read(), ScheduleStreamResponse):
+            if response.HasField("refusal"):
+                raise RuntimeError(f"a request was rejected: {response.refusal}")
             self.took_s.append(time.monotonic() - self._due.popleft())
-            decided = answer.response
+            decided = response.response
             self._reporters[decided.worker_id].next.outcomes.add(decision_id=decided.decision_id, cache_result=CACHE_RESULT_HIT)
 
 
@@ -107,26 +107,26 @@ async def measure(options: argparse.Namespace, pid: int, port: int, metrics_port
 
         async def counts() -> tuple[float, ...]:
             lines = (await http.get(f"http://127.0.0.1:{metrics_port}/metrics")).text.splitlines()
-            told = dict(line.rsplit(" ", 1) for line in lines)
-            return time.monotonic(), processor_s(pid), float(told[ACCEPTED]), float(told["roost_gc_pause_seconds_sum"])
+            samples = dict(line.rsplit(" ", 1) for line in lines)
+            return time.monotonic(), cpu_s(pid), float(samples[ACCEPTED]), float(samples["roost_gc_pause_seconds_sum"])
 
         reporters = {state.node_id: Reporter(state, await dial()) for state in states(options.workers)}
         await asyncio.gather(*(each.begin() for each in reporters.values()))
         load = Load(reporters, await dial())
         freeze_after_start()
-        running = tasks.create_task(load.send(options.workers * options.reports, options.decisions)), tasks.create_task(load.hear())
+        running = tasks.create_task(load.send(options.workers * options.reports, options.decisions)), tasks.create_task(load.receive())
         await asyncio.sleep(WARM_S)
         before = await counts()
         load.took_s.clear()
         await asyncio.sleep(options.seconds)
-        seconds, cpu_s, reports, paused_s = (now - then for now, then in zip(await counts(), before, strict=True))
+        seconds, used_s, reports, paused_s = (now - then for now, then in zip(await counts(), before, strict=True))
         for task in running:
             task.cancel()
     took_s = statistics.quantiles(load.took_s, n=100)
     return {
         "reports_per_s": round(reports / seconds),
         "decisions_per_s": round(len(load.took_s) / seconds),
-        "share_of_a_core": round(cpu_s / seconds, 2),
+        "share_of_a_core": round(used_s / seconds, 2),
         "decision_ms_p50": round(1000 * took_s[49], 1),
         "decision_ms_p99": round(1000 * took_s[98], 1),
         "gc_pauses_ms_per_s": round(1000 * paused_s / seconds, 1),
@@ -141,7 +141,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    allow_many()
+    raise_open_file_limit()
     port, metrics_port = free_port(), free_port()
     command = "-m", "roost.coordinator", f"--port={port}", f"--metrics-port={metrics_port}"
     with tempfile.TemporaryDirectory() as folder, started(Path(folder), port, *command) as pid:

@@ -41,7 +41,7 @@ from roost.v1.worker_pb2 import GenerateResponse, Token
 HERE: Final = Path(__file__).parent
 BUILT: Final = Path(sys.prefix) / "bench"
 CPP: Final = "C++ echo"
-SLOTS_TO_CARRY_IT: Final = 64  # per worker; 100 workers at 50 ms per request serve 128,000 requests/s
+AMPLE_SLOTS: Final = 64  # per worker; 100 workers at 50 ms per request serve 128,000 requests/s
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +60,14 @@ class Kind:
 
 
 def kinds() -> list[Kind]:
-    asked = [ScheduleRequest(request_id=f"r{number}", model_required=name, priority=number % 10) for number, name in enumerate(MODELS)]
+    requests = [ScheduleRequest(request_id=f"r{number}", model_required=name, priority=number % 10) for number, name in enumerate(MODELS)]
     reporters = [replace(state, node_id=f"reporter-{number}", epoch=0, timings={}) for number, state in enumerate(states(1000))]
     reports = [ReportLoadRequest(report=state_to_wire(replace(state, busy_slots=busy))) for busy in (1, 2) for state in reporters]
     return [
-        Kind("schedule", "/roost.v1.Scheduler/Schedule", "unary", (1, 32, 128), asked),
-        Kind("stream", "/roost.v1.Scheduler/ScheduleStream", "pipelined", (128,), [ScheduleStreamRequest(request=each) for each in asked]),
+        Kind("schedule", "/roost.v1.Scheduler/Schedule", "unary", (1, 32, 128), requests),
+        Kind(
+            "stream", "/roost.v1.Scheduler/ScheduleStream", "pipelined", (128,), [ScheduleStreamRequest(request=each) for each in requests]
+        ),
         Kind("report", "/roost.v1.Coordinator/ReportLoad", "unary", (128,), reports),
         Kind("tokens", f"/{ECHO}/Embed", "tokens", (8,), [GenerateResponse(token=Token(index=500, id=1, text=" token"))]),
     ]
@@ -144,8 +146,8 @@ async def turn(caller: Path, server: Server, kind: Kind, in_flight: int, seconds
     process = await asyncio.create_subprocess_exec(
         str(caller), f"127.0.0.1:{server.port}", kind.method, kind.shape, str(in_flight), str(seconds), stdin=PIPE, stdout=PIPE
     )
-    said, _ = await process.communicate(kind.requests())
-    calls, failures, took_s, p50_us, p99_us = map(float, said.split())
+    output, _ = await process.communicate(kind.requests())
+    calls, failures, took_s, p50_us, p99_us = map(float, output.split())
     if failures:
         raise RuntimeError(f"{failures:.0f} of {calls:.0f} calls failed")
     return Turn(calls / took_s, (await server.cpu_ns() - before) / calls / 1000, p50_us, p99_us)
@@ -153,13 +155,12 @@ async def turn(caller: Path, server: Server, kind: Kind, in_flight: int, seconds
 
 async def measure(options: argparse.Namespace, kind: Kind, caller: Path, echo: Path) -> list[Result]:
     ours = [sys.executable, str(HERE / "scheduler_beside_echo.py")]
-    commands = {front: [*ours, f"--front={front}", f"--slots={SLOTS_TO_CARRY_IT}"] for front in ("native", "grpc")}
+    commands = {front: [*ours, f"--front={front}", f"--slots={AMPLE_SLOTS}"] for front in ("native", "grpc")}
     if kind.name in ("schedule", "stream"):
         commands["native, overloaded"] = [*ours, "--front=native"]
-    async with AsyncExitStack() as open_things:
+    async with AsyncExitStack() as stack:
         servers = {
-            name: await open_things.enter_async_context(running(command))
-            for name, command in {CPP: [str(echo), kind.shape], **commands}.items()
+            name: await stack.enter_async_context(running(command)) for name, command in {CPP: [str(echo), kind.shape], **commands}.items()
         }
         results = []
         for in_flight in kind.in_flight:

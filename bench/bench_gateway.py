@@ -87,7 +87,7 @@ BODY = json.dumps({"model": "sim", "prompt": "x", "temperature": 0, "stream": Tr
 REQUEST = b"POST /v1/completions HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n%b" % (len(BODY), BODY)
 
 
-def processor_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     """Return the CPU seconds that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
@@ -106,7 +106,7 @@ class Streams:
         self.count = count
         self.events = 0
         self.errors = 0
-        self.firsts: list[float] = []
+        self.ttfts: list[float] = []
 
     async def one(self) -> None:
         began_at = time.monotonic()
@@ -120,7 +120,7 @@ class Streams:
                 self.events += events
                 if is_first and events:
                     is_first = False
-                    self.firsts.append(time.monotonic() - began_at)
+                    self.ttfts.append(time.monotonic() - began_at)
             self.errors += 1  # the streams are endless, so any end is an error
         except OSError:
             self.errors += 1
@@ -132,20 +132,20 @@ class Streams:
         for _ in range(self.count):
             running.append(asyncio.create_task(self.one()))
             await asyncio.sleep(0.002)
-        while len(self.firsts) < self.count and not self.errors:  # noqa: ASYNC110  # there is no event to wait on
+        while len(self.ttfts) < self.count and not self.errors:  # noqa: ASYNC110  # there is no event to wait on
             await asyncio.sleep(0.1)
-        events, processor, memory = self.events, processor_s(pid), memory_mb(pid)
+        events, cpu, memory = self.events, cpu_s(pid), memory_mb(pid)
         await asyncio.sleep(seconds)
-        events, processor = self.events - events, processor_s(pid) - processor
+        events, cpu = self.events - events, cpu_s(pid) - cpu
         row = {
             "streams": self.count,
             "seconds": seconds,
             "tokens": events,
             "errors": self.errors,
-            "processor_us_per_token": round(processor / max(1, events) * 1e6, 1),
+            "processor_us_per_token": round(cpu / max(1, events) * 1e6, 1),
             "memory_mb_begin": round(memory, 1),
             "memory_mb_end": round(memory_mb(pid), 1),
-            "first_token_s_median": round(statistics.median(self.firsts), 3),
+            "first_token_s_median": round(statistics.median(self.ttfts), 3),
         }
         for task in running:
             task.cancel()
@@ -153,7 +153,7 @@ class Streams:
         return row
 
 
-async def first_by_http(port: int) -> float:
+async def ttft_by_http(port: int) -> float:
     """Return the TTFT of an HTTP request, in seconds."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     began_at = time.perf_counter()
@@ -164,7 +164,7 @@ async def first_by_http(port: int) -> float:
     return took_s
 
 
-async def first_by_client(client: RoostClient) -> float:
+async def ttft_by_client(client: RoostClient) -> float:
     """Return the TTFT of a request without the gateway, in seconds."""
     began_at = time.perf_counter()
     async with aclosing(client.generate("sim", "x", temperature=0)) as events:
@@ -179,8 +179,8 @@ async def first_tokens(gateway_port: int, cluster_port: int) -> dict[str, float]
     through, without = [], []
     async with RoostClient(f"127.0.0.1:{cluster_port}") as client:
         for _ in range(FIRST_TOKENS):
-            through.append(1000 * await first_by_http(gateway_port))
-            without.append(1000 * await first_by_client(client))
+            through.append(1000 * await ttft_by_http(gateway_port))
+            without.append(1000 * await ttft_by_client(client))
     added = [one - other for one, other in zip(through, without, strict=True)]
     names = ("first_token_ms_through_gateway", "first_token_ms_without", "first_token_ms_added")
     return {name: round(statistics.median(times), 2) for name, times in zip(names, (through, without, added), strict=True)}
@@ -217,8 +217,8 @@ def main() -> None:
     parser.add_argument("--in-turns", action="store_true", help="measure servers one at a time, if they outnumber the cores")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # subprocesses inherit the limit
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # subprocesses inherit the limit
     pace = str(options.pause), str(options.burst)
     bare_port, cluster_port, http_port = free_port(), free_port(), free_port()
     gateway = "-m", "roost.gateway", "--port=0", "--metrics-port=0", f"--cluster=127.0.0.1:{cluster_port}", "--log-requests=0"

@@ -23,7 +23,7 @@ from rich.table import Table
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.gossip.core.local_view import LocalView, sidecar_terms
+from roost.gossip.core.local_view import LocalView, sidecar_scheduler_config
 from roost.gossip.core.records import MODEL, records_of
 from roost.gossip.protocol.config import Address, Config
 from roost.gossip.protocol.counters import Counters
@@ -63,7 +63,7 @@ class Result:
 # --- decisions ------------------------------------------------------------------------------------
 
 
-class Told:
+class FakeGossipState:
     """Fake gossip state: the other members' loads and records."""
 
     def __init__(self, members: int) -> None:
@@ -102,27 +102,27 @@ class Told:
 
 def decide(members: int) -> list[int]:
     """Return each decision's CPU time in nanoseconds."""
-    told = Told(members)
+    state_source = FakeGossipState(members)
     view = ClusterView(dead_after_s=1e12, catalogue=CATALOGUE)
-    decider = Decider(view, sidecar_terms("bench", DEFAULT_POLICY), rng=told.rng)
-    local = LocalView(decider.hear, view.entries, told, Counters(), read=record_from_bytes, wall_offset_s=1e6)
-    for name in told.names:
-        local.happened(MemberChanged(MemberTransition.JOINED, Peer(name, ("10.0.0.1", 1), 1, 0, Status.ALIVE)))
-        local.happened(ColdChanged(name))
+    scheduler = Decider(view, sidecar_scheduler_config("bench", DEFAULT_POLICY), rng=state_source.rng)
+    local = LocalView(scheduler.handle_event, view.entries, state_source, Counters(), read=record_from_bytes, wall_offset_s=1e6)
+    for name in state_source.names:
+        local.handle_node_event(MemberChanged(MemberTransition.JOINED, Peer(name, ("10.0.0.1", 1), 1, 0, Status.ALIVE)))
+        local.handle_node_event(ColdChanged(name))
     weights = [1 / rank for rank in range(1, MODELS + 1)]  # Zipf popularity
     spent: list[int] = []
     changes, now = 0.0, 1.0
-    for number, model in enumerate(told.rng.choices(NAMES, weights, k=DECISIONS)):
+    for number, model in enumerate(state_source.rng.choices(NAMES, weights, k=DECISIONS)):
         now += 1 / DECISIONS_PER_S
         changes += members / DECISIONS_PER_S
         while changes >= 1:
             changes -= 1
-            name = told.rng.choice(told.names)
-            told.change(name, now)
-            local.happened(HotChanged((name,)))
+            name = state_source.rng.choice(state_source.names)
+            state_source.change(name, now)
+            local.handle_node_event(HotChanged((name,)))
         started = thread_time_ns()
         local.refresh(now)
-        decider.ask(PlacementRequest(f"r{number}", model), now)
+        scheduler.schedule(PlacementRequest(f"r{number}", model), now)
         spent.append(thread_time_ns() - started)
     return spent[DECISIONS // 10 :]
 
@@ -162,7 +162,7 @@ class Plane:
                     node.rumours.drop(claim.name)
             self._publish(address)
             if self._records_per_s:
-                self._tell(address)
+                self._publish_record(address)
             self._settle(address)
 
     def _publish(self, address: Address) -> None:
@@ -170,30 +170,30 @@ class Plane:
         self._work(address, lambda node: node.publish_load(load, self.now))
         self._at(self.now + (1.0 if self.now else self.rng.random()), lambda: self._publish(address))
 
-    def _tell(self, address: Address) -> None:
+    def _publish_record(self, address: Address) -> None:
         """Publish a change in the use of 1 of a node's 8 models, and schedule the next change."""
         name, in_use = NAMES[self.rng.randrange(READY_EACH)], self.rng.randrange(2)
         record = record_to_bytes(ModelStatus(name, ModelPhase.READY, 13_500_000_000, in_use))
         self._work(address, lambda node: node.publish_keys({MODEL + name: record}, self.now))
-        self._at(self.now + self.rng.expovariate(self._records_per_s), lambda: self._tell(address))
+        self._at(self.now + self.rng.expovariate(self._records_per_s), lambda: self._publish_record(address))
 
     def run_until(self, end: float) -> None:
         while self._heap and self._heap[0][0] <= end:
-            self.now, _, act = heapq.heappop(self._heap)
-            act()
+            self.now, _, action = heapq.heappop(self._heap)
+            action()
         self.now = end
 
     def bytes_out(self) -> int:
         return sum(node.counters["bytes_out"] for node in self.nodes.values())
 
-    def _at(self, when: float, act: Callable[[], None]) -> None:
+    def _at(self, when: float, action: Callable[[], None]) -> None:
         self._tickets += 1
-        heapq.heappush(self._heap, (when, self._tickets, act))
+        heapq.heappush(self._heap, (when, self._tickets, action))
 
-    def _work(self, address: Address, act: Callable[[Node[bytes]], None]) -> None:
+    def _work(self, address: Address, action: Callable[[Node[bytes]], None]) -> None:
         """Run `action` on a node, count its CPU time, and process the node's output."""
         started = thread_time_ns()
-        act(self.nodes[address])
+        action(self.nodes[address])
         self.spent_ns += thread_time_ns() - started
         self._settle(address)
 
@@ -220,15 +220,16 @@ class Plane:
     def _deliver(self, target: Address, data: bytes, source: Address) -> None:
         self._at(self.now + DELAY_S, lambda: self._work(target, lambda node: node.receive_datagram(data, source, self.now)))
 
-    def _exchange(self, asker: Address, request: int, target: Address, data: bytes) -> None:
-        def answer(node: Node[bytes]) -> None:
+    def _exchange(self, sender: Address, request: int, target: Address, data: bytes) -> None:
+        def respond(node: Node[bytes]) -> None:
             reply = node.receive_stream(data, self.now)
             if reply is not None:
                 self._at(
-                    self.now + DELAY_S, lambda: self._work(asker, lambda asking: asking.receive_stream_reply(request, reply, self.now))
+                    self.now + DELAY_S,
+                    lambda: self._work(sender, lambda sender_node: sender_node.receive_stream_reply(request, reply, self.now)),
                 )
 
-        self._at(self.now + DELAY_S, lambda: self._work(target, answer))
+        self._at(self.now + DELAY_S, lambda: self._work(target, respond))
 
 
 def measure(members: int, records_per_s: float) -> Result:

@@ -23,15 +23,15 @@ from roost.worker.store.model_store import ModelStore
 
 MODEL = Path("~/.cache/roost/models/gemma3-270m-q4-k-m.gguf").expanduser()
 CONTEXT_TOKENS = 8192
-WRITTEN_BEFORE = 20  # tokens generated before the long prompt is sent
+LEAD_TOKENS = 20  # tokens generated before the long prompt is sent
 
 
-async def write(model: LoadedModel, prompt: str, tokens: int, heard: Callable[[], None]) -> None:
+async def generate(model: LoadedModel, prompt: str, tokens: int, on_token: Callable[[], None]) -> None:
     """Run a generation and call `on_token` for each token."""
     async with aclosing(model.generate(prompt, Sampling(max_tokens=tokens))) as events:
         async for event in events:
             if isinstance(event, GeneratedToken):
-                heard()
+                on_token()
 
 
 async def measure(engine: str, batch: int, words: int) -> tuple[float, float, float]:
@@ -43,22 +43,22 @@ async def measure(engine: str, batch: int, words: int) -> tuple[float, float, fl
     spec = ModelSpec("gemma", engine, f"path:{MODEL}", size, context_tokens=CONTEXT_TOKENS, max_parallel=2, options=options)
     try:
         model = await engines[engine].load(spec)
-        came: list[float] = []
+        token_times: list[float] = []
         is_written = asyncio.Event()
 
-        def heard() -> None:
-            came.append(time.perf_counter())
-            if len(came) == WRITTEN_BEFORE:
+        def on_token() -> None:
+            token_times.append(time.perf_counter())
+            if len(token_times) == LEAD_TOKENS:
                 is_written.set()
 
-        writing = asyncio.create_task(write(model, "Once upon a time", CONTEXT_TOKENS - 100, heard))
+        writing = asyncio.create_task(generate(model, "Once upon a time", CONTEXT_TOKENS - 100, on_token))
         await is_written.wait()
         began_at = time.perf_counter()
-        await write(model, " ".join(f"{number} sheep," for number in range(words // 3)), 1, lambda: None)
+        await generate(model, " ".join(f"{number} sheep," for number in range(words // 3)), 1, lambda: None)
         took_s = time.perf_counter() - began_at
         writing.cancel()
         await asyncio.wait([writing])
-        pauses = sorted(after - before for before, after in itertools.pairwise(came) if after > began_at)
+        pauses = sorted(after - before for before, after in itertools.pairwise(token_times) if after > began_at)
         return pauses[-1], pauses[len(pauses) // 2], took_s
     finally:
         for each in engines.values():

@@ -131,8 +131,8 @@ async def until_ready(client: RoostClient) -> None:
 class Run:
     """Closed-loop clients and their measurements. `send` returns the time of the first token."""
 
-    def __init__(self, ask: Callable[[str], Awaitable[float]], models: list[str], seed: int, drift_s: float) -> None:
-        self._ask = ask
+    def __init__(self, run_client: Callable[[str], Awaitable[float]], models: list[str], seed: int, drift_s: float) -> None:
+        self._send = run_client
         self.models = models
         self.drift_s = drift_s
         self.popularity = ModelMix(models, ZIPF)
@@ -148,11 +148,11 @@ class Run:
             return model
         return self.models[(self.models.index(model) - int((now - self.began_at) / self.drift_s)) % len(self.models)]
 
-    async def ask(self, warm_at: float, ends_at: float) -> None:
+    async def run_client(self, warm_at: float, ends_at: float) -> None:
         while (started := perf_counter()) < ends_at:
             model = self._drifted(self.popularity.choose(self.rng), started)
             try:
-                waited_s = await self._ask(model) - started
+                waited_s = await self._send(model) - started
             except RoostError as error:
                 self.failed[error.reason] += 1
                 continue
@@ -161,21 +161,21 @@ class Run:
                 self.by_model[model].append(waited_s)
 
 
-class Asked(Protocol):
+class ServingSystem(Protocol):
     """A system under test: Roost or Ray Serve."""
 
-    async def ask(self, model: str) -> float:
+    async def send(self, model: str) -> float:
         """Send a request and return the `perf_counter` time of its first token."""
 
     async def counts(self) -> tuple[int, float]:
         """Return the number of model loads so far and the hit rate."""
 
 
-class Ours:
+class RoostSystem:
     def __init__(self, client: RoostClient) -> None:
         self._client = client
 
-    async def ask(self, model: str) -> float:
+    async def send(self, model: str) -> float:
         async with aclosing(self._client.generate(model, PROMPT, max_tokens=1)) as events:
             return min([perf_counter() async for event in events if isinstance(event, Token)])
 
@@ -185,7 +185,7 @@ class Ours:
 
 
 @asynccontextmanager
-async def serving(policy: str, models: list[str], spaces: int) -> AsyncIterator[Asked]:
+async def serving(policy: str, models: list[str], spaces: int) -> AsyncIterator[ServingSystem]:
     if policy == "ray":
         with importlib.import_module("ray_peer").multiplexed(WORKERS, spaces // WORKERS) as theirs:
             yield theirs
@@ -193,20 +193,20 @@ async def serving(policy: str, models: list[str], spaces: int) -> AsyncIterator[
     with tempfile.TemporaryDirectory() as folder:
         async with cluster(policy, models, spaces, Path(folder)) as target, RoostClient(target) as client:
             await until_ready(client)
-            yield Ours(client)
+            yield RoostSystem(client)
 
 
 async def measure(policy: str, models: int, spaces: int, duration_s: float, seed: int, drift_s: float) -> Result:
     names = [f"sim-{number:02}" for number in range(models)]
-    async with serving(policy, names, spaces) as asked:
-        run = Run(asked.ask, names, seed, drift_s)
+    async with serving(policy, names, spaces) as system:
+        run = Run(system.send, names, seed, drift_s)
         begin = perf_counter()
         async with asyncio.TaskGroup() as tasks:
             for _ in range(CLIENTS):
-                tasks.create_task(run.ask(begin + WARM_UP_S, begin + WARM_UP_S + duration_s))
+                tasks.create_task(run.run_client(begin + WARM_UP_S, begin + WARM_UP_S + duration_s))
             await asyncio.sleep(WARM_UP_S)
-            loads_before, _ = await asked.counts()
-        loads, hit_rate = await asked.counts()
+            loads_before, _ = await system.counts()
+        loads, hit_rate = await system.counts()
     loads -= loads_before
     waits_s = sorted(run.waits_s)
     mean_waits = [sum(waits) / len(waits) for waits in run.by_model.values() if waits]
@@ -242,8 +242,8 @@ def main() -> None:
     parser.add_argument("--duration", type=float, default=30.0, help="seconds measured per case")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="one JSON object per table row")
-    asked = parser.parse_args()
-    table = Table(title=f"{CLIENTS} closed-loop clients, {WORKERS} worker processes with 2 slots, seed {asked.seed}")
+    options = parser.parse_args()
+    table = Table(title=f"{CLIENTS} closed-loop clients, {WORKERS} worker processes with 2 slots, seed {options.seed}")
     for column in (
         "models",
         "policy",
@@ -260,12 +260,12 @@ def main() -> None:
         "failed",
     ):
         table.add_column(column, justify="left" if column == "policy" else "right")
-    for case in asked.cases.split(","):
+    for case in options.cases.split(","):
         models, spaces = map(int, case.split("x"))
-        for policy in asked.policies.split(","):
+        for policy in options.policies.split(","):
             with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as own:  # Ray cannot start twice in one process
-                result = own.submit(measured, policy, models, spaces, asked.duration, asked.seed, asked.drift).result()
-            if asked.json:
+                result = own.submit(measured, policy, models, spaces, options.duration, options.seed, options.drift).result()
+            if options.json:
                 print(json.dumps(asdict(result)), flush=True)
             table.add_row(
                 f"{models} on {spaces}",
@@ -279,7 +279,7 @@ def main() -> None:
                 str(result.fewest),
                 str(result.failed),
             )
-    if not asked.json:
+    if not options.json:
         Console(width=160).print(table)
 
 

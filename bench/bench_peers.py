@@ -52,7 +52,7 @@ BODY = json.dumps({"model": "mock", "messages": [{"role": "user", "content": "Co
 
 
 @dataclass
-class Asked:
+class GatewayUnderTest:
     """A gateway under test, with its request rate per run, its latencies and an error count."""
 
     port: int
@@ -61,9 +61,9 @@ class Asked:
     errors: int = 0
 
     async def turn(self, clients: int, seconds: float) -> None:
-        answered, until = len(self.times_s), time.monotonic() + seconds
+        completed, until = len(self.times_s), time.monotonic() + seconds
         await asyncio.gather(*(self._client(until) for _ in range(clients)))
-        self.rates.append((len(self.times_s) - answered) / seconds)
+        self.rates.append((len(self.times_s) - completed) / seconds)
 
     async def _client(self, until: float) -> None:
         """Send requests one after another on a single connection."""
@@ -74,7 +74,7 @@ class Asked:
             while time.monotonic() < until:
                 began_at = time.monotonic()
                 writer.write(head + b"content-length: %d\r\n\r\n%b" % (len(BODY), BODY))
-                if await _answer(reader):
+                if await _read_response(reader):
                     self.times_s.append(time.monotonic() - began_at)
                 else:
                     self.errors += 1
@@ -91,7 +91,7 @@ class Asked:
         }
 
 
-async def _answer(reader: asyncio.StreamReader) -> bool:
+async def _read_response(reader: asyncio.StreamReader) -> bool:
     """Read one HTTP response and return whether it is the expected one."""
     head = (await reader.readuntil(b"\r\n\r\n")).lower()
     if b"content-length: " in head:
@@ -101,7 +101,7 @@ async def _answer(reader: asyncio.StreamReader) -> bool:
     return b" 200 " in head.partition(b"\r\n")[0] and b"one two three four" in body
 
 
-async def use_both(address: str, workers: int) -> None:
+async def load_on_all(address: str, workers: int) -> None:
     """Load the model on all workers, so that Roost uses every backend from the start, like the other gateways."""
     async with RoostClient(address) as client:
         async with aclosing(client.watch(0.1)) as states:
@@ -123,7 +123,7 @@ def start_roost(running: ExitStack, folder: Path, back_ends: list[int], slots: i
         )
         flags = ["--node-id", f"worker-{number}", "--port", "0", "--metrics-port", "0", "--slots", str(slots), "--models", str(models)]
         running.enter_context(started(folder, back_end + 100_000, "-m", "roost.worker", "--coordinator-port", str(coordinator), *flags))
-    asyncio.run(use_both(f"127.0.0.1:{coordinator}", len(back_ends)))
+    asyncio.run(load_on_all(f"127.0.0.1:{coordinator}", len(back_ends)))
     flags = ["--http-port", str(port), "--port", "0", "--metrics-port", "0", "--cluster", f"127.0.0.1:{coordinator}", "--log-requests", "0"]
     running.enter_context(started(folder, port, "-m", "roost.gateway", *flags))
     return port
@@ -149,15 +149,15 @@ def start_litellm(program: str, running: ExitStack, folder: Path, back_ends: lis
     return port
 
 
-async def until_it_answers(asked: Asked) -> None:
+async def wait_until_serving(target: GatewayUnderTest) -> None:
     """Wait for a gateway's first successful response; it may listen before it has found its backends."""
     async with asyncio.timeout(120):
-        while not asked.times_s:
+        while not target.times_s:
             try:
-                await asked.turn(1, 0.2)
+                await target.turn(1, 0.2)
             except (OSError, asyncio.IncompleteReadError):
                 await asyncio.sleep(0.5)
-    asked.rates, asked.times_s, asked.errors = [], [], 0
+    target.rates, target.times_s, target.errors = [], [], 0
 
 
 def main() -> None:
@@ -174,22 +174,22 @@ def main() -> None:
         for port in back_ends:
             running.enter_context(started(folder, port, "-c", BACK_END, str(port)))
             await_listening(port)
-        gateways = {"a back end alone": Asked(back_ends[0]), "roost": Asked(start_roost(running, folder, back_ends))}
+        gateways = {"a back end alone": GatewayUnderTest(back_ends[0]), "roost": GatewayUnderTest(start_roost(running, folder, back_ends))}
         if options.smg:
-            gateways["smg"] = Asked(start_smg(options.smg, running, folder, back_ends))
+            gateways["smg"] = GatewayUnderTest(start_smg(options.smg, running, folder, back_ends))
         if options.litellm:
-            gateways["litellm"] = Asked(start_litellm(options.litellm, running, folder, back_ends))
+            gateways["litellm"] = GatewayUnderTest(start_litellm(options.litellm, running, folder, back_ends))
 
         async def measure() -> None:
-            for asked in gateways.values():
-                await until_it_answers(asked)
+            for target in gateways.values():
+                await wait_until_serving(target)
             for _ in range(options.rounds):
-                for asked in gateways.values():
-                    await asked.turn(options.clients, options.seconds)
+                for target in gateways.values():
+                    await target.turn(options.clients, options.seconds)
 
         uvloop.run(measure())
-        for name, asked in gateways.items():
-            sys.stdout.write(json.dumps({"gateway": name, **asked.row()}) + "\n")
+        for name, target in gateways.items():
+            sys.stdout.write(json.dumps({"gateway": name, **target.row()}) + "\n")
 
 
 if __name__ == "__main__":

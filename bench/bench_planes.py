@@ -27,7 +27,7 @@ from roost.lab.experiments.runners.hit_rate import summarized
 from roost.placement.registry import DEFAULT_POLICY
 from roost.sim.planes.oracles import PIECES
 from roost.sim.planes.report_links import Reports
-from roost.sim.tournament.regimes import Regime, drawn_regimes
+from roost.sim.tournament.regimes import Regime, random_regimes
 from roost.sim.tournament.runs import outcome_of
 
 LATE_S = 0.5  # matches the staleness of a sidecar's load information
@@ -38,7 +38,7 @@ LATE = f"coordinator, reports {LATE_S:g} s late"
 GRANTS: dict[str, tuple[str, ...]] = {SIDECARS: (), **{f"sidecars with {piece}": (piece,) for piece in PIECES}, "sidecars with all": PIECES}
 
 
-class Played(NamedTuple):
+class PlaneResult(NamedTuple):
     """A run's hit rate, and its mean and p95 TTFT in seconds."""
 
     hit_rate: float
@@ -46,51 +46,53 @@ class Played(NamedTuple):
     p95_s: float
 
 
-class Beside(NamedTuple):
+class RelativeResult(NamedTuple):
     """A run relative to the coordinator: hit rate deficit in points, and TTFT ratios."""
 
-    lacks: float
+    deficit: float
     mean: float
     p95: float
 
 
-def played(way: str, regime: Regime, at_most_s: float = math.inf) -> Played:
-    if way in GRANTS:
-        simulation = regime.simulation(DEFAULT_POLICY, 1, GOSSIP, granted=GRANTS[way])
-    elif way == LATE:
+def run_regime(variant: str, regime: Regime, at_most_s: float = math.inf) -> PlaneResult:
+    if variant in GRANTS:
+        simulation = regime.simulation(DEFAULT_POLICY, 1, GOSSIP, granted=GRANTS[variant])
+    elif variant == LATE:
         simulation = regime.simulation(DEFAULT_POLICY, 1, reports=Reports(delay_s=LATE_S))
     else:
         simulation = regime.simulation(DEFAULT_POLICY, 1)
     run = simulation.run(duration_s=min(at_most_s, regime.duration_s))
     outcome = outcome_of(run)
-    result = Played(run.hit_rate, outcome.mean, outcome.p95)
+    result = PlaneResult(run.hit_rate, outcome.mean, outcome.p95)
     del run
     gc.collect()
     return result
 
 
-def experimented(way: str, seed: int) -> Played:
-    plan = RunPlan(GOSSIP if way in GRANTS else CENTRAL, Setup(), seed)
-    record = simulated.carry(plan, granted=GRANTS.get(way, ()))
+def run_experiment(variant: str, seed: int) -> PlaneResult:
+    plan = RunPlan(GOSSIP if variant in GRANTS else CENTRAL, Setup(), seed)
+    record = simulated.simulate_plan(plan, granted=GRANTS.get(variant, ()))
     summary = summarized(record)
-    return Played(summary.hit_rate, fmean(each.ttft_s for each in record.requests if each.is_served), summary.ttft_p95_s)
+    return PlaneResult(summary.hit_rate, fmean(each.ttft_s for each in record.requests if each.is_served), summary.ttft_p95_s)
 
 
-def beside(one: Played, coordinator: Played) -> Beside:
-    return Beside(
+def relative_to(one: PlaneResult, coordinator: PlaneResult) -> RelativeResult:
+    return RelativeResult(
         100.0 * (coordinator.hit_rate - one.hit_rate),
         (one.mean_s + NOTICEABLE_S) / (coordinator.mean_s + NOTICEABLE_S),
         (one.p95_s + NOTICEABLE_S) / (coordinator.p95_s + NOTICEABLE_S),
     )
 
 
-def games(asked: argparse.Namespace) -> list[tuple[str, bool, Callable[[str], Played]]]:
+def cases(options: argparse.Namespace) -> list[tuple[str, bool, Callable[[str], PlaneResult]]]:
     """Return each case's name, whether all its models fit in memory, and a function that runs one variant of it."""
-    if asked.experiment:
-        return [(f"seed {seed}", False, partial(experimented, seed=seed)) for seed in range(1, asked.experiment + 1)]
-    drawn = drawn_regimes(20 * asked.regimes, asked.seed)
-    regimes = [each for each in drawn if each.workers <= asked.workers and each.rate_per_s <= asked.rate][: asked.regimes]
-    return [(one.name, one.models <= one.workers * one.spaces, partial(played, regime=one, at_most_s=asked.seconds)) for one in regimes]
+    if options.experiment:
+        return [(f"seed {seed}", False, partial(run_experiment, seed=seed)) for seed in range(1, options.experiment + 1)]
+    drawn = random_regimes(20 * options.regimes, options.seed)
+    regimes = [each for each in drawn if each.workers <= options.workers and each.rate_per_s <= options.rate][: options.regimes]
+    return [
+        (one.name, one.models <= one.workers * one.spaces, partial(run_regime, regime=one, at_most_s=options.seconds)) for one in regimes
+    ]
 
 
 def main() -> None:
@@ -103,27 +105,29 @@ def main() -> None:
     parser.add_argument("--no-steps", action="store_true", help="run only the coordinator and plain sidecars")
     parser.add_argument("--each", action="store_true", help="print a line per regime")
     parser.add_argument("--experiment", type=int, default=0, metavar="SEEDS", help="run experiment 1's cluster instead of random regimes")
-    asked = parser.parse_args()
-    ways = (COORDINATOR, SIDECARS) if asked.no_steps else (COORDINATOR, *([] if asked.experiment else [LATE]), *GRANTS)
-    found: dict[str, list[Beside]] = {way: [] for way in ways}
+    options = parser.parse_args()
+    variants = (COORDINATOR, SIDECARS) if options.no_steps else (COORDINATOR, *([] if options.experiment else [LATE]), *GRANTS)
+    found: dict[str, list[RelativeResult]] = {variant: [] for variant in variants}
     fits: list[bool] = []
-    for name, has_room, play in games(asked):
-        results = {way: play(way) for way in ways}
-        fits.append(has_room)
-        for way, result in results.items():
-            found[way].append(beside(result, results[COORDINATOR]))
-        if asked.each:
-            told = ", ".join(f"{each[-1].lacks:.1f} × {each[-1].mean:.2f} × {each[-1].p95:.2f}" for each in found.values())
-            print(f"{name}: {told}", flush=True)
+    for name, all_fit, play in cases(options):
+        results = {variant: play(variant) for variant in variants}
+        fits.append(all_fit)
+        for variant, result in results.items():
+            found[variant].append(relative_to(result, results[COORDINATOR]))
+        if options.each:
+            line = ", ".join(f"{each[-1].deficit:.1f} × {each[-1].mean:.2f} × {each[-1].p95:.2f}" for each in found.values())
+            print(f"{name}: {line}", flush=True)
     table = Table(title=f"{len(fits)} cases relative to a coordinator: median (mean; geometric for ratios)")
     for column in ("scheduler", "hit rate deficit, points", "where all models fit", "mean", "p95"):
         table.add_column(column)
-    for way, each in found.items():
-        lacks = [one.lacks for one in each]
-        fitting = [one.lacks for one, has_room in zip(each, fits, strict=True) if has_room]
+    for variant, each in found.items():
+        deficit = [one.deficit for one in each]
+        fitting = [one.deficit for one, all_fit in zip(each, fits, strict=True) if all_fit]
         ratios = [one.mean for one in each], [one.p95 for one in each]
         columns = (f"{median(column):.2f} ({geometric_mean(column):.2f})" for column in ratios)
-        table.add_row(way, *(f"{median(points):.1f} ({fmean(points):.1f})" if points else "" for points in (lacks, fitting)), *columns)
+        table.add_row(
+            variant, *(f"{median(points):.1f} ({fmean(points):.1f})" if points else "" for points in (deficit, fitting)), *columns
+        )
     Console(width=120).print(table)
 
 

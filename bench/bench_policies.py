@@ -34,7 +34,7 @@ from rich.table import Table
 
 from roost.placement.config import LONGEST_WAIT_S
 from roost.placement.cost.eviction import RESIDENCY_LOADS
-from roost.placement.queueing.starvation import DUE_WITHIN, turn_s
+from roost.placement.queueing.starvation import DUE_WITHIN, deadline_s
 from roost.placement.registry import policy_names
 from roost.sim.planes.central import SimCentralPlane
 from roost.sim.summary import quantile
@@ -42,8 +42,8 @@ from roost.sim.tournament.scoring import MARGIN, NOTICEABLE_S
 
 # Worst-case wait in `12 on 8`: the starvation deadline, one earlier load on the same worker (only 4 models are absent at a time), that
 # model's minimum residency, the request's own load, and the rest of its per-model queue.
-TURN_S = turn_s(PEER_LOAD_S, PEER_SERVICE_S, 2, 12 / 8, DUE_WITHIN * LONGEST_WAIT_S)
-WORST_S = TURN_S + (1 + RESIDENCY_LOADS + 1) * PEER_LOAD_S + 32 * PEER_SERVICE_S
+STARVATION_DEADLINE_S = deadline_s(PEER_LOAD_S, PEER_SERVICE_S, 2, 12 / 8, DUE_WITHIN * LONGEST_WAIT_S)
+WORST_S = STARVATION_DEADLINE_S + (1 + RESIDENCY_LOADS + 1) * PEER_LOAD_S + 32 * PEER_SERVICE_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ def mean_of(runs: list[Result]) -> Result:
     )
 
 
-def bars(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
+def targets(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
     """Yield each performance target of `expected-wait` whose workloads were run, and whether it is met."""
 
     def get(workload: str, policy: str = "expected-wait") -> Result | None:
@@ -157,8 +157,8 @@ def bars(results: dict[tuple[str, str], Result]) -> Iterator[tuple[str, bool]]:
         for measure in ("mean_s", "p50_s", "p95_s", "p99_s") if ours and others else ():
             best = min(others, key=lambda result: float(getattr(result, measure)))
             own_s, best_s = float(getattr(ours, measure)), float(getattr(best, measure))
-            told = f"{name}: {measure[:-2]} {own_s:.3f} s, best or within 10% of the best ({best.policy}, {best_s:.3f})"
-            yield told, own_s <= MARGIN * best_s + NOTICEABLE_S
+            text = f"{name}: {measure[:-2]} {own_s:.3f} s, best or within 10% of the best ({best.policy}, {best_s:.3f})"
+            yield text, own_s <= MARGIN * best_s + NOTICEABLE_S
 
 
 def show(workload: str, results: list[Result], elapsed_s: float) -> Table:
@@ -202,28 +202,28 @@ def main() -> None:
     parser.add_argument("--only", default="", help="workloads whose names begin with this")
     parser.add_argument("--seeds", type=int, default=3, help="runs to average per workload")
     parser.add_argument("--policies", default=",".join(policy_names()), help="comma-separated policy names")
-    asked = parser.parse_args()
+    options = parser.parse_args()
     results: dict[tuple[str, str], Result] = {}
     console = Console(width=170)
     for workload in workloads():
-        if not workload.name.startswith(asked.only):
+        if not workload.name.startswith(options.only):
             continue
         started = perf_counter()
         lines = [
-            mean_of([measure(workload, policy, seed) for seed in range(1, asked.seeds + 1)])
-            for policy in (*asked.policies.split(","), *([BOUND] if workload.has_bound else []))
+            mean_of([measure(workload, policy, seed) for seed in range(1, options.seeds + 1)])
+            for policy in (*options.policies.split(","), *([BOUND] if workload.has_bound else []))
         ]
         results |= {(workload.name, line.policy): line for line in lines}
-        if asked.json:
+        if options.json:
             for line in lines:
                 print(json.dumps(asdict(line)), flush=True)
         else:
             console.print(show(workload.name, lines, perf_counter() - started))
-    if not asked.json:
+    if not options.json:
         if not TRACE.exists():
             print("arena trace not found: skipped its workloads", file=sys.stderr)
-        for bar, holds in bars(results):
-            print(f"{'holds ' if holds else 'MISSED'} {bar}")
+        for target, holds in targets(results):
+            print(f"{'holds ' if holds else 'MISSED'} {target}")
 
 
 if __name__ == "__main__":

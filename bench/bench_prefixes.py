@@ -30,7 +30,7 @@ from roost.placement.request import PlacementRequest
 
 MODEL = CatalogueModel("chat", "llama-server", 10**9)
 WORKERS, SLOTS = 4, 4
-KEPT_TOKENS = 60_000  # KV cache capacity per worker
+CACHE_TOKENS = 60_000  # KV cache capacity per worker
 PROMPT_TOKEN_S = 1 / 1_500  # an 8B model on a small accelerator
 ANSWER_TOKEN_S = 0.015
 APPS, SYSTEM_TOKENS = 8, 800  # all chats of an app share its system prompt
@@ -56,8 +56,8 @@ class Chat:
 @dataclass(eq=False)
 class Turn:
     chat: Chat
-    asked_at: float
-    answer_tokens: int
+    arrived_at: float
+    output_tokens: int
 
 
 @dataclass
@@ -66,18 +66,18 @@ class Worker:
     sequence: int = 0
     running: int = 0
     queue: list[Turn] = field(default_factory=list)
-    kept: OrderedDict[int, int] = field(default_factory=OrderedDict)  # cached tokens by chat number; apps use negative keys
+    cached: OrderedDict[int, int] = field(default_factory=OrderedDict)  # cached tokens by chat number; apps use negative keys
     service_s: float = 0.0
     token_s: float = 0.0
 
     def missing(self, chat: Chat) -> int:
         """Return the number of tokens to prefill for a chat, and add them to the cache."""
-        had = max(self.kept.get(chat.number, 0), self.kept.get(-1 - chat.app, 0))
+        had = max(self.cached.get(chat.number, 0), self.cached.get(-1 - chat.app, 0))
         for key, tokens in ((-1 - chat.app, SYSTEM_TOKENS), (chat.number, chat.tokens)):
-            self.kept[key] = tokens
-            self.kept.move_to_end(key)
-        while sum(self.kept.values()) > KEPT_TOKENS:
-            self.kept.popitem(last=False)
+            self.cached[key] = tokens
+            self.cached.move_to_end(key)
+        while sum(self.cached.values()) > CACHE_TOKENS:
+            self.cached.popitem(last=False)
         return chat.tokens - had
 
     def state(self, outcomes: tuple[DecisionOutcome, ...] = ()) -> WorkerState:
@@ -91,20 +91,20 @@ class Worker:
 
 
 class Run:
-    def __init__(self, policy: str, seed: int, rate: float, *, tells_prefixes: bool) -> None:
+    def __init__(self, policy: str, seed: int, rate: float, *, sends_prefixes: bool) -> None:
         self.rng = random.Random(seed)
         self.rate = rate
-        self.tells_prefixes = tells_prefixes
-        self.decider = Decider(ClusterView(catalogue=[MODEL]), SchedulerConfig("c", policy), rng=random.Random(seed))
+        self.sends_prefixes = sends_prefixes
+        self.scheduler = Decider(ClusterView(catalogue=[MODEL]), SchedulerConfig("c", policy), rng=random.Random(seed))
         self.workers = {f"w{number}": Worker(f"w{number}") for number in range(WORKERS)}
         self.agenda: list[tuple[float, int, Callable[[float], None]]] = []
         self.numbers = itertools.count()
         self.waiting: dict[object, Turn] = {}
         self.first_token_s: list[float] = []
-        self.read_tokens = 0
+        self.prefill_tokens = 0
         self.busy_s = dict.fromkeys(self.workers, 0.0)
         for worker in self.workers.values():
-            self.hear(worker.state(), 0.0)
+            self.report(worker.state(), 0.0)
 
     def at(self, when: float, what: Callable[[float], None]) -> None:
         heapq.heappush(self.agenda, (when, next(self.numbers), what))
@@ -112,10 +112,10 @@ class Run:
     def run(self) -> None:
         self.at(0.0, self.begin_chat)
         while self.agenda:
-            timer = self.decider.next_timer()
+            timer = self.scheduler.next_timer()
             if timer is not None and timer <= self.agenda[0][0]:
-                self.decider.handle_timer(timer)
-                self.carry_out(timer)
+                self.scheduler.handle_timer(timer)
+                self.apply_effects(timer)
                 continue
             now, _, what = heapq.heappop(self.agenda)
             what(now)
@@ -124,21 +124,21 @@ class Run:
         if now < DURATION_S:
             self.at(now + self.rng.expovariate(self.rate), self.begin_chat)
             chat = Chat(next(self.numbers), self.rng.randrange(APPS), self.rng.randint(1, 2 * TURNS - 1))
-            self.ask(chat, now)
+            self.submit(chat, now)
 
-    def ask(self, chat: Chat, now: float) -> None:
+    def submit(self, chat: Chat, now: float) -> None:
         chat.tokens += round(self.rng.expovariate(1 / QUESTION_TOKENS)) + 1
         turn = Turn(chat, now, round(self.rng.expovariate(1 / ANSWER_TOKENS)) + 1)
-        prefix = chat.blocks() if self.tells_prefixes else ()
-        answer = self.decider.ask(PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix), now)
-        if isinstance(answer, Decision):
-            self.send(answer, turn, now)
+        prefix = chat.blocks() if self.sends_prefixes else ()
+        result = self.scheduler.schedule(PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix), now)
+        if isinstance(result, Decision):
+            self.send(result, turn, now)
         else:
-            self.waiting[answer] = turn
-        self.carry_out(now)
+            self.waiting[result] = turn
+        self.apply_effects(now)
 
-    def carry_out(self, now: float) -> None:
-        for effect in self.decider.effects():
+    def apply_effects(self, now: float) -> None:
+        for effect in self.scheduler.effects():
             if isinstance(effect, AnswerEffect):
                 assert isinstance(effect.result, Decision), effect.result
                 self.send(effect.result, self.waiting.pop(effect.ticket), now)
@@ -147,17 +147,17 @@ class Run:
         worker = self.workers[decision.worker_id]
         worker.queue.append(turn)
         self.start(worker, now)
-        self.hear(worker.state((DecisionOutcome(decision.decision_id, CacheResult.HIT),)), now)
+        self.report(worker.state((DecisionOutcome(decision.decision_id, CacheResult.HIT),)), now)
 
     def start(self, worker: Worker, now: float) -> None:
         while worker.queue and worker.running < SLOTS:
             turn = worker.queue.pop(0)
             worker.running += 1
             missing = worker.missing(turn.chat)
-            reading_s = missing * PROMPT_TOKEN_S
-            self.read_tokens += missing
-            self.first_token_s.append(now + reading_s - turn.asked_at)
-            service_s = reading_s + turn.answer_tokens * ANSWER_TOKEN_S
+            prefill_s = missing * PROMPT_TOKEN_S
+            self.prefill_tokens += missing
+            self.first_token_s.append(now + prefill_s - turn.arrived_at)
+            service_s = prefill_s + turn.output_tokens * ANSWER_TOKEN_S
             self.busy_s[worker.name] += service_s
             worker.service_s = worker.service_s + 0.2 * (service_s - worker.service_s) if worker.service_s else service_s
             worker.token_s = PROMPT_TOKEN_S
@@ -166,17 +166,17 @@ class Run:
     def end(self, worker: Worker, turn: Turn, now: float) -> None:
         worker.running -= 1
         self.start(worker, now)
-        self.hear(worker.state(), now)
+        self.report(worker.state(), now)
         chat = turn.chat
-        chat.tokens += turn.answer_tokens
-        worker.kept[chat.number] = chat.tokens  # generated tokens are cached too
+        chat.tokens += turn.output_tokens
+        worker.cached[chat.number] = chat.tokens  # generated tokens are cached too
         chat.turns -= 1
         if chat.turns:
-            self.at(now + self.rng.expovariate(1 / THINKING_S), lambda at: self.ask(chat, at))
+            self.at(now + self.rng.expovariate(1 / THINKING_S), lambda at: self.submit(chat, at))
 
-    def hear(self, state: WorkerState, now: float) -> None:
-        self.decider.hear(Reported(state, is_streamed=True, stream=1), now)
-        self.carry_out(now)
+    def report(self, state: WorkerState, now: float) -> None:
+        self.scheduler.handle_event(Reported(state, is_streamed=True, stream=1), now)
+        self.apply_effects(now)
 
 
 def main() -> None:
@@ -186,18 +186,18 @@ def main() -> None:
     options = parser.parse_args()
     print(f"{options.rate} new chats per second, {WORKERS} workers with {SLOTS} slots, seeds 1-{options.seeds}")
     print("policy                          TTFT        mean     p95   prefill tok   busiest worker / mean   slots busy")
-    for name, policy, tells in (
+    for name, policy, sends in (
         ("round-robin", "round-robin", False),
         ("expected-wait", "expected-wait", False),
         ("expected-wait, prefix-aware", "expected-wait", True),
     ):
-        runs = [Run(policy, seed, options.rate, tells_prefixes=tells) for seed in range(1, options.seeds + 1)]
+        runs = [Run(policy, seed, options.rate, sends_prefixes=sends) for seed in range(1, options.seeds + 1)]
         for run in runs:
             run.run()
         first = sorted(seconds for run in runs for seconds in run.first_token_s)
         uneven = max(max(run.busy_s.values()) / statistics.mean(run.busy_s.values()) for run in runs)
         busy = statistics.mean(sum(run.busy_s.values()) for run in runs) / DURATION_S / WORKERS / SLOTS
-        read = statistics.mean(run.read_tokens / len(run.first_token_s) for run in runs)
+        read = statistics.mean(run.prefill_tokens / len(run.first_token_s) for run in runs)
         print(f"{name:30} {statistics.mean(first):13.3f} s {first[int(0.95 * len(first))]:6.2f} s {read:13.0f} {uneven:23.2f} {busy:12.2f}")
 
 

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import structlog
-from bench_decisions import CATALOGUE, MODELS, NAMES, ON_THEIR_WAY, Cluster, first_reports
+from bench_decisions import CATALOGUE, MAX_UNCONFIRMED, MODELS, NAMES, Cluster, first_reports
 from rich.console import Console
 from rich.table import Table
 
@@ -59,22 +59,22 @@ class Result:
 
 
 @contextmanager
-def shell_of(policy: str, workers: int, records: str, folder: Path) -> Iterator[tuple[Cluster, DeciderShell, Clock, float]]:
+def recording_driver(policy: str, workers: int, records: str, folder: Path) -> Iterator[tuple[Cluster, DeciderShell, Clock, float]]:
     ring = DecisionRecords() if records == "ring" else None
     cluster, clock = Cluster(policy, first_reports(workers)), Clock()
     file = folder / "decisions.jsonl" if records == "file" else None
-    with recording(file, BYTES, plane="central", wall_offset_s=0.0, changed=lambda *_: None, log=LOG) as tap:
-        decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", policy), rng=random.Random(1), records=ring)
+    with recording(file, BYTES, plane="central", wall_offset_s=0.0, changed=lambda *_: None, log=LOG) as observer:
+        scheduler = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", policy), rng=random.Random(1), records=ring)
         began = 0.0
         for state in first_reports(workers).values():
-            decider.hear(Reported(state, is_streamed=True), 0.0)
-        decider.effects()
-        if tap is not None:
+            scheduler.handle_event(Reported(state, is_streamed=True), 0.0)
+        scheduler.effects()
+        if observer is not None:
             gc.collect()
             started = time.perf_counter()
-            tap.begin(decider)
+            observer.begin(scheduler)
             began = time.perf_counter() - started
-        yield cluster, DeciderShell(decider, clock=clock, taps=[] if tap is None else [tap]), clock, began
+        yield cluster, DeciderShell(scheduler, clock=clock, observers=[] if observer is None else [observer]), clock, began
 
 
 class Clock:
@@ -87,10 +87,10 @@ class Clock:
 
 
 def measure(policy: str, workers: int, records: str) -> Result:
-    with tempfile.TemporaryDirectory() as name, shell_of(policy, workers, records, Path(name)) as (cluster, shell, clock, began):
+    with tempfile.TemporaryDirectory() as name, recording_driver(policy, workers, records, Path(name)) as (cluster, driver, clock, began):
         weights = [1 / rank for rank in range(1, MODELS + 1)]
         requests = [PlacementRequest(f"r{n}", model) for n, model in enumerate(cluster.rng.choices(NAMES, weights, k=DECISIONS))]
-        on_their_way: deque[tuple[str, str]] = deque()
+        unconfirmed: deque[tuple[str, str]] = deque()
         times: list[float] = []
         reports: list[float] = []
         gc.collect()
@@ -100,15 +100,15 @@ def measure(policy: str, workers: int, records: str) -> Result:
             if number % BURST == 0:
                 time.sleep(PAUSE_S)
             started = time.perf_counter()
-            decision = shell.ask(request)
+            decision = driver.schedule(request)
             times.append(time.perf_counter() - started)
             assert isinstance(decision, Decision)  # no request is queued here
-            on_their_way.append((decision.worker_id, decision.decision_id))
-            if len(on_their_way) > ON_THEIR_WAY:
-                worker_id, decision_id = on_their_way.popleft()
+            unconfirmed.append((decision.worker_id, decision.decision_id))
+            if len(unconfirmed) > MAX_UNCONFIRMED:
+                worker_id, decision_id = unconfirmed.popleft()
                 report = cluster.next_report(worker_id, (DecisionOutcome(decision_id, CacheResult.HIT),))
                 started = time.perf_counter()
-                shell.hear(Reported(report, is_streamed=True))
+                driver.handle_event(Reported(report, is_streamed=True))
                 reports.append(time.perf_counter() - started)
         time.sleep(0.5)  # let the writer thread finish
         gc.unfreeze()

@@ -26,7 +26,7 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.coordinator.shadow_decisions import EVERY_S, ShadowDecisions
+from roost.coordinator.shadow_decisions import SAMPLE_INTERVAL_S, ShadowDecisions
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported
@@ -47,7 +47,7 @@ WORKER = WorkerState(
 )
 
 
-def told(sequence: int) -> gossip_pb2.PublishRequest:
+def publish_request(sequence: int) -> gossip_pb2.PublishRequest:
     report = state_to_wire(replace(WORKER, sequence=sequence))
     report.catalogue.CopyFrom(catalogue_to_wire(CATALOGUE))
     return gossip_pb2.PublishRequest(report=report)
@@ -57,7 +57,7 @@ async def report(call: Publish) -> None:
     """Send reports periodically, because a silent worker gets no requests."""
     for sequence in itertools.count(2):
         await asyncio.sleep(REPORT_S)
-        await call.write(told(sequence))
+        await call.write(publish_request(sequence))
 
 
 @contextlib.asynccontextmanager
@@ -71,7 +71,7 @@ async def sidecar() -> AsyncIterator[str]:
         async with open_channel(address := f"127.0.0.1:{port}") as channel:
             call = gossip_pb2_grpc.GossipStub(channel).Publish(wait_for_ready=True)
             async with asyncio.timeout(START_S):
-                await call.write(told(1))
+                await call.write(publish_request(1))
                 await call.read()
             reporting = asyncio.create_task(report(call))
             yield address
@@ -84,36 +84,36 @@ async def sidecar() -> AsyncIterator[str]:
 async def measure(questions: int) -> dict[str, float]:
     registry = CollectorRegistry()
     metrics, sidecars = CoordinatorMetrics(registry, "expected-wait"), Sidecars()
-    decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", "expected-wait"), rng=random.Random(1))
-    decider.hear(Reported(WORKER, is_streamed=True), time.monotonic())
-    shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics])
-    second = ShadowDecisions(shell, sidecars, metrics, tls=None)
+    scheduler = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("bench", "expected-wait"), rng=random.Random(1))
+    scheduler.handle_event(Reported(WORKER, is_streamed=True), time.monotonic())
+    driver = DeciderShell(scheduler, clock=time.monotonic, observers=[metrics])
+    shadow = ShadowDecisions(driver, sidecars, metrics, tls=None)
     decided, compared = [], []
     async with sidecar() as address:
-        sidecars.tell(WORKER.node_id, address)
+        sidecars.register(WORKER.node_id, address)
         for number in range(-1, ROUNDS):
             began = time.process_time()
-            for asked in range(questions):
-                shell.ask(PlacementRequest(f"r{number}-{asked}", "model"))
+            for index in range(questions):
+                driver.schedule(PlacementRequest(f"r{number}-{index}", "model"))
             between = time.process_time()
-            for asked in range(questions):
-                await second.ask(PlacementRequest(f"s{number}-{asked}", "model"))
+            for index in range(questions):
+                await shadow.compare(PlacementRequest(f"s{number}-{index}", "model"))
             if number >= 0:  # the first round is warm-up
                 decided.append((between - began) / questions)
                 compared.append((time.process_time() - between) / questions)
     priced = registry.get_sample_value("roost_decision_regret_seconds_count")
     assert priced == questions * (ROUNDS + 1), f"the sidecar named a worker {priced} times"
     cost_s = statistics.median(compared)
-    return {"decision_us": 1e6 * statistics.median(decided), "comparison_us": 1e6 * cost_s, "share": cost_s / EVERY_S}
+    return {"decision_us": 1e6 * statistics.median(decided), "comparison_us": 1e6 * cost_s, "share": cost_s / SAMPLE_INTERVAL_S}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--questions", type=int, default=100, help="requests per round")
     parser.add_argument("--json", action="store_true", help="one JSON object on stdout")
-    asked = parser.parse_args()
-    found = asyncio.run(measure(asked.questions))
-    if asked.json:
+    options = parser.parse_args()
+    found = asyncio.run(measure(options.questions))
+    if options.json:
         sys.stdout.write(json.dumps(found) + "\n")
         return
     sys.stdout.write(

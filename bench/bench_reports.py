@@ -28,7 +28,7 @@ from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.inputs import Reported
-from roost.service.codec.report_deltas import ReportReader, changes_to_wire
+from roost.service.codec.report_deltas import ReportReader, delta_to_wire
 from roost.sim import Reports as ReportPace
 from roost.sim import Simulation, exponential, poisson
 from roost.v1 import state_pb2
@@ -52,7 +52,7 @@ class Request:
     priority: int = 0
     decision_id: str = ""
     waited_for_load: bool = False
-    may_be_handed_on: bool = True
+    can_reroute: bool = True
     spare_copies: tuple[str, ...] = ()
 
 
@@ -93,7 +93,7 @@ def warm_core(resident: int) -> WorkerCore:
         for effect in core.effects():
             if isinstance(effect, StartLoad):
                 core.loaded(effect.residency, 4, 1.0)
-        core.leave(job, 1.5, is_ok=True)
+        core.release(job, 1.5, is_ok=True)
         core.effects()
     return core
 
@@ -108,7 +108,7 @@ def changes(core: WorkerCore) -> Iterator[float]:
         core.effects()
         yield now
         now += 0.01
-        core.leave(job, now, is_ok=True)
+        core.release(job, now, is_ok=True)
         core.effects()
         yield now
 
@@ -117,15 +117,15 @@ def reporting(resident: int, clock: Clock) -> Iterator[int]:
     """Build, serialize, parse and apply one report per iteration, and yield its size in bytes."""
     core = warm_core(resident)
     reports = ReportBuilder(core, epoch=1)
-    decider = Decider(ClusterView(), SchedulerConfig("bench"), rng=random.Random(1))
+    scheduler = Decider(ClusterView(), SchedulerConfig("bench"), rng=random.Random(1))
     reader, last = ReportReader(), 0
     gc.collect()
     gc.freeze()  # as the services do after startup
     for now in changes(core):
         state = clock.time("build", lambda now=now, last=last: next_report(reports, now, last))  # type: ignore[misc]
-        sent = clock.time("to wire", lambda state=state: changes_to_wire(state).SerializeToString())  # type: ignore[misc]
+        sent = clock.time("to wire", lambda state=state: delta_to_wire(state).SerializeToString())  # type: ignore[misc]
         known = clock.time("from wire", lambda sent=sent: received(reader, sent))  # type: ignore[misc]
-        clock.time("take in", lambda known=known, now=now: decider.hear(Reported(known, is_streamed=True, stream=1), now))  # type: ignore[misc]
+        clock.time("take in", lambda known=known, now=now: scheduler.handle_event(Reported(known, is_streamed=True, stream=1), now))  # type: ignore[misc]
         last = state.sequence
         yield len(sent)
 

@@ -125,12 +125,12 @@ class Caller:
                 await window.acquire()
                 yield StreamRequest(request=self.request())
 
-        answered = 0
-        async for answer in self.stream[kind](requests(), timeout=60):
-            answered += answer.HasField("response")
+        succeeded = 0
+        async for response in self.stream[kind](requests(), timeout=60):
+            succeeded += response.HasField("response")
             window.release()
-        if answered != messages:
-            raise RuntimeError(f"{answered} of {messages} requests got a worker")
+        if succeeded != messages:
+            raise RuntimeError(f"{succeeded} of {messages} requests got a worker")
         return []
 
 

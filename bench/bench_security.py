@@ -20,7 +20,7 @@ from typing import Final, Literal, TypeAlias
 from bench_rpc import Caller, Turn
 from rich.console import Console
 from rich.table import Table
-from scheduler_beside_echo import Asks, add_options, server
+from scheduler_beside_echo import AuthMode, add_options, server
 
 from roost.cli.certificates import Holder, make_authority, sign
 from roost.service.auth.roles import Role
@@ -32,9 +32,9 @@ from roost.service.tls import TlsFiles
 
 SECRET: Final = 0o600
 TRUST_DOMAIN: Final = "roost"
-Called: TypeAlias = Asks | Literal["header"]  # "header" sends a token to the TLS server, which ignores it
+AuthVariant: TypeAlias = AuthMode | Literal["header"]  # "header" sends a token to the TLS server, which ignores it
 # Each variant's baseline and label.
-COMPARED: Final[dict[Called, tuple[Called, str]]] = {
+COMPARED: Final[dict[AuthVariant, tuple[AuthVariant, str]]] = {
     "plain": ("plain", "plaintext, no authentication"),
     "tls": ("plain", "TLS"),
     "mtls": ("plain", "mutual TLS"),
@@ -57,7 +57,7 @@ class Result:
     server_cpu_ratio: float
 
 
-def make_files(folder: Path) -> tuple[dict[Asks, TlsFiles | None], str]:
+def make_files(folder: Path) -> tuple[dict[AuthMode, TlsFiles | None], str]:
     """Create certificates and a tokens file in `folder`. Return each variant's client TLS files, and a valid token."""
     make_authority(folder, TRUST_DOMAIN)
     for holder in (Holder(Role.COORDINATOR, "coordinator", ("127.0.0.1",)), Holder(Role.CLIENT, "client")):
@@ -73,11 +73,11 @@ def make_files(folder: Path) -> tuple[dict[Asks, TlsFiles | None], str]:
 
 
 async def measure_all(options: argparse.Namespace, folder: Path) -> list[Result]:
-    (shown, token), callers = make_files(folder), dict[Called, Caller]()
+    (client_files, token), callers = make_files(folder), dict[AuthVariant, Caller]()
     header = (("authorization", f"Bearer {token}"),)
     async with AsyncExitStack() as stack:
-        for asks, tls in shown.items():
-            serving = server(options.workers, options.policy, options.front, asks=asks, folder=folder)
+        for asks, tls in client_files.items():
+            serving = server(options.workers, options.policy, options.front, auth=asks, folder=folder)
             port, _ = await stack.enter_async_context(serving)
             channel = await stack.enter_async_context(open_channel(f"127.0.0.1:{port}", tls=tls))
             callers[asks] = Caller(channel, header if asks == "tokens" else ())
@@ -87,11 +87,11 @@ async def measure_all(options: argparse.Namespace, folder: Path) -> list[Result]
         return [result for concurrency in options.concurrency for result in await measure(callers, concurrency, options)]
 
 
-async def measure(callers: dict[Called, Caller], concurrency: int, options: argparse.Namespace) -> list[Result]:
-    async def turn(asks: Called) -> Turn:
+async def measure(callers: dict[AuthVariant, Caller], concurrency: int, options: argparse.Namespace) -> list[Result]:
+    async def turn(asks: AuthVariant) -> Turn:
         return await callers[asks].turn(callers[asks].call_unary("schedule", concurrency, options.turn))
 
-    rounds: list[dict[Called, Turn]] = []
+    rounds: list[dict[AuthVariant, Turn]] = []
     order = list(callers)
     for _ in range(options.rounds + 1):
         order = [*order[1:], order[0]]  # rotate the order each round
@@ -99,7 +99,7 @@ async def measure(callers: dict[Called, Caller], concurrency: int, options: argp
     return [result_of(asks, concurrency, rounds[1:]) for asks in COMPARED]  # the first round is warm-up
 
 
-def result_of(asks: Called, concurrency: int, rounds: list[dict[Called, Turn]]) -> Result:
+def result_of(asks: AuthVariant, concurrency: int, rounds: list[dict[AuthVariant, Turn]]) -> Result:
     other = COMPARED[asks][0]
     return Result(
         asks=asks,
@@ -118,7 +118,7 @@ def show(results: list[Result]) -> None:
         table.add_column(heading, justify="right")
     for result in results:
         numbers = (f"{result.calls_per_s:,.0f}", f"{result.ratio:.2f}", f"{result.server_us:,.0f}", f"{result.server_cpu_ratio:.2f}")
-        table.add_row(next(words for asks, (_, words) in COMPARED.items() if asks == result.asks), str(result.concurrency), *numbers)
+        table.add_row(next(label for asks, (_, label) in COMPARED.items() if asks == result.asks), str(result.concurrency), *numbers)
     Console(width=120).print(table)
 
 

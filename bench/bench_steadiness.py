@@ -27,7 +27,7 @@ from roost.sim.tournament.regimes import BURST_S, Regime
 
 MINUTE_S = 60.0
 FITTING = {"8 on 8": (8, 2), "6 on 12": (6, 3)}  # (models, models that fit per worker)
-BACK_WITHIN_S, LOOKED_AT_S = 20.0, 10.0
+BACK_WITHIN_S, WINDOW_S = 20.0, 10.0
 CHURNING = Setup(workers=6, slots=1, places=1, models=8, zipf=0.6, rate=11.4, time_scale=2.5, output_tokens=2)
 
 
@@ -50,7 +50,7 @@ class TwoMinutes(Regime):
         return 2 * MINUTE_S
 
 
-def loads_a_minute(name: str, seed: int, minutes: int, *, drifts: bool) -> float:
+def loads_per_minute(name: str, seed: int, minutes: int, *, drifts: bool) -> float:
     """Return the model loads per minute after the first minute, as the difference between a short and a long run of the same seed."""
     workload = peer(name, *FITTING[name], drifts_every_s=MINUTE_S if drifts else 0.0)
     first, all_of_them = (workload.build(DEFAULT_POLICY, seed).run(duration_s=each * MINUTE_S).totals["loads"] for each in (1, 1 + minutes))
@@ -68,13 +68,13 @@ def around_the_burst(seed: int) -> tuple[float, float, float]:
     def mean_s(since_s: float, until_s: float) -> float:
         return fmean(each.ttft_s for each in served if since_s <= each.arrival_s < until_s)
 
-    return mean_s(LOOKED_AT_S, begins_s), mean_s(begins_s, begins_s + BURST_S), mean_s(back_s, back_s + LOOKED_AT_S)
+    return mean_s(WINDOW_S, begins_s), mean_s(begins_s, begins_s + BURST_S), mean_s(back_s, back_s + WINDOW_S)
 
 
 def simulated(seeds: range, minutes: int) -> Iterator[Row]:
     for name in FITTING:
         for drifts in (False, True):
-            rates = [loads_a_minute(name, seed, minutes, drifts=drifts) for seed in seeds]
+            rates = [loads_per_minute(name, seed, minutes, drifts=drifts) for seed in seeds]
             yield Row(f"{name}, {'a drift each minute' if drifts else 'steady'}", "loads a minute", rates)
     around = zip(*map(around_the_burst, seeds), strict=True)
     for when, waits_s in zip(("before it", "in it", f"{BACK_WITHIN_S:g} s after it"), around, strict=True):
@@ -97,10 +97,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="runs per case")
     parser.add_argument("--real", action="store_true", help="use real processes: 1 minute per seed and policy")
     parser.add_argument("--json", action="store_true", help="one JSON object for each line")
-    asked = parser.parse_args()
-    seeds = range(1, asked.seeds + 1)
-    for row in real(seeds) if asked.real else simulated(seeds, asked.minutes):
-        print(json.dumps(row._asdict()) if asked.json else row, flush=True)
+    options = parser.parse_args()
+    seeds = range(1, options.seeds + 1)
+    for row in real(seeds) if options.real else simulated(seeds, options.minutes):
+        print(json.dumps(row._asdict()) if options.json else row, flush=True)
 
 
 if __name__ == "__main__":

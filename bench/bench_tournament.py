@@ -25,7 +25,7 @@ from rich.console import Console
 from rich.table import Table
 
 from roost.placement.registry import DEFAULT_POLICY
-from roost.sim.tournament.regimes import ALIKE, UNLIKE, Regime, drawn_regimes
+from roost.sim.tournament.regimes import ALIKE, UNLIKE, Regime, random_regimes
 from roost.sim.tournament.runs import Game, GameResult, play
 from roost.sim.tournament.scoring import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
 
@@ -34,7 +34,7 @@ Outcomes = dict[Regime, dict[str, GameResult]]
 """Results by regime and policy."""
 
 
-class Kept:
+class ResultCache:
     """Cache of game results, in memory and optionally appended to a file."""
 
     def __init__(self, path: Path | None, label: str) -> None:
@@ -43,8 +43,8 @@ class Kept:
         self._outcomes: dict[str, GameResult] = {}
         if path is not None and path.exists():
             for line in path.read_text().splitlines():
-                kept = json.loads(line)
-                self._outcomes[kept["key"]] = GameResult(**kept["outcome"])
+                cache = json.loads(line)
+                self._outcomes[cache["key"]] = GameResult(**cache["outcome"])
 
     def get(self, game: Game) -> GameResult | None:
         return self._outcomes.get(self._key(game))
@@ -59,11 +59,11 @@ class Kept:
         return game.key if game.policy in BASELINES else f"{self._label} {game.key}"
 
 
-def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, GameResult]]:
+def run_games(games: list[Game], cache: ResultCache, jobs: int) -> Iterator[tuple[Game, GameResult]]:
     """Yield each game with its result: cached ones first, then the others as they finish."""
     open_games: list[Game] = []
     for game in games:
-        outcome = kept.get(game)
+        outcome = cache.get(game)
         if outcome is None:
             open_games.append(game)
         else:
@@ -72,7 +72,7 @@ def played(games: list[Game], kept: Kept, jobs: int) -> Iterator[tuple[Game, Gam
         running = {pool.submit(play, game): game for game in open_games}
         for done in as_completed(running):
             game, outcome = running[done], done.result()
-            kept.add(game, outcome)
+            cache.add(game, outcome)
             yield game, outcome
 
 
@@ -89,28 +89,28 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, default=None, help="result cache file")
     parser.add_argument("--label", default="", help="the default policy's label in the cache file")
     parser.add_argument("--json", action="store_true", help="one JSON object for each regime")
-    asked = parser.parse_args()
-    regimes = [replace(regime, answers=asked.answers) for regime in drawn_regimes(asked.regimes, asked.seed)]
-    kept = Kept(asked.keep, asked.label)
-    for plane in asked.planes.split(","):
-        tell(plane, regimes, kept, asked)
+    options = parser.parse_args()
+    regimes = [replace(regime, answers=options.answers) for regime in random_regimes(options.regimes, options.seed)]
+    cache = ResultCache(options.keep, options.label)
+    for plane in options.planes.split(","):
+        run_tournament(plane, regimes, cache, options)
 
 
-def tell(plane: str, regimes: list[Regime], kept: Kept, asked: argparse.Namespace) -> None:
+def run_tournament(plane: str, regimes: list[Regime], cache: ResultCache, options: argparse.Namespace) -> None:
     """Run all regimes in one scheduling plane and print the results."""
-    policies = (DEFAULT_POLICY, *asked.policies.split(","))
-    first = outcomes_of(plane, regimes, range(1, asked.repeats + 1), policies, kept, asked.jobs)
-    seeds = range(asked.repeats + 1, asked.repeats + 1 + asked.again)
+    policies = (DEFAULT_POLICY, *options.policies.split(","))
+    first = outcomes_of(plane, regimes, range(1, options.repeats + 1), policies, cache, options.jobs)
+    seeds = range(options.repeats + 1, options.repeats + 1 + options.again)
     again = lost_in_any(first, DEFAULT_POLICY) if seeds else []
-    played_by = first | outcomes_of(plane, again, seeds, policies, kept, asked.jobs)
-    if asked.json:
+    results = first | outcomes_of(plane, again, seeds, policies, cache, options.jobs)
+    if options.json:
         for regime in regimes:
-            told = {policy: asdict(outcome) for policy, outcome in played_by[regime].items()}
-            print(json.dumps({"plane": plane, "regime": asdict(regime), "outcomes": told}), flush=True)
+            by_policy = {policy: asdict(outcome) for policy, outcome in results[regime].items()}
+            print(json.dumps({"plane": plane, "regime": asdict(regime), "outcomes": by_policy}), flush=True)
         return
-    judged = {regime: compared(outcomes, DEFAULT_POLICY) for regime, outcomes in played_by.items()}
-    Console(width=180).print(losses(plane, judged, played_by))
-    for regime, outcomes in played_by.items():
+    judged = {regime: compared(outcomes, DEFAULT_POLICY) for regime, outcomes in results.items()}
+    Console(width=180).print(losses(plane, judged, results))
+    for regime, outcomes in results.items():
         if fewest := failed_more(outcomes, DEFAULT_POLICY):
             print(f"failed more: {regime.name}: {outcomes[DEFAULT_POLICY].failed} failed, with {fewest} {outcomes[fewest].failed}")
     at_first = chain.from_iterable(compared(outcomes, DEFAULT_POLICY) for outcomes in first.values())
@@ -122,10 +122,10 @@ def tell(plane: str, regimes: list[Regime], kept: Kept, asked: argparse.Namespac
         )
 
 
-def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple[str, ...], kept: Kept, jobs: int) -> Outcomes:
+def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple[str, ...], cache: ResultCache, jobs: int) -> Outcomes:
     """Return each regime's results by policy, averaged over seeds."""
     games = [Game(regime, policy, seed, plane) for regime in dict.fromkeys(regimes) for seed in seeds for policy in policies]
-    found = dict(played(games, kept, jobs))
+    found = dict(run_games(games, cache, jobs))
 
     def mean(regime: Regime, policy: str) -> GameResult:
         return mean_of([found[Game(regime, policy, seed, plane)] for seed in seeds])
@@ -133,7 +133,7 @@ def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple
     return {regime: {policy: mean(regime, policy) for policy in policies} for regime in regimes}
 
 
-def losses(plane: str, judged: dict[Regime, list[Comparison]], played_by: Outcomes) -> Table:
+def losses(plane: str, judged: dict[Regime, list[Comparison]], results: Outcomes) -> Table:
     """Build a table of the regimes that are lost in any metric."""
     table = Table(title=f"{plane}: beaten by over 10%")
     for column in ("regime", "metrics", "loads", "best baseline's loads"):
@@ -141,7 +141,7 @@ def losses(plane: str, judged: dict[Regime, list[Comparison]], played_by: Outcom
     for regime, own in judged.items():
         if lost := [comparison for comparison in own if comparison.is_loss]:
             worst = max(lost, key=lambda comparison: comparison.ratio)
-            outcomes = played_by[regime]
+            outcomes = results[regime]
             loads = outcomes[DEFAULT_POLICY].loads, outcomes[worst.best_policy].loads
             table.add_row(regime.name, "\n".join(map(str, lost)), str(loads[0]), str(loads[1]))
     return table

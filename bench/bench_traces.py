@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 import grpc
-from bench_gateway import ROOT, processor_s
+from bench_gateway import ROOT, cpu_s
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 
 sys.path.insert(0, str(ROOT / "tests/support"))
@@ -80,22 +80,22 @@ class Subject:
         cluster.start_worker("worker-1")
         cluster.await_live(1)
         self.port = free_port()
-        door = stack.enter_context(gateway(cluster, self.port, free_port()))
+        gateway_process = stack.enter_context(gateway(cluster, self.port, free_port()))
         assert cluster.coordinator is not None
-        self.pids = (door.pid, cluster.coordinator.pid, cluster.workers["worker-1"].pid)
+        self.pids = (gateway_process.pid, cluster.coordinator.pid, cluster.workers["worker-1"].pid)
         for name in settings:
             del os.environ[name]
 
-    def ask(self, requests: int) -> float:
+    def send_requests(self, requests: int) -> float:
         """Send requests and return the CPU microseconds per request."""
-        before = sum(map(processor_s, self.pids))
+        before = sum(map(cpu_s, self.pids))
         with closing(http.client.HTTPConnection("127.0.0.1", self.port)) as connection:
             for _ in range(requests):
                 connection.request("POST", "/v1/completions", BODY, {"Content-Type": "application/json"})
-                answer = connection.getresponse()
-                said = answer.read()
-                assert answer.status == 200, said
-        return (sum(map(processor_s, self.pids)) - before) / requests * 1e6
+                response = connection.getresponse()
+                body = response.read()
+                assert response.status == 200, body
+        return (sum(map(cpu_s, self.pids)) - before) / requests * 1e6
 
 
 def measure(requests: int, rounds: int) -> tuple[dict[str, list[float]], float]:
@@ -106,12 +106,12 @@ def measure(requests: int, rounds: int) -> tuple[dict[str, list[float]], float]:
             for name, settings in SETTINGS.items()
         }
         for subject in subjects.values():
-            subject.ask(requests)  # warm-up
+            subject.send_requests(requests)  # warm-up
         measured: dict[str, list[float]] = {name: [] for name in subjects}
         before = receiver.spans
         for _ in range(rounds):
             for name, subject in subjects.items():
-                measured[name].append(subject.ask(requests))
+                measured[name].append(subject.send_requests(requests))
         return measured, (receiver.spans - before) / (requests * rounds)
 
 

@@ -23,10 +23,9 @@ from roost.sim import (
     poisson,
     zipf,
 )
-from roost.sim.load.request import SimRequest
+from roost.sim.load.request import RequestHost, SimRequest
 from roost.sim.tournament.regimes import BURST, Regime
-from roost.sim.workers.durations import Work
-from roost.sim.workers.worker import SimWorker
+from roost.sim.workers.durations import TimingModel
 from roost.worker.core.cache.residency import Residency
 
 TRACE = Path(__file__).parents[2] / "shared" / "traces" / "lmsys_arena_vtc" / "arena27_trace.csv"
@@ -36,8 +35,8 @@ PEER_SERVICE_S = 0.02
 PEER_LOAD_S = 0.5
 ARENA_BUDGETS = ((4, 40), (4, 80), (8, 40), (8, 80), (16, 40))
 ARENA_SIZES_GB = (13.5, 26.0, 13.5, 6.0, 16.0, 26.0, 13.5, 13.5, 32.0)  # 3B to 16B parameters at 16 bits, assigned cyclically
-CROWD_RATES = [k**-0.9 for k in range(1, 13)]
-CROWD_MODEL = 5
+ZIPF_WEIGHTS = [k**-0.9 for k in range(1, 13)]
+BURST_MODEL = 5
 BASELINE = "affinity"
 CLOSED = ("8 on 8", "12 on 8", "6 on 12", "8 drift")
 BOUND = "(all slots, all models)"
@@ -98,7 +97,7 @@ def overcommitted(name: str, regime: Regime) -> Workload:
         pooled = replace(regime, workers=1, slots=regime.workers * regime.slots, spaces=regime.models)
         return Simulation(
             **shape(policy, workers=regime.workers, slots=regime.slots),
-            trace=regime.asks(seed),
+            trace=regime.requests(seed),
             service="trace",
             models=pooled.specs(),
             seed=seed,
@@ -117,7 +116,7 @@ def arena_models() -> tuple[ModelSpec, ...]:
     return tuple(replace(spec, size_bytes=int(size * 1e9), options=tier) for spec, size in zip(base, sizes, strict=True))
 
 
-def arena_asks() -> list[Ask]:
+def arena_requests() -> list[Ask]:
     with TRACE.open() as lines:
         rows = list(csv.DictReader(lines))
     names = sorted({row["model"] for row in rows})
@@ -128,7 +127,7 @@ def arena(workers: int, memory_gb: int) -> Workload:
     def build(policy: str, seed: int) -> Simulation:
         return Simulation(
             **shape(policy, workers=workers, slots=8, memory_bytes=int(memory_gb * 1e9)),
-            trace=arena_asks(),
+            trace=arena_requests(),
             models=arena_models(),
             seed=seed,
             reports=Reports(),
@@ -139,21 +138,21 @@ def arena(workers: int, memory_gb: int) -> Workload:
     return Workload(f"arena {workers}x{memory_gb}", build, has_bound=False)
 
 
-def crowd() -> Workload:
+def burst() -> Workload:
     base_per_s = 20.0
-    extra_per_s = 19.0 * base_per_s * CROWD_RATES[CROWD_MODEL] / sum(CROWD_RATES)
+    extra_per_s = 19.0 * base_per_s * ZIPF_WEIGHTS[BURST_MODEL] / sum(ZIPF_WEIGHTS)
 
     def build(policy: str, seed: int) -> Simulation:
-        return _twelve(policy, seed, flash_crowd(base_per_s, extra_per_s, at_s=60.0, for_s=60.0, model=CROWD_MODEL))
+        return _twelve_model_simulation(policy, seed, flash_crowd(base_per_s, extra_per_s, at_s=60.0, for_s=60.0, model=BURST_MODEL))
 
     return Workload("crowd", build, 180.0)
 
 
 def uneven() -> Workload:
     def build(policy: str, seed: int) -> Simulation:
-        simulation = _twelve(policy, seed, poisson(40.0))
+        simulation = _twelve_model_simulation(policy, seed, poisson(40.0))
         fast = simulation.machines[0]
-        fast._work = TwiceAsFast(fast._work)  # noqa: SLF001  # makes only this worker faster
+        fast._timing = TwiceAsFast(fast._timing)  # noqa: SLF001  # makes only this worker faster
         return simulation
 
     return Workload("uneven", build, 120.0)
@@ -161,12 +160,12 @@ def uneven() -> Workload:
 
 def failing() -> Workload:
     def build(policy: str, seed: int) -> Simulation:
-        return _twelve(policy, seed, poisson(40.0), failing_loads=[FailingLoads(worker=0, until_s=60.0)])
+        return _twelve_model_simulation(policy, seed, poisson(40.0), failing_loads=[FailingLoads(worker=0, until_s=60.0)])
 
     return Workload("failing", build, 120.0)
 
 
-def _twelve(policy: str, seed: int, arrivals: object, failing_loads: Sequence[FailingLoads] = ()) -> Simulation:
+def _twelve_model_simulation(policy: str, seed: int, arrivals: object, failing_loads: Sequence[FailingLoads] = ()) -> Simulation:
     return Simulation(
         **shape(policy, workers=8, slots=4, cache_models=2),
         arrivals=arrivals,  # type: ignore[arg-type]
@@ -185,7 +184,7 @@ def _twelve(policy: str, seed: int, arrivals: object, failing_loads: Sequence[Fa
 class TwiceAsFast:
     """Wrap a simulated worker's timing model and halve all its times."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: TimingModel) -> None:
         self._work = work
 
     def load_s(self, spec: ModelSpec) -> float:
@@ -194,17 +193,17 @@ class TwiceAsFast:
     def expected_load_s(self, spec: ModelSpec) -> float:
         return self._work.expected_load_s(spec) / 2
 
-    def started(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
-        flight.service_s /= 2
-        self._work.started(machine, flight, residency)
+    def started(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
+        req.service_s /= 2
+        self._work.started(machine, req, residency)
 
-    def stopped(self, machine: SimWorker, flight: SimRequest, residency: Residency) -> None:
-        self._work.stopped(machine, flight, residency)
+    def stopped(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
+        self._work.stopped(machine, req, residency)
 
-    def broke_off(self, flight: SimRequest) -> None:
-        self._work.broke_off(flight)
+    def interrupted(self, req: SimRequest) -> None:
+        self._work.interrupted(req)
 
-    def forget(self, machine: SimWorker) -> None:
+    def forget(self, machine: RequestHost) -> None:
         self._work.forget(machine)
 
 
@@ -217,7 +216,7 @@ def workloads() -> list[Workload]:
         peer("8 drift", 8, drifts_every_s=PEER_S / 4),
         *(overcommitted(name, regime) for name, regime in OVERCOMMITTED.items()),
         *(arena(workers, memory_gb) for workers, memory_gb in budgets),
-        crowd(),
+        burst(),
         uneven(),
         failing(),
     ]

@@ -18,7 +18,7 @@ os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # stops a leftover handle from starting another Ray after shutdown
 ray, serve = importlib.import_module("ray"), importlib.import_module("ray.serve")  # optional, and hidden from the type checker
 
-SLOTS, LOAD_S, ANSWER_S = 2, 0.5, 0.02
+SLOTS, LOAD_S, SERVICE_S = 2, 0.5, 0.02
 NAME = "models"
 
 
@@ -40,11 +40,11 @@ class Replica:
         await self.load(serve.get_multiplexed_model_id())
         is_hit = loads == self._loads
         async with self._slots:
-            await asyncio.sleep(ANSWER_S)
+            await asyncio.sleep(SERVICE_S)
         return os.getpid(), self._loads, is_hit
 
 
-class Theirs:
+class RayServeSystem:
     """A client of the Ray deployment that tracks the load counts and hits in its responses."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Theirs:
         self._loads: dict[int, int] = {}
         self._hits: list[bool] = []
 
-    async def ask(self, model: str) -> float:
+    async def send(self, model: str) -> float:
         replica, loads, is_hit = await self._handle.options(multiplexed_model_id=model).remote()
         self._loads[replica] = loads
         self._hits.append(is_hit)
@@ -63,7 +63,7 @@ class Theirs:
 
 
 @contextmanager
-def multiplexed(replicas: int, models_each: int) -> Iterator[Theirs]:
+def multiplexed(replicas: int, models_each: int) -> Iterator[RayServeSystem]:
     """Run a private local Ray cluster for the duration of the block."""
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     ray.init("local", num_cpus=replicas, include_dashboard=False, log_to_driver=False, logging_level="error", _node_ip_address="127.0.0.1")
@@ -72,7 +72,7 @@ def multiplexed(replicas: int, models_each: int) -> Iterator[Theirs]:
         cached = type("Cached", (Replica,), {"load": serve.multiplexed(max_num_models_per_replica=models_each)(Replica.load)})
         deployment = serve.deployment(cached, num_replicas=replicas, max_ongoing_requests=100, logging_config={"enable_access_log": False})
         serve.run(deployment.bind(), name=NAME, route_prefix=None)
-        yield Theirs()
+        yield RayServeSystem()
     finally:
         serve.shutdown()
         ray.shutdown()

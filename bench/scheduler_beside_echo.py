@@ -49,8 +49,8 @@ from roost.placement.placer import Placer
 from roost.service.admin.operations import Operations
 from roost.service.auth.guard import AccessConfig
 from roost.service.console.pages import console
-from roost.service.process.lifecycle import freeze_after_start, give_back_large_blocks
-from roost.service.rpc.eager import prompt
+from roost.service.process.lifecycle import freeze_after_start, set_mmap_threshold
+from roost.service.rpc.eager import eager
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.rpc.streams import StopSignal
@@ -81,11 +81,11 @@ TIMINGS: Final = MappingProxyType({name: ModelTiming(service_time_s=0.05, load_t
 TOKENS: Final = 1000  # per response, as in cpp/echo.cc
 REPORT_S: Final = 1.0  # same interval as real workers
 # "mtls" requires a certificate, "roles" a certificate with a role, "tokens" a bearer token
-Asks: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]
+AuthMode: TypeAlias = Literal["plain", "tls", "mtls", "roles", "tokens"]
 ECHO: Final = "roost.v1.Inference"  # reuses method names that clients are authorized to call
 
 
-def answer(request_id: str) -> Response:
+def sample_response(request_id: str) -> Response:
     """Build a response of realistic size."""
     return Response(
         worker_id="worker-42",
@@ -126,14 +126,14 @@ def _bytes_of(message: object) -> bytes:
 class Echo:
     """Minimal handlers that serve as the baseline."""
 
-    @prompt
+    @eager
     async def echo(self, request: Request, context: Context) -> Response:
-        return answer(request.request_id)
+        return sample_response(request.request_id)
 
     async def echo_stream(self, requests: AsyncIterator[StreamRequest], context: Context) -> AsyncIterator[StreamResponse]:
         async for request in requests:
             request_id = request.request.request_id
-            yield StreamResponse(request_id=request_id, response=answer(request_id))
+            yield StreamResponse(request_id=request_id, response=sample_response(request_id))
 
     async def tokens(self, request: bytes, context: Context) -> AsyncIterator[worker_pb2.GenerateResponse]:
         """Stream tokens as a worker does, without an engine."""
@@ -154,29 +154,29 @@ class Echo:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(ECHO, handlers),))
 
 
-def terms_of(asks: Asks, folder: Path) -> tuple[TlsFiles | None, AccessConfig]:
+def security_config(auth: AuthMode, folder: Path) -> tuple[TlsFiles | None, AccessConfig]:
     """Return the server's TLS files and access config for an authentication mode. `folder` holds the output of `roost certs init`."""
-    if asks == "plain":
+    if auth == "plain":
         return None, AccessConfig(is_insecure=True)
-    authority = folder / "authority.pem" if asks in ("mtls", "roles") else None
+    authority = folder / "authority.pem" if auth in ("mtls", "roles") else None
     tls = TlsFiles(folder / "coordinator.pem", folder / "coordinator.key", authority)
-    return tls, AccessConfig(has_certificates=asks == "roles", tokens=folder / "tokens" if asks == "tokens" else None)
+    return tls, AccessConfig(has_certificates=auth == "roles", tokens=folder / "tokens" if auth == "tokens" else None)
 
 
-async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tuple[TlsFiles | None, AccessConfig]) -> None:
+async def serve(reports: list[WorkerState], policy: str, front: Front, security: tuple[TlsFiles | None, AccessConfig]) -> None:
     """Print the gRPC and console ports, then the CPU time in nanoseconds for each line on stdin, until EOF."""
     configure("bench", verbose=False, log_format="console", log_file=None)
     registry = CollectorRegistry()
     view = ClusterView(dead_after_s=3600, catalogue=[CatalogueModel(name, "simulated", 10**9) for name in MODELS])
-    decider = Decider(view, SchedulerConfig("c18b0000000000", policy), rng=random.Random(1), records=DecisionRecords())
+    scheduler = Decider(view, SchedulerConfig("c18b0000000000", policy), rng=random.Random(1), records=DecisionRecords())
     metrics = CoordinatorMetrics(registry, policy)
-    shell = DeciderShell(decider, clock=time.monotonic, taps=[metrics])
+    driver = DeciderShell(scheduler, clock=time.monotonic, observers=[metrics])
     streams, stop, log = WorkerStreams("c"), StopSignal("the benchmark"), get_logger().bind()
-    plane = CentralPlane(shell, streams, metrics=metrics, log=log)
+    plane = CentralPlane(driver, streams, metrics=metrics, log=log)
     connections = Connections(plane, streams, welcome=Welcome(1, 3600), stop=stop)
-    operations = Operations(shell, streams, metrics=metrics.commands, log=log)
+    operations = Operations(driver, streams, metrics=metrics.commands, log=log)
     coordinator = CoordinatorServicer(plane, connections, operations, Sidecars(), command_timeout_s=1.0)
-    servicer = SchedulerServicer(SchedulerApi(shell, stop=stop), kind=scheduler_pb2.PLANE_CENTRAL)
+    servicer = SchedulerServicer(SchedulerApi(driver, stop=stop), plane=scheduler_pb2.PLANE_CENTRAL)
     services = [
         ServiceBinding("roost.v1.Scheduler", lambda server: add_SchedulerServicer_to_server(servicer, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: add_CoordinatorServicer_to_server(coordinator, server)),
@@ -190,15 +190,18 @@ async def serve(reports: list[WorkerState], policy: str, front: Front, terms: tu
             port=0,
             services=services,
             metrics=GrpcMetrics(registry),
-            tls=terms[0],
-            access=terms[1],
+            tls=security[0],
+            access=security[1],
             front=front,
         ) as server,
         asyncio.TaskGroup() as tasks,
     ):
-        shown = SchedulerConsoleSource(shell, "benchmark", scheduler_pb2.PLANE_CENTRAL)
-        with console(shown, AccessConfig()) as pages, serve_metrics(registry, MetricsEndpoint("127.0.0.1", 0), console=pages) as exposition:
-            await _until_done(server.port, exposition.port, tasks.create_task(keep_reporting(plane, decider.placer, reports)))
+        source = SchedulerConsoleSource(driver, "benchmark", scheduler_pb2.PLANE_CENTRAL)
+        with (
+            console(source, AccessConfig()) as pages,
+            serve_metrics(registry, MetricsEndpoint("127.0.0.1", 0), console=pages) as exposition,
+        ):
+            await _until_done(server.port, exposition.port, tasks.create_task(keep_reporting(plane, scheduler.placer, reports)))
 
 
 async def _until_done(port: int, console_port: int, reporting: asyncio.Task[None]) -> None:
@@ -215,7 +218,7 @@ async def keep_reporting(plane: CentralPlane, placer: Placer, states: list[Worke
     """Send worker reports forever. Each confirms the worker's open reservations, as if its requests had arrived immediately."""
     for sequence in itertools.count(2):
         for state in states:
-            arrived = list(placer._reservations.tally(state.node_id).open)  # noqa: SLF001  # there is no public accessor
+            arrived = list(placer._reservations.totals(state.node_id).open)  # noqa: SLF001  # there is no public accessor
             outcomes = tuple(map(DecisionOutcome, arrived[:MAX_OUTCOMES], itertools.repeat(CacheResult.HIT)))
             plane.report(replace(state, sequence=sequence, outcomes=outcomes), is_streamed=True)
             await asyncio.sleep(REPORT_S / len(states))
@@ -223,10 +226,10 @@ async def keep_reporting(plane: CentralPlane, placer: Placer, states: list[Worke
 
 @asynccontextmanager
 async def server(
-    workers: int, policy: str, front: Front = DEFAULT_FRONT, *, asks: Asks = "plain", folder: Path = Path()
+    workers: int, policy: str, front: Front = DEFAULT_FRONT, *, auth: AuthMode = "plain", folder: Path = Path()
 ) -> AsyncIterator[tuple[int, int]]:
     """Run this program as a subprocess and yield its gRPC and console ports. It exits at EOF on stdin, so it cannot be orphaned."""
-    options = (f"--workers={workers}", f"--policy={policy}", f"--front={front}", f"--asks={asks}", f"--certificates={folder}")
+    options = (f"--workers={workers}", f"--policy={policy}", f"--front={front}", f"--asks={auth}", f"--certificates={folder}")
     child = await asyncio.create_subprocess_exec(sys.executable, __file__, *options, stdin=PIPE, stdout=PIPE)
     if child.stdin is None or child.stdout is None:
         raise RuntimeError("the child has no pipes")
@@ -250,12 +253,14 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Serve Schedule and an echo until stdin is closed.")
     add_options(parser)
-    parser.add_argument("--asks", default="plain", choices=get_args(Asks), help="authentication mode (default plain: none)")
+    parser.add_argument("--asks", default="plain", choices=get_args(AuthMode), help="authentication mode (default plain: none)")
     parser.add_argument("--certificates", type=Path, default=Path(), metavar="FOLDER", help="created by `roost certs init`")
     parser.add_argument("--slots", type=int, default=SLOTS, help=f"slots per worker (default {SLOTS})")
     options = parser.parse_args()
-    give_back_large_blocks()  # as the services do
-    asyncio.run(serve(states(options.workers, options.slots), options.policy, options.front, terms_of(options.asks, options.certificates)))
+    set_mmap_threshold()  # as the services do
+    asyncio.run(
+        serve(states(options.workers, options.slots), options.policy, options.front, security_config(options.asks, options.certificates))
+    )
 
 
 if __name__ == "__main__":

@@ -30,18 +30,18 @@ class Candidate:
         return f"v{self.version}"
 
 
-def faults(candidate: Candidate) -> Iterator[str]:
+def problems(candidate: Candidate) -> Iterator[str]:
     """Yield each problem that blocks the release, with its fix."""
     if _VERSION.fullmatch(candidate.version) is None:
         yield f"pyproject.toml: version {candidate.version!r} is not like 1.2.3 or 1.2.3rc1"
     if candidate.tag in candidate.tags:
         yield f"the tag {candidate.tag} already exists: raise the version in pyproject.toml"
-    yield from _changelog_faults(candidate)
+    yield from _changelog_problems(candidate)
     if candidate.changes:
         yield f"the working tree has changes, such as {candidate.changes[0]!r}: commit or stash {len(candidate.changes)} file(s)"
 
 
-def _changelog_faults(candidate: Candidate) -> Iterator[str]:
+def _changelog_problems(candidate: Candidate) -> Iterator[str]:
     sections = [(match[1], match.end()) for match in _SECTION.finditer(candidate.changelog)]
     if not sections or sections[0][0] != "Unreleased":
         yield 'CHANGELOG.md: the first section is not "## Unreleased": add an empty one for future changes'
@@ -63,17 +63,17 @@ def read_candidate(root: Path) -> Candidate:
 def main() -> int:
     """Print the tag command and return 0, or print each problem to stderr and return 1."""
     candidate = read_candidate(ROOT)
-    found = list(faults(candidate))
-    for fault in found:
-        sys.stderr.write(f"{fault}\n")
+    found = list(problems(candidate))
+    for problem in found:
+        sys.stderr.write(f"{problem}\n")
     if not found:
         print(f"ready: git tag --annotate {candidate.tag} --message 'Roost {candidate.version}'")
     return 1 if found else 0
 
 
 def _git(root: Path, *arguments: str) -> tuple[str, ...]:
-    told = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)  # noqa: S607 - use git from PATH
-    return tuple(told.stdout.splitlines())
+    result = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)  # noqa: S607 - use git from PATH
+    return tuple(result.stdout.splitlines())
 
 
 if __name__ == "__main__":

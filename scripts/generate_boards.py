@@ -9,22 +9,22 @@ from pathlib import Path
 from boards import cache, control, overview, queues
 
 FOLDER = Path(__file__).parent.parent / "deploy" / "grafana" / "dashboards"
-BOARDS = (overview.BOARD, cache.BOARD, queues.BOARD, control.BOARD)
+DASHBOARDS = (overview.DASHBOARD, cache.DASHBOARD, queues.DASHBOARD, control.DASHBOARD)
 
 
 def files() -> dict[Path, str]:
     """Return the expected content of each dashboard file."""
-    return {FOLDER / f"{board.name}.json": json.dumps(board.json(), indent=2, ensure_ascii=False) + "\n" for board in BOARDS}
+    return {FOLDER / f"{board.name}.json": json.dumps(board.json(), indent=2, ensure_ascii=False) + "\n" for board in DASHBOARDS}
 
 
 def main() -> None:
     wanted = files()
     if "--check" in sys.argv[1:]:
-        others = [
+        outdated = [
             path.name for path in {*wanted, *FOLDER.glob("*.json")} if not path.exists() or path.read_text("utf-8") != wanted.get(path)
         ]
-        if others:
-            sys.exit(f"dashboards are out of date: {', '.join(sorted(others))}; run: make docs")
+        if outdated:
+            sys.exit(f"dashboards are out of date: {', '.join(sorted(outdated))}; run: make docs")
         return
     for path, text in wanted.items():
         path.write_text(text, "utf-8")

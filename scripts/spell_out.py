@@ -114,9 +114,9 @@ def _field(statement: ast.AnnAssign) -> _Field:
     name, annotation, given = ast.unparse(statement.target), ast.unparse(statement.annotation), statement.value
     if not (isinstance(given, ast.Call) and ast.unparse(given.func) == "field"):
         return _Field(name, annotation, "" if given is None else ast.unparse(given))
-    said = {each.arg: ast.unparse(each.value) for each in given.keywords}
-    if unknown := said.keys() - {"default", "default_factory", "compare", "repr"}:
+    options = {each.arg: ast.unparse(each.value) for each in given.keywords}
+    if unknown := options.keys() - {"default", "default_factory", "compare", "repr"}:
         raise ValueError(f"{name}: field({unknown.pop()}=...) is not supported; exclude its module from compilation")
-    factory = said.get("default_factory", "")
-    made = factory.removeprefix("lambda: ") if factory.startswith("lambda") else factory and f"{factory}()"
-    return _Field(name, annotation, said.get("default", ""), made, said.get("compare") != "False")
+    factory = options.get("default_factory", "")
+    factory_call = factory.removeprefix("lambda: ") if factory.startswith("lambda") else factory and f"{factory}()"
+    return _Field(name, annotation, options.get("default", ""), factory_call, options.get("compare") != "False")

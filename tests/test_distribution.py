@@ -19,7 +19,7 @@ from own_ports import free_gateway_port, free_ports
 from patience import HANGS_S
 
 from roost.cli import extras
-from roost.cli.extras import advice, missing_extra
+from roost.cli.extras import missing_extra, missing_extras_message
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
@@ -103,9 +103,9 @@ def test_every_part_says_that_it_is_typed() -> None:
 
 
 def test_every_extra_that_the_command_advises_is_one() -> None:
-    assert {extra for extra, _ in extras._NEEDS.values()} <= set(PROJECT["project"]["optional-dependencies"])
+    assert {extra for extra, _ in extras._REQUIREMENTS.values()} <= set(PROJECT["project"]["optional-dependencies"])
     assert missing_extra("roost.worker") is None
-    assert advice({"worker", "gossip"}).count("[gossip,worker]") == 1
+    assert missing_extras_message({"worker", "gossip"}).count("[gossip,worker]") == 1
 
 
 def test_all_is_every_extra_but_the_weights_that_have_terms_of_their_own() -> None:
@@ -155,14 +155,14 @@ def needs_grpc_protobuf_and_little_else(python: Path, folder: Path) -> None:
     program = "import roost.client; print(roost.client.RoostClient, roost.client.__file__)"
     assert str(folder) in run(python, "-c", program, cwd=folder, deadline_s=HANGS_S)
     told = run(python.with_name("roost"), "state", cwd=folder, deadline_s=HANGS_S, fails=True)
-    assert told == f"{advice({'cli'})}\n"
+    assert told == f"{missing_extras_message({'cli'})}\n"
 
 
 def asks_and_says_which_extras_a_cluster_needs(roost: Path, folder: Path) -> None:
     assert "generate" in run(roost, "--help", cwd=folder, deadline_s=HANGS_S)
     assert run(roost, "--version", cwd=folder, deadline_s=HANGS_S).startswith("roost ")
-    assert run(roost, "up", cwd=folder, deadline_s=HANGS_S, fails=True) == f"{advice({'coordinator', 'worker'})}\n"
-    assert run(roost, "simulate", cwd=folder, deadline_s=HANGS_S, fails=True) == f"{advice({'sim'})}\n"
+    assert run(roost, "up", cwd=folder, deadline_s=HANGS_S, fails=True) == f"{missing_extras_message({'coordinator', 'worker'})}\n"
+    assert run(roost, "simulate", cwd=folder, deadline_s=HANGS_S, fails=True) == f"{missing_extras_message({'sim'})}\n"
 
 
 def starts_a_cluster_that_answers(roost: Path, folder: Path) -> None:

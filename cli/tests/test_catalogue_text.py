@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from client_peers import Roost
 
-from roost.cli.catalogue_text import entry_of, with_model, without_model
+from roost.cli.catalogue_text import build_entry, with_model, without_model
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import InvalidField, RoostError, UnknownModel
 
@@ -34,7 +34,7 @@ def test_adding_and_removing_leaves_every_other_word_as_it_was(text: str) -> Non
 
 def test_an_entry_takes_what_the_command_line_says_as_toml_would() -> None:
     settings = ["size=2.5GB", "idle_unload_s=300", "limits.parallel = 8", 'options.flash_attn="on"', "exact=true"]
-    assert entry_of("path:x.gguf", ["a", "b"], settings) == {
+    assert build_entry("path:x.gguf", ["a", "b"], settings) == {
         "source": "path:x.gguf",
         "aliases": ["a", "b"],
         "size": "2.5GB",
@@ -52,8 +52,8 @@ def test_an_entry_takes_what_the_command_line_says_as_toml_would() -> None:
         (lambda text: with_model(text, "m.toml", "new", {**MINE, "aliases": ["base"]}), "has 'base', which is the name of a model"),
         (lambda text: with_model("[models", "m.toml", "new", MINE), "m.toml line 1: is not TOML"),
         (lambda text: without_model(text, "m.toml", "base"), "small.source: quantizes 'base', which is not listed"),
-        (lambda text: entry_of("path:x.gguf", (), ["limits"]), "must be KEY=VALUE"),
-        (lambda text: entry_of("path:x.gguf", (), ["source.x=1"]), "'source.x' is within 'source'"),
+        (lambda text: build_entry("path:x.gguf", (), ["limits"]), "must be KEY=VALUE"),
+        (lambda text: build_entry("path:x.gguf", (), ["source.x=1"]), "'source.x' is within 'source'"),
     ],
 )
 def test_what_would_make_no_catalogue_is_refused(change: object, complaint: str) -> None:

@@ -14,9 +14,18 @@ import pytest
 from client_peers import Roost, StandInCluster
 
 from roost.cli.certificates import Holder, make_authority, sign
-from roost.cli.doctor.findings import Finding, Weight, of_disagreement, of_engines, of_keys, of_metrics, of_promised_memory, of_state
-from roost.cli.doctor.monitoring import of_grafana
-from roost.cli.doctor.probes import fingerprints_of, of_calls
+from roost.cli.doctor.findings import (
+    Finding,
+    FindingSeverity,
+    check_agreement,
+    check_engines,
+    check_keys,
+    check_metrics,
+    check_overcommit,
+    check_state,
+)
+from roost.cli.doctor.monitoring import check_grafana
+from roost.cli.doctor.probes import check_reachability, fetch_fingerprints
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 from roost.service.auth.roles import Role
@@ -62,9 +71,9 @@ def model(size: int, *passed_over: PassedOverWorker) -> ModelSnapshot:
 
 def test_of_a_healthy_cluster_nothing_is_said() -> None:
     healthy = cluster_of(worker(), worker("worker-2", address="10.0.0.2:8001"), models=(model(2 * GB), model(0)))
-    assert list(of_state(healthy, NOW)) == []
-    assert list(of_disagreement({"a": healthy, "b": healthy})) == []
-    assert list(of_promised_memory(healthy, frozenset({"127.0.0.1"}), 4 * GB)) == []
+    assert list(check_state(healthy, NOW)) == []
+    assert list(check_agreement({"a": healthy, "b": healthy})) == []
+    assert list(check_overcommit(healthy, frozenset({"127.0.0.1"}), 4 * GB)) == []
 
 
 SECOND = worker("worker-2", address="10.0.0.2:8001")
@@ -73,45 +82,49 @@ SECOND = worker("worker-2", address="10.0.0.2:8001")
 @pytest.mark.parametrize(
     ("planted", "weight", "says"),
     [
-        (cluster_of(), Weight.BROKEN, "no worker may get new requests"),
-        (cluster_of(worker(liveness=Liveness.DEAD, age_s=40), SECOND), Weight.BROKEN, "worker-1 is dead, last heard of 40 s ago"),
+        (cluster_of(), FindingSeverity.BROKEN, "no worker may get new requests"),
+        (cluster_of(worker(liveness=Liveness.DEAD, age_s=40), SECOND), FindingSeverity.BROKEN, "worker-1 is dead, last heard of 40 s ago"),
         (
             cluster_of(replace(worker(), namesake_address="10.0.0.3:8001")),
-            Weight.BROKEN,
+            FindingSeverity.BROKEN,
             "two living workers go by the name worker-1, and the one at 10.0.0.3:8001 gets no requests",
         ),
-        (cluster_of(worker(is_draining=True), SECOND), Weight.WARNING, "worker-1 drains"),
-        (cluster_of(worker(age_s=7)), Weight.WARNING, "what is known of worker-1 is 7.0 s old"),
-        (cluster_of(worker(clock_s=-3600)), Weight.WARNING, "the clock of worker-1 is 3600 s behind this machine's"),
-        (cluster_of(worker(address="")), Weight.BROKEN, "worker-1 tells no address"),
-        (cluster_of(worker(), worker("worker-2")), Weight.BROKEN, "worker-1 and worker-2 are both called at 10.0.0.1:8001"),
-        (cluster_of(worker(queue=17)), Weight.WARNING, "17 requests wait on worker-1, which runs 4 at once"),
+        (cluster_of(worker(is_draining=True), SECOND), FindingSeverity.WARNING, "worker-1 drains"),
+        (cluster_of(worker(age_s=7)), FindingSeverity.WARNING, "what is known of worker-1 is 7.0 s old"),
+        (cluster_of(worker(clock_s=-3600)), FindingSeverity.WARNING, "the clock of worker-1 is 3600 s behind this machine's"),
+        (cluster_of(worker(address="")), FindingSeverity.BROKEN, "worker-1 tells no address"),
+        (cluster_of(worker(), worker("worker-2")), FindingSeverity.BROKEN, "worker-1 and worker-2 are both called at 10.0.0.1:8001"),
+        (cluster_of(worker(queue=17)), FindingSeverity.WARNING, "17 requests wait on worker-1, which runs 4 at once"),
         (
             cluster_of(worker(), models=(model(9 * GB),)),
-            Weight.BROKEN,
+            FindingSeverity.BROKEN,
             "no worker has memory for gemma: 9.0 GB, and the largest has 8.0 GB",
         ),
         (
             cluster_of(worker(), models=(model(GB, PassedOverWorker("worker-1", "2 loads in a row failed", 3.0)),)),
-            Weight.BROKEN,
+            FindingSeverity.BROKEN,
             "gemma fails on worker-1: 2 loads in a row failed",
         ),
-        (cluster_of(worker(cache=CacheCounters(hits=20, cold_starts=80, evictions=70))), Weight.WARNING, "70 models were put out for 100"),
+        (
+            cluster_of(worker(cache=CacheCounters(hits=20, cold_starts=80, evictions=70))),
+            FindingSeverity.WARNING,
+            "70 models were put out for 100",
+        ),
     ],
 )
-def test_each_planted_fault_is_named_alone(planted: ClusterState, weight: Weight, says: str) -> None:
-    [found] = of_state(planted, NOW)
-    assert found.weight is weight
-    assert found.what.startswith(says)
-    assert found.do
+def test_each_planted_fault_is_named_alone(planted: ClusterState, weight: FindingSeverity, says: str) -> None:
+    [found] = check_state(planted, NOW)
+    assert found.severity is weight
+    assert found.problem.startswith(says)
+    assert found.fix
 
 
 def test_workers_of_one_machine_may_not_promise_more_than_it_has() -> None:
     here = [worker(f"worker-{number}", address=f"127.0.0.1:{number}") for number in range(1, 4)]
-    [found] = of_promised_memory(cluster_of(*here), frozenset({"127.0.0.1"}), 16 * GB)
-    assert found.what == "3 workers of this machine promise 24.0 GB, and it has 16.0 GB"
+    [found] = check_overcommit(cluster_of(*here), frozenset({"127.0.0.1"}), 16 * GB)
+    assert found.problem == "3 workers of this machine promise 24.0 GB, and it has 16.0 GB"
     simulated = ModelSnapshot(CatalogueModel("gemma", "simulated", GB, is_simulated=True), (), ())
-    assert list(of_promised_memory(cluster_of(*here, models=(simulated,)), frozenset({"127.0.0.1"}), 16 * GB)) == []
+    assert list(check_overcommit(cluster_of(*here, models=(simulated,)), frozenset({"127.0.0.1"}), 16 * GB)) == []
 
 
 @pytest.mark.parametrize(
@@ -125,31 +138,31 @@ def test_workers_of_one_machine_may_not_promise_more_than_it_has() -> None:
 )
 def test_what_prometheus_misses_or_tells_is_named(versions: tuple[str, ...], firing: tuple[str, ...], says: list[str]) -> None:
     running = [{"service": "worker", "version": version} for version in versions]
-    assert [found.what for found in of_metrics(running, firing, 2)] == says
+    assert [found.problem for found in check_metrics(running, firing, 2)] == says
 
 
 def test_sidecars_with_different_keys_are_named() -> None:
-    assert list(of_keys({"worker-1": "0a", "worker-2": "0a"})) == []
-    [found] = of_keys({"worker-2": "0b", "worker-1": "0a"})
-    assert found.what == "sidecars seal with different keys: worker-1 0a, worker-2 0b"
+    assert list(check_keys({"worker-1": "0a", "worker-2": "0a"})) == []
+    [found] = check_keys({"worker-2": "0b", "worker-1": "0a"})
+    assert found.problem == "sidecars seal with different keys: worker-1 0a, worker-2 0b"
 
 
 def test_deciders_that_see_other_workers_are_named() -> None:
-    [found] = of_disagreement({"a:1": cluster_of(worker(), SECOND), "b:2": cluster_of(worker())})
-    assert found.what == "b:2 knows nothing of worker-2, which others see live"
+    [found] = check_agreement({"a:1": cluster_of(worker(), SECOND), "b:2": cluster_of(worker())})
+    assert found.problem == "b:2 knows nothing of worker-2, which others see live"
 
 
 async def findings(roost: Roost, *arguments: str) -> tuple[int, list[Finding]]:
     done = await roost("doctor", "--json", *arguments)
     found = json.loads(done.out)["findings"]
-    return done.code, [Finding(Weight(each["weight"]), each["what"], each["do"]) for each in found]
+    return done.code, [Finding(FindingSeverity(each["weight"]), each["what"], each["do"]) for each in found]
 
 
 async def test_a_decider_that_does_not_answer_is_named_and_the_others_are_asked(
     cluster: StandInCluster, roost: Roost, dead_address: str
 ) -> None:
     code, found = await findings(roost, "--coordinator", dead_address, "--coordinator", cluster.scheduler.address)
-    said = [each.what for each in found]
+    said = [each.problem for each in found]
     assert code == 1
     assert any(what.startswith(f"{dead_address}: no answer") for what in said), said
     assert any("worker-1 is suspect" in what for what in said), said
@@ -162,7 +175,7 @@ async def test_an_address_that_is_none_is_the_callers_mistake_and_not_the_cluste
 
 async def test_a_prometheus_that_does_not_answer_is_named(cluster: StandInCluster, roost: Roost, dead_address: str) -> None:
     _, found = await findings(roost, "--prometheus", f"http://{dead_address}", "--coordinator", cluster.scheduler.address)
-    assert any(each.what.startswith(f"no Prometheus answers at http://{dead_address}") for each in found), found
+    assert any(each.problem.startswith(f"no Prometheus answers at http://{dead_address}") for each in found), found
 
 
 @contextmanager
@@ -220,19 +233,19 @@ def test_what_is_wrong_with_the_data_source_of_the_boards_is_named(
     sources: list[dict[str, object]], passed_on: Mapping[str, object], says: list[str]
 ) -> None:
     with grafana({str(each["name"]): each for each in sources}, passed_on) as url:
-        assert [found.what.replace(url, "URL") for found in of_grafana(url, 2, 5.0)] == says
+        assert [found.problem.replace(url, "URL") for found in check_grafana(url, 2, 5.0)] == says
 
 
 def test_a_grafana_that_wants_a_login_is_shown_a_token() -> None:
     with grafana({"Prometheus": CHOSEN}, {"uid%20of%20Prometheus": hears_of(2)}, "secret") as url:
-        [found] = of_grafana(url, 2, 5.0)
-        assert found.do == "it wants a login: put the token of a service account that may look into GRAFANA_SERVICE_ACCOUNT_TOKEN"
-        assert of_grafana(url, 2, 5.0, "secret") == []
+        [found] = check_grafana(url, 2, 5.0)
+        assert found.fix == "it wants a login: put the token of a service account that may look into GRAFANA_SERVICE_ACCOUNT_TOKEN"
+        assert check_grafana(url, 2, 5.0, "secret") == []
 
 
 async def test_a_grafana_that_does_not_answer_is_named(cluster: StandInCluster, roost: Roost, dead_address: str) -> None:
     _, found = await findings(roost, "--grafana", f"http://{dead_address}", "--coordinator", cluster.scheduler.address)
-    assert any(each.what.startswith(f"no Grafana answers at http://{dead_address}") for each in found), found
+    assert any(each.problem.startswith(f"no Grafana answers at http://{dead_address}") for each in found), found
 
 
 def test_workers_that_run_one_model_differently_are_named_whatever_machines_they_have() -> None:
@@ -240,9 +253,9 @@ def test_workers_that_run_one_model_differently_are_named_whatever_machines_they
         return dict.fromkeys(("gemma", "llama"), f"engine=llamacpp;ggml={ggml};processor={processor};model=3fa2")
 
     told = {"worker-1": runs("0.9.4", "zen4"), "worker-2": runs("0.9.4", "icelake"), "worker-4": {}}
-    assert list(of_engines(told)) == []
-    [found] = of_engines({**told, "worker-3": runs("0.9.5", "zen4")})
-    assert found.what == "workers run gemma, llama differently: ggml is 0.9.4 on worker-1 and worker-2, 0.9.5 on worker-3"
+    assert list(check_engines(told)) == []
+    [found] = check_engines({**told, "worker-3": runs("0.9.5", "zen4")})
+    assert found.problem == "workers run gemma, llama differently: ggml is 0.9.4 on worker-1 and worker-2, 0.9.5 on worker-3"
 
 
 async def test_workers_are_asked_how_they_run_what_others_run_too(cluster: StandInCluster, dead_address: str) -> None:
@@ -250,12 +263,12 @@ async def test_workers_are_asked_how_they_run_what_others_run_too(cluster: Stand
     asked.fingerprints = {"gemma": "engine=llamacpp"}
     shares = [worker("worker-1", address=asked.address, ready="gemma"), worker("worker-2", address=dead_address, ready="gemma")]
     others = [worker("worker-3", address=dead_address, ready="llama"), worker("worker-4", address=dead_address)]
-    assert await fingerprints_of([*shares, *others], None, 5.0) == {"worker-1": asked.fingerprints, "worker-2": {}}
+    assert await fetch_fingerprints([*shares, *others], None, 5.0) == {"worker-1": asked.fingerprints, "worker-2": {}}
 
 
 async def test_a_worker_that_cannot_be_called_from_here_is_named(dead_address: str) -> None:
-    [found] = await of_calls([worker(address=dead_address)], None, 2.0)
-    assert found.what == f"worker-1 cannot be called from here at {dead_address}: UNAVAILABLE"
+    [found] = await check_reachability([worker(address=dead_address)], None, 2.0)
+    assert found.problem == f"worker-1 cannot be called from here at {dead_address}: UNAVAILABLE"
 
 
 async def test_certificates_near_their_end_and_files_that_are_missing_are_named(
@@ -268,6 +281,6 @@ async def test_certificates_near_their_end_and_files_that_are_missing_are_named(
     key = ("--tls-key", str(tmp_path / "ca/operator-anna.key"))
     models = ("--models", str(tmp_path / "models.toml"))
     _, found = await findings(roost, *files, *key, *models, "--coordinator", cluster.scheduler.address)
-    said = [each.what for each in found]
+    said = [each.problem for each in found]
     assert any("operator-anna.pem ends in 2 days" in what for what in said), said
     assert any("mine is to be read from /nowhere/mine.gguf, which is not there" in what for what in said), said

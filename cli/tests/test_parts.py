@@ -18,12 +18,12 @@ from rich.console import Console
 
 from roost.cli.exits import ExitCode, exit_code_of
 from roost.cli.local.external_address import advertised_host
-from roost.cli.local.lifecycle import FIRST_MODEL, example_model
+from roost.cli.local.lifecycle import DEFAULT_EXAMPLE_MODEL, example_model
 from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
 from roost.cli.output.screens import PlainScreen
 from roost.cli.output.tables import console_for, models_table, size_text, workers_table
 from roost.cli.runner import run
-from roost.cli.subcommands.explain import explained_json, story
+from roost.cli.subcommands.explain import describe_decision, explained_json
 from roost.cli.traffic import ModelMix, TrafficCounts, models_that_fit, next_arrival_s
 from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision
@@ -150,9 +150,9 @@ def test_the_example_is_a_model_that_really_generates() -> None:
         ModelSnapshot(CatalogueModel(name, engine="x", size_bytes=1, is_simulated=name != "real"), (), ()) for name in ("made-up", "real")
     ]
     assert example_model(replace(state_with(1), models=tuple(models))) == "real"
-    first = ModelSnapshot(CatalogueModel(FIRST_MODEL, engine="x", size_bytes=1), (), ())
-    assert example_model(replace(state_with(1), models=(*models, first))) == FIRST_MODEL
-    assert FIRST_MODEL in parse_catalogue(default_catalogue_text(), "models.toml")
+    first = ModelSnapshot(CatalogueModel(DEFAULT_EXAMPLE_MODEL, engine="x", size_bytes=1), (), ())
+    assert example_model(replace(state_with(1), models=(*models, first))) == DEFAULT_EXAMPLE_MODEL
+    assert DEFAULT_EXAMPLE_MODEL in parse_catalogue(default_catalogue_text(), "models.toml")
     assert example_model(state_with(1)) == "MODEL"
 
 
@@ -216,7 +216,7 @@ def test_arrivals_come_at_the_rate_that_was_asked_for() -> None:
 
 
 def test_counts_without_requests_are_zeros() -> None:
-    assert (TrafficCounts().hit_rate, TrafficCounts().first_token_at(0.95)) == (0.0, 0.0)
+    assert (TrafficCounts().hit_rate, TrafficCounts().ttft_quantile(0.95)) == (0.0, 0.0)
 
 
 def state_with(requests: int) -> ClusterState:
@@ -262,5 +262,7 @@ def test_where_a_model_fails_is_shown_with_the_reason_and_the_time() -> None:
 def test_who_was_passed_over_for_a_request_is_told_in_its_story() -> None:
     passed_over = (PassedOverWorker("w1", "2 loads in a row failed (no file)", 1.5),)
     explained = ExplainedDecision(0.0, "r", "llama", 0, 0.0, (), None, "none is left", "NO_WORKERS", (), None, 0.0, passed_over)
-    assert "Passed over: w1 is asked again in 1.5 s: 2 loads in a row failed (no file).\nRefused: none is left" in story(explained, 1, 1)
+    assert "Passed over: w1 is asked again in 1.5 s: 2 loads in a row failed (no file).\nRefused: none is left" in describe_decision(
+        explained, 1, 1
+    )
     assert explained_json(explained)["passed_over"] == [{"worker_id": "w1", "why": "2 loads in a row failed (no file)", "retry_in_s": 1.5}]

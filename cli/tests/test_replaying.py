@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from roost.cli.app import build_app
-from roost.cli.recordings import explain_from, files_of
+from roost.cli.recordings import explain_from, recording_files
 from roost.cluster.errors import InvalidField
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, WorkerState
@@ -41,11 +41,11 @@ def record(file: Path, *names: str, policy: str = "weighted-score", decider: str
         WorkerState("w-0", models, epoch=1, sequence=1, queue_depth=5, catalogue=CATALOGUE),
         WorkerState("w-1", epoch=1, sequence=1, catalogue=CATALOGUE),
     ):
-        deciding.hear(Reported(state, is_streamed=True), 1.0)
-        journal.heard(Reported(state, is_streamed=True), 1.0, deciding.effects())
+        deciding.handle_event(Reported(state, is_streamed=True), 1.0)
+        journal.record_event(Reported(state, is_streamed=True), 1.0, deciding.effects())
     for number, name in enumerate(names):
         request = PlacementRequest(name, "llama-7b")
-        journal.asked(request, 2.0 + number, deciding.ask(request, 2.0 + number))
+        journal.record_request(request, 2.0 + number, deciding.schedule(request, 2.0 + number))
     file.write_text(text)
     return file
 
@@ -70,7 +70,7 @@ def test_the_file_before_is_read_first(tmp_path: Path) -> None:
     assert code == 0
     assert [Path(each["file"]).name for each in told["files"]] == ["f.1", "f"]
     assert (told["decisions"], told["identical"], told["difference"]) == (3, 3, None)
-    assert files_of(tmp_path / "f.1") == [tmp_path / "f.1"]
+    assert recording_files(tmp_path / "f.1") == [tmp_path / "f.1"]
 
 
 def test_a_difference_is_shown_and_ends_with_1(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ def test_what_cannot_be_replayed_is_wrong_usage(content: str | None, options: tu
 
 def test_a_folder_is_no_recording(tmp_path: Path) -> None:
     with pytest.raises(InvalidField, match="is no file"):
-        files_of(tmp_path)
+        recording_files(tmp_path)
 
 
 def test_a_decision_is_explained_from_a_recording(tmp_path: Path) -> None:

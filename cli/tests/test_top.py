@@ -18,9 +18,9 @@ import pytest
 from client_peers import Roost, StandInCluster
 from rich.console import Console
 
-from roost.cli.top.drawing import page, screen
-from roost.cli.top.rows import WORKER_COLUMNS, Activity, did_since, model_rows, worker_rows
-from roost.cli.top.view_state import DOWN, ENTER, ESCAPE, HELP, UP, ViewState, keys_in
+from roost.cli.top.drawing import render_page, render_screen
+from roost.cli.top.rows import WORKER_COLUMNS, Activity, activity_between, model_rows, worker_rows
+from roost.cli.top.view_state import DOWN, ENTER, ESCAPE, HELP, UP, ViewState, split_keys
 from roost.client.results import ClusterState, ModelSnapshot, PassedOverWorker, Plane, WorkerSnapshot
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
@@ -52,22 +52,22 @@ def cluster_of(*workers: WorkerSnapshot) -> ClusterState:
 def test_rates_are_of_what_was_done_since_the_last_look_in_the_same_life() -> None:
     before = cluster_of(worker(1, hits=10), worker(2, hits=50), worker(3))
     after = cluster_of(worker(1, hits=13, misses=1), worker(2, hits=2, epoch=2), worker(3), worker(4))
-    assert did_since(before, after, 2.0) == {"worker-1": Activity(2.0, 0.75), "worker-3": Activity(0.0, -1.0)}
-    assert did_since(None, after, 2.0) == {}
+    assert activity_between(before, after, 2.0) == {"worker-1": Activity(2.0, 0.75), "worker-3": Activity(0.0, -1.0)}
+    assert activity_between(None, after, 2.0) == {}
 
 
 def test_numbers_are_ordered_from_the_largest_and_names_from_a() -> None:
     rows = worker_rows(cluster_of(worker(2), worker(3), worker(1)), {})
     by_queue = ViewState(sorted_by=WORKER_COLUMNS.index("QUEUE"))
-    assert [row.name for row in ViewState().shown(rows)] == ["worker-1", "worker-2", "worker-3"]
-    assert [row.name for row in by_queue.shown(rows)] == ["worker-3", "worker-2", "worker-1"]
-    assert [row.name for row in by_queue.after("r", 9, []).shown(rows)] == ["worker-1", "worker-2", "worker-3"]
+    assert [row.name for row in ViewState().visible_rows(rows)] == ["worker-1", "worker-2", "worker-3"]
+    assert [row.name for row in by_queue.visible_rows(rows)] == ["worker-3", "worker-2", "worker-1"]
+    assert [row.name for row in by_queue.handle_key("r", 9, []).visible_rows(rows)] == ["worker-1", "worker-2", "worker-3"]
 
 
 def pressed(keys: list[str], names: list[str], choices: ViewState | None = None) -> ViewState:
     choices = choices or ViewState()
     for key in keys:
-        choices = choices.after(key, 3, names)
+        choices = choices.handle_key(key, 3, names)
     return choices
 
 
@@ -78,13 +78,13 @@ def pressed(keys: list[str], names: list[str], choices: ViewState | None = None)
         (["s", "s"], ViewState(sorted_by=2)),
         (["s", "s", "s"], ViewState()),
         ([" "], ViewState(is_paused=True)),
-        (["/", "g", "q", "\x7f", ENTER], ViewState(wanted="g")),
+        (["/", "g", "q", "\x7f", ENTER], ViewState(filter_text="g")),
         (["/", "g", ESCAPE], ViewState()),
-        ([DOWN, DOWN, DOWN, UP, ENTER], ViewState(selected="a", is_open=True)),
+        ([DOWN, DOWN, DOWN, UP, ENTER], ViewState(selected="a", is_expanded=True)),
         (["j", "j", "k", "j"], ViewState(selected="b")),
         (["?", ESCAPE], ViewState()),
         (["x"], ViewState()),
-        (["q"], ViewState(is_over=True)),
+        (["q"], ViewState(should_quit=True)),
     ],
 )
 def test_each_key_changes_what_is_seen(keys: list[str], expected: ViewState) -> None:
@@ -96,13 +96,15 @@ def test_where_nothing_is_shown_nothing_is_selected() -> None:
 
 
 def test_arrows_are_one_key_each() -> None:
-    assert keys_in("a\x1b[A\x1bOBq\x1b") == ["a", "\x1b[A", "\x1bOB", "q", "\x1b"]
+    assert split_keys("a\x1b[A\x1bOBq\x1b") == ["a", "\x1b[A", "\x1bOB", "q", "\x1b"]
 
 
 def test_a_screen_is_no_wider_and_no_higher_than_the_terminal() -> None:
     state = cluster_of(*(worker(number) for number in range(1, 101)))
     console = Console(width=80, height=24, record=True, file=io.StringIO())
-    console.print(screen(state, worker_rows(state, {}), ViewState(selected="worker-57", is_open=True, helps=True), 12.5, 24))
+    console.print(
+        render_screen(state, worker_rows(state, {}), ViewState(selected="worker-57", is_expanded=True, shows_help=True), 12.5, 24)
+    )
     lines = console.export_text().splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
@@ -115,9 +117,9 @@ def test_a_screen_is_no_wider_and_no_higher_than_the_terminal() -> None:
 def test_a_model_that_fails_somewhere_says_where_and_why() -> None:
     state = cluster_of(worker(1))
     failing = model_rows(state)[1]
-    assert (failing.is_unwell, failing.details[-1]) == (True, "fails on worker-9: 2 loads in a row failed")
+    assert (failing.is_unhealthy, failing.details[-1]) == (True, "fails on worker-9: 2 loads in a row failed")
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(page(state, model_rows(state), ViewState(shows_models=True), -1.0))
+    console.print(render_page(state, model_rows(state), ViewState(shows_models=True), -1.0))
     assert "llama" in console.export_text()
 
 

@@ -11,7 +11,7 @@ from own_ports import free_ports
 
 from roost.cli.local import etcd
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd.is_installed(), reason=etcd.HOW_TO_GET_IT)]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd.is_installed(), reason=etcd.INSTALL_HINT)]
 
 
 async def test_a_cluster_of_several_coordinators_starts_answers_and_sums_up(roost: Roost, tmp_path: Path) -> None:

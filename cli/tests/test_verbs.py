@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from roost.cli.app import VERBS, build_app
+from roost.cli.app import SUBCOMMAND_GROUP, build_app
 
 GREETING = """
 import typer
@@ -62,7 +62,7 @@ def test_the_help_begins_with_what_people_do_first() -> None:
 
 def test_every_verb_is_named_where_its_family_is_found_and_comes_without_the_others() -> None:
     everything = verbs_of(build_app())
-    assert {each.name for each in importlib.metadata.entry_points(group=VERBS)} == everything
+    assert {each.name for each in importlib.metadata.entry_points(group=SUBCOMMAND_GROUP)} == everything
     for verb in everything:
         assert verb in verbs_of(build_app(verb)) < everything
     assert verbs_of(build_app("no-such-verb")) == verbs_of(build_app("--help")) == everything

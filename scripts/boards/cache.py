@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from boards.expressions import CHOSEN_MODEL, of, quantile, rate, rate_of_seen, share, total
-from boards.overview import HIT_RATE, MARKS, MODEL, PROCESSES
-from boards.panels import Board, Kind, Panel, Query, Row
+from boards.expressions import MODEL_FILTERS, nonzero_rate, quantile, rate, selector, share, total
+from boards.overview import ANNOTATIONS, HIT_RATE, MODEL, PROCESSES
+from boards.panels import Dashboard, Panel, PanelKind, Query, Row
 
 MODELS: Final = Row(
     "Models",
@@ -16,7 +16,7 @@ MODELS: Final = Row(
             "Share of requests whose model was ready, across all models. Near 1 is good.",
             "percentunit",
             (Query(HIT_RATE, "hit rate"),),
-            most=1,
+            maximum=1,
         ),
         Panel(
             "Cache hit rate by model",
@@ -25,19 +25,19 @@ MODELS: Final = Row(
             (
                 Query(
                     share(
-                        rate("roost_cache_lookups_total", "model", where='result="hit"', chosen=CHOSEN_MODEL),
-                        rate("roost_cache_lookups_total", "model", chosen=CHOSEN_MODEL),
+                        rate("roost_cache_lookups_total", "model", where='result="hit"', filters=MODEL_FILTERS),
+                        rate("roost_cache_lookups_total", "model", filters=MODEL_FILTERS),
                     ),
                     "{{model}}",
                 ),
             ),
-            most=1,
+            maximum=1,
         ),
         Panel(
             "Requests by model",
             "Requests per second by model. The most requested models should get memory first.",
             "ops",
-            (Query(rate_of_seen("roost_cache_lookups_total", "model", chosen=CHOSEN_MODEL), "{{model}}"),),
+            (Query(nonzero_rate("roost_cache_lookups_total", "model", filters=MODEL_FILTERS), "{{model}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -46,7 +46,7 @@ MODELS: Final = Row(
             "ops",
             (
                 Query(
-                    rate_of_seen("roost_cache_lookups_total", "model", "result", where='result!="hit"', chosen=CHOSEN_MODEL),
+                    nonzero_rate("roost_cache_lookups_total", "model", "result", where='result!="hit"', filters=MODEL_FILTERS),
                     "{{model}} {{result}}",
                 ),
             ),
@@ -58,11 +58,11 @@ MODELS: Final = Row(
             "s",
             (
                 Query(
-                    f"histogram_quantile(0.5, sum by (model, le) (increase(roost_model_load_seconds_bucket{{{CHOSEN_MODEL}}}[1h]))) >= 0",
+                    f"histogram_quantile(0.5, sum by (model, le) (increase(roost_model_load_seconds_bucket{{{MODEL_FILTERS}}}[1h]))) >= 0",
                     "p50 {{model}}",
                 ),
                 Query(
-                    f"histogram_quantile(0.95, sum by (model, le) (increase(roost_model_load_seconds_bucket{{{CHOSEN_MODEL}}}[1h]))) >= 0",
+                    f"histogram_quantile(0.95, sum by (model, le) (increase(roost_model_load_seconds_bucket{{{MODEL_FILTERS}}}[1h]))) >= 0",
                     "p95 {{model}}",
                 ),
             ),
@@ -72,7 +72,7 @@ MODELS: Final = Row(
             "Loads by result",
             "Model loads per second. After a failure the model is in backoff on that worker; the worker's log has the cause.",
             "ops",
-            (Query(rate_of_seen("roost_model_loads_total", "result", chosen=CHOSEN_MODEL), "{{result}}"),),
+            (Query(nonzero_rate("roost_model_loads_total", "result", filters=MODEL_FILTERS), "{{result}}"),),
             is_stacked=True,
         ),
     ),
@@ -101,7 +101,7 @@ MEMORY: Final = Row(
             "Evictions by model",
             "Evictions per second. Repeated evictions of one model mean that it is still in demand.",
             "ops",
-            (Query(rate_of_seen("roost_evictions_total", "model", chosen=CHOSEN_MODEL), "{{model}}"),),
+            (Query(nonzero_rate("roost_evictions_total", "model", filters=MODEL_FILTERS), "{{model}}"),),
             is_stacked=True,
         ),
     ),
@@ -113,14 +113,14 @@ PLACEMENT: Final = Row(
             "Decisions by policy and action",
             "Scheduling decisions per second by action: serve, cold_start, or migrate (another model is moved out first).",
             "ops",
-            (Query(rate_of_seen("roost_decisions_total", "policy", "action"), "{{policy}} {{action}}"),),
+            (Query(nonzero_rate("roost_decisions_total", "policy", "action"), "{{policy}} {{action}}"),),
             is_stacked=True,
         ),
         Panel(
             "Rejections by reason",
             "Rejected requests per second. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.",
             "ops",
-            (Query(rate_of_seen("roost_refusals_total", "reason"), "{{reason}}"),),
+            (Query(nonzero_rate("roost_refusals_total", "reason"), "{{reason}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -140,7 +140,7 @@ PLACEMENT: Final = Row(
             "Commands to workers",
             "Load, unload and drain commands per second from schedulers and operators, by result.",
             "ops",
-            (Query(rate_of_seen("roost_commands_total", "command", "result"), "{{command}} {{result}}"),),
+            (Query(nonzero_rate("roost_commands_total", "command", "result"), "{{command}} {{result}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -148,22 +148,22 @@ PLACEMENT: Final = Row(
             "Time from admission on the worker to the first token, for requests whose model was not ready.",
             "s",
             (Query(rate("roost_time_to_first_token_seconds_bucket", "le", where='cache!="hit"'), "{{le}}"),),
-            Kind.HEATMAP,
+            PanelKind.HEATMAP,
         ),
         Panel(
             "Prewarmed models",
             "Models loaded ahead of demand in the last hour. used: requested in time; wasted: evicted before any request.",
             "short",
-            (Query(f"sum by (result) (increase({of('roost_prewarm_total')}[1h]))", "{{result}}"),),
+            (Query(f"sum by (result) (increase({selector('roost_prewarm_total')}[1h]))", "{{result}}"),),
         ),
     ),
 )
 
-BOARD: Final = Board(
+DASHBOARD: Final = Dashboard(
     "cache",
     "Roost cache and placement",
     "Resident models, loads, evictions and scheduling decisions.",
     (MODELS, MEMORY, PLACEMENT),
     (*PROCESSES, MODEL),
-    MARKS,
+    ANNOTATIONS,
 )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from boards.expressions import mean, most, of, quantile, rate, rate_of_seen
-from boards.overview import MARKS, PROCESSES
-from boards.panels import Board, Kind, Panel, Query, Row
+from boards.expressions import maximum, mean, nonzero_rate, quantile, rate, selector
+from boards.overview import ANNOTATIONS, PROCESSES
+from boards.panels import Dashboard, Panel, PanelKind, Query, Row
 
-_ALIVE: Final = of("roost_gossip_members", 'status="alive"')
+_ALIVE: Final = selector("roost_gossip_members", 'status="alive"')
 
 NOW: Final = Row(
     "Now",
@@ -17,10 +17,10 @@ NOW: Final = Row(
             "Oldest report",
             "Longest time since a live worker reported to the coordinator. Workers report every second; 3 s is too long.",
             "s",
-            (Query(most("roost_report_age_seconds"), "oldest"),),
-            Kind.NUMBER,
+            (Query(maximum("roost_report_age_seconds"), "oldest"),),
+            PanelKind.NUMBER,
             steps=((None, "green"), (3, "orange"), (10, "red")),
-            if_nothing="no coordinator",
+            no_data_text="no coordinator",
             width=6,
             height=4,
         ),
@@ -28,9 +28,9 @@ NOW: Final = Row(
             "Members alive",
             "The highest count of live members that any sidecar reports.",
             "short",
-            (Query(most("roost_gossip_members", where='status="alive"'), "alive"),),
-            Kind.NUMBER,
-            if_nothing="no sidecars",
+            (Query(maximum("roost_gossip_members", where='status="alive"'), "alive"),),
+            PanelKind.NUMBER,
+            no_data_text="no sidecars",
             width=6,
             height=4,
         ),
@@ -39,9 +39,9 @@ NOW: Final = Row(
             "Difference between the sidecars' highest and lowest live member counts. Should return to 0 within seconds.",
             "short",
             (Query(f"max({_ALIVE}) - min({_ALIVE})", "difference"),),
-            Kind.NUMBER,
+            PanelKind.NUMBER,
             steps=((None, "green"), (1, "orange")),
-            if_nothing="no sidecars",
+            no_data_text="no sidecars",
             width=6,
             height=4,
         ),
@@ -49,10 +49,10 @@ NOW: Final = Row(
             "View age",
             "p99 age of the load records that sidecars hold. Below 5 s is normal; at 15 s decisions are unreliable.",
             "s",
-            (Query(most("roost_gossip_view_age_seconds", where='stat="p99"'), "p99"),),
-            Kind.NUMBER,
+            (Query(maximum("roost_gossip_view_age_seconds", where='stat="p99"'), "p99"),),
+            PanelKind.NUMBER,
             steps=((None, "green"), (10, "orange"), (15, "red")),
-            if_nothing="no sidecars",
+            no_data_text="no sidecars",
             width=6,
             height=4,
         ),
@@ -71,7 +71,7 @@ PROCESSES_ROW: Final = Row(
             "Calls by code",
             "Completed gRPC calls per second. OK and CANCELLED (the client disconnected) are normal.",
             "reqps",
-            (Query(rate_of_seen("roost_grpc_handled_total", "code"), "{{code}}"),),
+            (Query(nonzero_rate("roost_grpc_handled_total", "code"), "{{code}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -84,19 +84,19 @@ PROCESSES_ROW: Final = Row(
             "Worker connections to schedulers",
             "1 while the worker is connected to that coordinator or sidecar. At 0 it gets no new requests from it.",
             "short",
-            (Query(most("roost_decider_connected", "instance", "decider"), "{{instance}} {{decider}}"),),
+            (Query(maximum("roost_decider_connected", "instance", "decider"), "{{instance}} {{decider}}"),),
         ),
         Panel(
             "Draining workers",
             "1 while a worker accepts no new requests, because an operator drained it or it is shutting down.",
             "short",
-            (Query(most("roost_draining", "instance"), "{{instance}}"),),
+            (Query(maximum("roost_draining", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Processes by version",
             "Two versions are normal only during an upgrade.",
             "short",
-            (Query(f"count by (service, version) ({of('roost_build_info')})", "{{service}} {{version}}"),),
+            (Query(f"count by (service, version) ({selector('roost_build_info')})", "{{service}} {{version}}"),),
         ),
     ),
 )
@@ -107,20 +107,20 @@ REPORTS: Final = Row(
             "Reports by result",
             "Worker reports per second. Stale reports are ignored; invalid ones come from another version or another program.",
             "ops",
-            (Query(rate_of_seen("roost_reports_total", "result"), "{{result}}"),),
+            (Query(nonzero_rate("roost_reports_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
             "Report age",
             "Longest time since a live worker reported.",
             "s",
-            (Query(most("roost_report_age_seconds", "instance"), "{{instance}}"),),
+            (Query(maximum("roost_report_age_seconds", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Decisions by scheduler",
             "Scheduling decisions per second by the coordinator and by each sidecar.",
             "reqps",
-            (Query(rate_of_seen("roost_decisions_total", "instance"), "{{instance}}"),),
+            (Query(nonzero_rate("roost_decisions_total", "instance"), "{{instance}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -133,7 +133,7 @@ REPORTS: Final = Row(
                 Query(quantile(0.95, "roost_decision_regret_seconds"), "p95"),
             ),
             dashed="p95",
-            if_nothing="no sidecars, or none responding",
+            no_data_text="no sidecars, or none responding",
             width=12,
         ),
         Panel(
@@ -141,9 +141,9 @@ REPORTS: Final = Row(
             "Comparisons per second. unusable: the sidecar chose an unavailable worker; unanswered: it chose none or is down. Both "
             "should be rare, because the regret panel excludes them.",
             "ops",
-            (Query(rate_of_seen("roost_decisions_compared_total", "result"), "{{result}}"),),
+            (Query(nonzero_rate("roost_decisions_compared_total", "result"), "{{result}}"),),
             is_stacked=True,
-            if_nothing="no sidecars, or no requests",
+            no_data_text="no sidecars, or no requests",
             width=12,
         ),
     ),
@@ -155,19 +155,19 @@ GOSSIP: Final = Row(
             "Members by state",
             "The highest count of each status across sidecars. Suspect members get no new requests.",
             "short",
-            (Query(most("roost_gossip_members", "status"), "{{status}}"),),
+            (Query(maximum("roost_gossip_members", "status"), "{{status}}"),),
         ),
         Panel(
             "View age by sidecar",
             "p99 age of the load records that each sidecar holds.",
             "s",
-            (Query(most("roost_gossip_view_age_seconds", "instance", where='stat="p99"'), "{{instance}}"),),
+            (Query(maximum("roost_gossip_view_age_seconds", "instance", where='stat="p99"'), "{{instance}}"),),
         ),
         Panel(
             "Local health",
             "Lifeguard score: 0 is healthy. It rises up to 7 when a sidecar misses its own deadlines, which slows its probes.",
             "short",
-            (Query(most("roost_gossip_health_score", "instance"), "{{instance}}"),),
+            (Query(maximum("roost_gossip_health_score", "instance"), "{{instance}}"),),
         ),
         Panel(
             "Bytes",
@@ -179,24 +179,24 @@ GOSSIP: Final = Row(
             "Drops by reason",
             "Drops per second. wrong_key and wrong_cluster mean a misconfigured or foreign sender; skewed means clock skew.",
             "ops",
-            (Query(rate_of_seen("roost_gossip_drops_total", "reason"), "{{reason}}"),),
+            (Query(nonzero_rate("roost_gossip_drops_total", "reason"), "{{reason}}"),),
             is_stacked=True,
-            if_nothing="nothing was dropped",
+            no_data_text="nothing was dropped",
         ),
         Panel(
             "Exchange interval",
             "Time between state exchange rounds. It grows when the cluster is too large for the bandwidth budget.",
             "s",
-            (Query(most("roost_gossip_state_interval_seconds", "instance"), "{{instance}}"),),
+            (Query(maximum("roost_gossip_state_interval_seconds", "instance"), "{{instance}}"),),
         ),
     ),
 )
 
-BOARD: Final = Board(
+DASHBOARD: Final = Dashboard(
     "control",
     "Roost gossip and control plane",
     "Freshness of the schedulers' views, and the health of Roost's processes.",
     (NOW, PROCESSES_ROW, REPORTS, GOSSIP),
     PROCESSES,
-    MARKS,
+    ANNOTATIONS,
 )

@@ -7,44 +7,44 @@ from __future__ import annotations
 
 from typing import Final
 
-CHOSEN: Final = 'cluster=~"$cluster", job=~"$job", instance=~"$instance"'
-CHOSEN_MODEL: Final = f'{CHOSEN}, model=~"$model"'
+FILTERS: Final = 'cluster=~"$cluster", job=~"$job", instance=~"$instance"'
+MODEL_FILTERS: Final = f'{FILTERS}, model=~"$model"'
 WINDOW: Final = "$__rate_interval"
 
 
-def of(metric: str, where: str = "", *, chosen: str = CHOSEN) -> str:
+def selector(metric: str, where: str = "", *, filters: str = FILTERS) -> str:
     """Return a selector for `metric`, filtered by the dashboard variables and the extra matchers in `where`."""
-    return f"{metric}{{{', '.join(filter(None, (where, chosen)))}}}"
+    return f"{metric}{{{', '.join(filter(None, (where, filters)))}}}"
 
 
-def total(metric: str, *by: str, where: str = "", chosen: str = CHOSEN) -> str:
+def total(metric: str, *by: str, where: str = "", filters: str = FILTERS) -> str:
     """Return a query for the sum of a gauge, grouped by the labels in `by`."""
-    return f"{_by('sum', by)}({of(metric, where, chosen=chosen)})"
+    return f"{_by('sum', by)}({selector(metric, where, filters=filters)})"
 
 
-def most(metric: str, *by: str, where: str = "", chosen: str = CHOSEN) -> str:
+def maximum(metric: str, *by: str, where: str = "", filters: str = FILTERS) -> str:
     """Return a query for the maximum of a gauge that several processes report."""
-    return f"{_by('max', by)}({of(metric, where, chosen=chosen)})"
+    return f"{_by('max', by)}({selector(metric, where, filters=filters)})"
 
 
-def rate(counter: str, *by: str, where: str = "", chosen: str = CHOSEN, over: str = WINDOW) -> str:
+def rate(counter: str, *by: str, where: str = "", filters: str = FILTERS, over: str = WINDOW) -> str:
     """Return a query for a counter's per-second rate."""
-    return f"{_by('sum', by)}(rate({of(counter, where, chosen=chosen)}[{over}]))"
+    return f"{_by('sum', by)}(rate({selector(counter, where, filters=filters)}[{over}]))"
 
 
-def rate_of_seen(counter: str, *by: str, where: str = "", chosen: str = CHOSEN) -> str:
+def nonzero_rate(counter: str, *by: str, where: str = "", filters: str = FILTERS) -> str:
     """Return a rate query that hides counters which are still 0."""
-    return f"{rate(counter, *by, where=where, chosen=chosen)} and {total(counter, *by, where=where, chosen=chosen)} > 0"
+    return f"{rate(counter, *by, where=where, filters=filters)} and {total(counter, *by, where=where, filters=filters)} > 0"
 
 
-def quantile(share: float, histogram: str, *by: str, where: str = "", chosen: str = CHOSEN, over: str = WINDOW) -> str:
+def quantile(share: float, histogram: str, *by: str, where: str = "", filters: str = FILTERS, over: str = WINDOW) -> str:
     """Return a query for a histogram quantile. It gives no data instead of NaN when there are no samples."""
-    return f"histogram_quantile({share:g}, {rate(f'{histogram}_bucket', *by, 'le', where=where, chosen=chosen, over=over)}) >= 0"
+    return f"histogram_quantile({share:g}, {rate(f'{histogram}_bucket', *by, 'le', where=where, filters=filters, over=over)}) >= 0"
 
 
-def mean(histogram: str, *by: str, chosen: str = CHOSEN) -> str:
+def mean(histogram: str, *by: str, filters: str = FILTERS) -> str:
     """Return a query for a histogram's mean."""
-    return share(rate(f"{histogram}_sum", *by, chosen=chosen), rate(f"{histogram}_count", *by, chosen=chosen))
+    return share(rate(f"{histogram}_sum", *by, filters=filters), rate(f"{histogram}_count", *by, filters=filters))
 
 
 def share(part: str, whole: str) -> str:
@@ -52,5 +52,5 @@ def share(part: str, whole: str) -> str:
     return f"(({part}) or 0 * {whole}) / ({whole} > 0)"
 
 
-def _by(sums: str, labels: tuple[str, ...]) -> str:
-    return f"{sums} by ({', '.join(labels)}) " if labels else sums
+def _by(aggregation: str, labels: tuple[str, ...]) -> str:
+    return f"{aggregation} by ({', '.join(labels)}) " if labels else aggregation

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from boards.expressions import WINDOW, mean, most, of, quantile, rate, rate_of_seen, share, total
-from boards.panels import Board, Kind, Mark, Panel, Query, Row, Variable
+from boards.expressions import WINDOW, maximum, mean, nonzero_rate, quantile, rate, selector, share, total
+from boards.panels import Annotation, Dashboard, Panel, PanelKind, Query, Row, Variable
 
 PROCESSES: Final = (
     Variable("cluster", "cluster", "roost_build_info", "Clusters to show, if Prometheus adds a cluster label."),
@@ -13,17 +13,17 @@ PROCESSES: Final = (
     Variable("instance", "instance", "roost_build_info", "Processes to show."),
 )
 MODEL: Final = Variable("model", "model", "roost_cache_lookups_total", "Models to show in per-model panels.")
-_DEAD: Final = of("roost_workers", 'liveness="dead"')
+_DEAD: Final = selector("roost_workers", 'liveness="dead"')
 _DECIDES: Final = f"{rate('roost_decisions_total', 'instance')} > 0"
-_DECIDED: Final = f"sum by (instance) (increase({of('roost_decisions_total')}[5m] offset {WINDOW}))"
-MARKS: Final = (
-    Mark("A worker died", f"max(delta({_DEAD}[{WINDOW}])) > 0", "red", "a worker is dead"),
-    Mark("A worker drains", f"max by (instance) ({of('roost_draining')}) == 1", "orange", "{{instance}} is draining"),
-    Mark("Requests migrate", f"{rate('roost_migrations_total', 'reason')} > 0", "purple", "to other workers: {{reason}}"),
-    Mark("Scheduler changed", f"{_DECIDES} unless {_DECIDED} > 0", "blue", "{{instance}} started scheduling after 5 idle minutes"),
+_DECIDED: Final = f"sum by (instance) (increase({selector('roost_decisions_total')}[5m] offset {WINDOW}))"
+ANNOTATIONS: Final = (
+    Annotation("A worker died", f"max(delta({_DEAD}[{WINDOW}])) > 0", "red", "a worker is dead"),
+    Annotation("A worker drains", f"max by (instance) ({selector('roost_draining')}) == 1", "orange", "{{instance}} is draining"),
+    Annotation("Requests migrate", f"{rate('roost_migrations_total', 'reason')} > 0", "purple", "to other workers: {{reason}}"),
+    Annotation("Scheduler changed", f"{_DECIDES} unless {_DECIDED} > 0", "blue", "{{instance}} started scheduling after 5 idle minutes"),
 )
 HIT_RATE: Final = share(rate("roost_cache_lookups_total", where='result="hit"'), rate("roost_cache_lookups_total"))
-FELT: Final = share(
+CLIENT_TTFT: Final = share(
     f"{rate('roost_time_to_first_token_seconds_sum')} + ({rate('roost_decider_wait_seconds_sum')} or vector(0))",
     rate("roost_time_to_first_token_seconds_count"),
 )
@@ -35,10 +35,10 @@ NOW: Final = Row(
             "Live workers",
             "Workers that can take new requests, according to a scheduler. At 0, every request is rejected.",
             "short",
-            (Query(most("roost_workers", where='liveness="live"'), "live"),),
-            Kind.NUMBER,
+            (Query(maximum("roost_workers", where='liveness="live"'), "live"),),
+            PanelKind.NUMBER,
             steps=((None, "red"), (1, "green")),
-            if_nothing="no scheduler is scraped",
+            no_data_text="no scheduler is scraped",
             width=4,
             height=4,
         ),
@@ -47,10 +47,10 @@ NOW: Final = Row(
             "Share of generations ended by an engine failure. Clients fail over, but investigate anything above 1%.",
             "percentunit",
             (Query(share(rate("roost_requests_total", where='result="failed"'), rate("roost_requests_total")), "failed"),),
-            Kind.NUMBER,
+            PanelKind.NUMBER,
             steps=((None, "green"), (0.01, "orange"), (0.05, "red")),
             decimals=1,
-            if_nothing="no requests",
+            no_data_text="no requests",
             width=4,
             height=4,
         ),
@@ -60,11 +60,11 @@ NOW: Final = Row(
             "Near 1 is good.",
             "percentunit",
             (Query(HIT_RATE, "hit rate"),),
-            Kind.NUMBER,
+            PanelKind.NUMBER,
             steps=((None, "red"), (0.5, "orange"), (0.8, "green")),
             decimals=1,
-            most=1,
-            if_nothing="no requests",
+            maximum=1,
+            no_data_text="no requests",
             width=4,
             height=4,
         ),
@@ -72,10 +72,10 @@ NOW: Final = Row(
             "Mean TTFT",
             "Mean time to first token as clients see it: the wait in the scheduler plus the time on the worker.",
             "s",
-            (Query(FELT, "mean"),),
-            Kind.NUMBER,
+            (Query(CLIENT_TTFT, "mean"),),
+            PanelKind.NUMBER,
             steps=((None, "green"), (1, "orange"), (5, "red")),
-            if_nothing="no requests",
+            no_data_text="no requests",
             width=4,
             height=4,
         ),
@@ -84,7 +84,7 @@ NOW: Final = Row(
             "Requests admitted by workers but not yet running. If this stays above 0, there are too few slots.",
             "short",
             (Query(total("roost_queue_depth"), "queued"),),
-            Kind.NUMBER,
+            PanelKind.NUMBER,
             steps=((None, "green"), (10, "orange"), (100, "red")),
             width=4,
             height=4,
@@ -94,7 +94,7 @@ NOW: Final = Row(
             "Finished generations per second.",
             "reqps",
             (Query(rate("roost_requests_total"), "requests"),),
-            Kind.NUMBER,
+            PanelKind.NUMBER,
             width=4,
             height=4,
         ),
@@ -108,22 +108,22 @@ REQUESTS: Final = Row(
             "Finished generations per second. failed: engine failure. refused: worker full or draining. cancelled: the client "
             "disconnected, or the request moved to another worker.",
             "reqps",
-            (Query(rate_of_seen("roost_requests_total", "result"), "{{result}}"),),
+            (Query(nonzero_rate("roost_requests_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
             "Workers by liveness",
             "Known workers by liveness, according to the schedulers. All should be live; suspect workers get no new requests.",
             "short",
-            (Query(most("roost_workers", "liveness"), "{{liveness}}"),),
+            (Query(maximum("roost_workers", "liveness"), "{{liveness}}"),),
         ),
         Panel(
             "Firing alerts",
             "Roost alerts that are firing now. docs/operations.md has a runbook for each.",
             "short",
             (Query('max by (alertname, instance, severity) (ALERTS{alertname=~"Roost.*", alertstate="firing"})', "{{alertname}}"),),
-            Kind.TABLE,
-            if_nothing="no alerts",
+            PanelKind.TABLE,
+            no_data_text="no alerts",
         ),
     ),
 )
@@ -134,7 +134,7 @@ CACHE: Final = Row(
             "Cache lookups by result",
             "Model state when a request reached its worker: hit (ready), join (already loading) or miss (cold start).",
             "ops",
-            (Query(rate_of_seen("roost_cache_lookups_total", "result"), "{{result}}"),),
+            (Query(nonzero_rate("roost_cache_lookups_total", "result"), "{{result}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -142,7 +142,7 @@ CACHE: Final = Row(
             "Share of each worker's budget. Full is normal; full with a low hit rate means more models are hot than memory holds.",
             "percentunit",
             (Query(share(total("roost_cache_bytes", "instance"), total("roost_cache_capacity_bytes", "instance")), "{{instance}}"),),
-            most=1,
+            maximum=1,
         ),
         Panel(
             "Loads and evictions",
@@ -169,20 +169,20 @@ SLOW: Final = Row(
             "Share of each worker's slots in use. All near 1: add workers. Only one near 1: a hot model has a single replica.",
             "percentunit",
             (Query(share(total("roost_busy_slots", "instance"), total("roost_slots", "instance")), "{{instance}}"),),
-            most=1,
+            maximum=1,
         ),
         Panel(
             "GPU utilisation by worker",
             "GPU utilisation. Workers without a GPU report their share of busy slots; the legend shows the source.",
             "percentunit",
-            (Query(most("roost_gpu_utilization_ratio", "instance", "source"), "{{instance}} ({{source}})"),),
-            most=1,
+            (Query(maximum("roost_gpu_utilization_ratio", "instance", "source"), "{{instance}} ({{source}})"),),
+            maximum=1,
         ),
         Panel(
             "Tokens by worker",
             "Generated tokens per second.",
             "suffix: tok/s",
-            (Query(rate_of_seen("roost_tokens_generated_total", "instance"), "{{instance}}"),),
+            (Query(nonzero_rate("roost_tokens_generated_total", "instance"), "{{instance}}"),),
             is_stacked=True,
         ),
         Panel(
@@ -200,11 +200,11 @@ SLOW: Final = Row(
     ),
 )
 
-BOARD: Final = Board(
+DASHBOARD: Final = Dashboard(
     "overview",
     "Roost overview",
     "One Roost cluster at a glance: health, cache effectiveness and slow workers.",
     (NOW, REQUESTS, CACHE, SLOW),
     PROCESSES,
-    MARKS,
+    ANNOTATIONS,
 )

@@ -13,7 +13,7 @@ DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 Json = dict[str, Any]
 
 
-class Kind(enum.Enum):
+class PanelKind(enum.Enum):
     """A panel's Grafana visualisation type."""
 
     GRAPH = "timeseries"
@@ -39,21 +39,21 @@ class Panel:
     """
 
     title: str
-    says: str
+    description: str
     unit: str
     queries: tuple[Query, ...]
-    kind: Kind = Kind.GRAPH
+    kind: PanelKind = PanelKind.GRAPH
     is_stacked: bool = False
     dashed: str = ""
     steps: tuple[tuple[float | None, str], ...] = ()
     decimals: int | None = None
-    most: float | None = None
-    if_nothing: str = "nothing yet"
+    maximum: float | None = None
+    no_data_text: str = "nothing yet"
     width: int = 8
     height: int = 8
 
     @property
-    def is_tinted(self) -> bool:
+    def has_thresholds(self) -> bool:
         return bool(self.steps)
 
 
@@ -66,7 +66,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class Annotation:
     """A Grafana annotation: a vertical line on all graphs wherever `expression` has a value."""
 
     name: str
@@ -82,31 +82,31 @@ class Variable:
     name: str
     label: str
     metric: str
-    says: str
+    description: str
 
 
 @dataclass(frozen=True, slots=True)
-class Board:
+class Dashboard:
     """A Grafana dashboard. `name` sets its file name and its UID."""
 
     name: str
     title: str
-    says: str
+    description: str
     rows: tuple[Row, ...]
     variables: tuple[Variable, ...] = ()
-    marks: tuple[Mark, ...] = field(default=())
+    annotations: tuple[Annotation, ...] = field(default=())
 
     def json(self) -> Json:
         """Return the dashboard's Grafana JSON."""
         return {
-            "annotations": {"list": [_mark(mark) for mark in self.marks]},
-            "description": self.says,
+            "annotations": {"list": [_annotation(annotation) for annotation in self.annotations]},
+            "description": self.description,
             "editable": True,
             "fiscalYearStartMonth": 0,
             "graphTooltip": 1,
             "id": None,
             "links": [_LINKS],
-            "panels": list(_placed(self.rows)),
+            "panels": list(_layout(self.rows)),
             "preload": False,
             "refresh": "5s",
             "schemaVersion": SCHEMA_VERSION,
@@ -156,7 +156,7 @@ def _variable(variable: Variable) -> Json:
         "current": {"selected": True, "text": ["All"], "value": ["$__all"]},
         "datasource": DATASOURCE,
         "definition": query,
-        "description": variable.says,
+        "description": variable.description,
         "hide": 0,
         "includeAll": True,
         "label": variable.name.capitalize(),
@@ -171,23 +171,23 @@ def _variable(variable: Variable) -> Json:
     }
 
 
-def _mark(mark: Mark) -> Json:
+def _annotation(annotation: Annotation) -> Json:
     return {
         "datasource": DATASOURCE,
         "enable": True,
-        "expr": mark.expression,
+        "expr": annotation.expression,
         "hide": False,
-        "iconColor": mark.colour,
-        "name": mark.name,
+        "iconColor": annotation.colour,
+        "name": annotation.name,
         "step": "15s",
         "tagKeys": "",
-        "textFormat": mark.text,
-        "titleFormat": mark.name,
+        "textFormat": annotation.text,
+        "titleFormat": annotation.name,
         "useValueForTime": False,
     }
 
 
-def _placed(rows: Sequence[Row]) -> Iterator[Json]:
+def _layout(rows: Sequence[Row]) -> Iterator[Json]:
     """Yield the JSON of each row heading and panel, with IDs and grid positions."""
     number, top = 0, 0
     for row in rows:
@@ -209,10 +209,10 @@ def _place(left: int, top: int, width: int, height: int) -> Json:
 
 
 def _panel(panel: Panel, number: int, place: Json) -> Json:
-    shape = _SHAPES[panel.kind]
+    shape = _OPTIONS_BY_KIND[panel.kind]
     return {
         "datasource": DATASOURCE,
-        "description": panel.says,
+        "description": panel.description,
         "fieldConfig": {"defaults": _defaults(panel), "overrides": [_dashed(panel.dashed)] if panel.dashed else []},
         "gridPos": place,
         "id": number,
@@ -223,33 +223,33 @@ def _panel(panel: Panel, number: int, place: Json) -> Json:
     }
 
 
-def _target(query: Query, letter: str, kind: Kind) -> Json:
+def _target(query: Query, letter: str, kind: PanelKind) -> Json:
     target: Json = {
         "datasource": DATASOURCE,
         "editorMode": "code",
-        "exemplar": kind is Kind.GRAPH and "_bucket" in query.expression,  # link to traces, if there are any
+        "exemplar": kind is PanelKind.GRAPH and "_bucket" in query.expression,  # link to traces, if there are any
         "expr": query.expression,
         "legendFormat": query.legend,
-        "range": kind is not Kind.TABLE,
+        "range": kind is not PanelKind.TABLE,
         "refId": letter,
     }
-    if kind is Kind.TABLE:
+    if kind is PanelKind.TABLE:
         return {**target, "format": "table", "instant": True}
-    return {**target, "format": "heatmap"} if kind is Kind.HEATMAP else target
+    return {**target, "format": "heatmap"} if kind is PanelKind.HEATMAP else target
 
 
 def _defaults(panel: Panel) -> Json:
-    defaults: Json = {"color": {"mode": "thresholds" if panel.is_tinted else "palette-classic"}, "noValue": panel.if_nothing}
-    if panel.kind is Kind.GRAPH:
-        defaults |= {"color": {"mode": "palette-classic"}, "custom": _drawn(panel), "min": 0}
-    if panel.is_tinted:
+    defaults: Json = {"color": {"mode": "thresholds" if panel.has_thresholds else "palette-classic"}, "noValue": panel.no_data_text}
+    if panel.kind is PanelKind.GRAPH:
+        defaults |= {"color": {"mode": "palette-classic"}, "custom": _graph_style(panel), "min": 0}
+    if panel.has_thresholds:
         defaults["thresholds"] = {"mode": "absolute", "steps": [{"color": colour, "value": value} for value, colour in panel.steps]}
-    optional = {"decimals": panel.decimals, "max": panel.most}
+    optional = {"decimals": panel.decimals, "max": panel.maximum}
     return {**defaults, **{name: value for name, value in optional.items() if value is not None}, "unit": panel.unit}
 
 
-def _drawn(panel: Panel) -> Json:
-    drawn: Json = {
+def _graph_style(panel: Panel) -> Json:
+    style: Json = {
         "drawStyle": "line",
         "fillOpacity": 30 if panel.is_stacked else 0,
         "lineWidth": 1,
@@ -257,7 +257,7 @@ def _drawn(panel: Panel) -> Json:
         "spanNulls": False,
         "stacking": {"group": "A", "mode": "normal" if panel.is_stacked else "none"},
     }
-    return {**drawn, "thresholdsStyle": {"mode": "dashed"}} if panel.is_tinted else drawn
+    return {**style, "thresholdsStyle": {"mode": "dashed"}} if panel.has_thresholds else style
 
 
 def _dashed(legends: str) -> Json:
@@ -265,12 +265,12 @@ def _dashed(legends: str) -> Json:
     return {"matcher": {"id": "byRegexp", "options": f"/{legends}/"}, "properties": [style]}
 
 
-_SHAPES: Final[Mapping[Kind, Json]] = {
-    Kind.GRAPH: {
+_OPTIONS_BY_KIND: Final[Mapping[PanelKind, Json]] = {
+    PanelKind.GRAPH: {
         "legend": {"calcs": ["lastNotNull"], "displayMode": "table", "placement": "bottom", "showLegend": True},
         "tooltip": {"hideZeros": True, "mode": "multi", "sort": "desc"},
     },
-    Kind.NUMBER: {
+    PanelKind.NUMBER: {
         "colorMode": "value",
         "graphMode": "area",
         "justifyMode": "auto",
@@ -279,7 +279,7 @@ _SHAPES: Final[Mapping[Kind, Json]] = {
         "textMode": "auto",
         "wideLayout": True,
     },
-    Kind.HEATMAP: {
+    PanelKind.HEATMAP: {
         "calculate": False,
         "cellGap": 1,
         "color": {"exponent": 0.5, "fill": "dark-orange", "mode": "scheme", "reverse": False, "scheme": "Oranges", "steps": 64},
@@ -289,5 +289,5 @@ _SHAPES: Final[Mapping[Kind, Json]] = {
         "tooltip": {"mode": "single", "showColorScale": False, "yHistogram": False},
         "yAxis": {"axisPlacement": "left", "reverse": False, "unit": "s"},
     },
-    Kind.TABLE: {"cellHeight": "sm", "showHeader": True},
+    PanelKind.TABLE: {"cellHeight": "sm", "showHeader": True},
 }

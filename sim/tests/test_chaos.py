@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from patience import HANGS_S
 
-from roost.cli.local.plan import ETCDS
+from roost.cli.local.plan import ETCD_MEMBERS
 from roost.cluster.errors import InvalidField
-from roost.lab.chaos.command import choose
-from roost.lab.chaos.core.report import Result, Trial, page
-from roost.lab.chaos.core.scenario import FRONT, SERVER, Backdrop, ChaosScenario, FaultKind, schedule
-from roost.lab.chaos.core.scenarios import ROWS
-from roost.lab.chaos.core.stream_check import CheckedStream, Pauses, Useful
+from roost.lab.chaos.command import select_scenarios
+from roost.lab.chaos.core.report import ScenarioResult, Trial, render_report
+from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScenario, FaultKind, schedule
+from roost.lab.chaos.core.scenarios import CHAOS_SCENARIOS
+from roost.lab.chaos.core.stream_check import CheckedStream, GoodputTracker, StallTracker
 from roost.lab.chaos.leader_watch import stale_commands
 
 WHOLE = Trial(requests=10, tokens=900, lost=0, repeated=0, wrong=0, failures=(), recovery_s=0.2, longest_s=3.1)
@@ -38,7 +38,7 @@ CHEAP = (
 
 
 def named(name: str) -> ChaosScenario:
-    return next(row for row in ROWS if row.name == name)
+    return next(row for row in CHAOS_SCENARIOS if row.name == name)
 
 
 @given(st.integers(0, 40), st.integers(0, 2**32))
@@ -46,15 +46,15 @@ def test_a_stream_that_is_told_in_order_has_nothing_wrong_and_any_other_has(leng
     expected = [f"t{index}" for index in range(length)]
     told = CheckedStream(expected)
     for index, text in enumerate(expected):
-        told.hear(index, text)
+        told.check_token(index, text)
     told.complete()
     assert (told.lost, told.repeated, told.wrong) == (0, 0, 0)
 
     kept = [index for index in range(length) if random.Random(seed + index).random() < 0.5]
     gappy = CheckedStream(expected)
     for index in kept:
-        gappy.hear(index, expected[index])
-        gappy.hear(index, expected[index])
+        gappy.check_token(index, expected[index])
+        gappy.check_token(index, expected[index])
     gappy.complete()
     assert (gappy.lost, gappy.repeated, gappy.wrong) == (length - len(kept), len(kept), 0)
 
@@ -62,12 +62,12 @@ def test_a_stream_that_is_told_in_order_has_nothing_wrong_and_any_other_has(leng
 def test_a_token_of_another_text_or_beyond_the_end_is_wrong() -> None:
     stream = CheckedStream(["a", "b"])
     for index, text in enumerate(("a", "x", "c")):
-        stream.hear(index, text)
+        stream.check_token(index, text)
     assert stream.wrong == 2
 
 
 def test_recovery_is_the_time_without_any_token_and_the_longest_wait_that_of_one_request() -> None:
-    pauses = Pauses()
+    pauses = StallTracker()
     pauses.opened(1, 0.0)
     pauses.opened(2, 0.0)
     pauses.begin(5.0)
@@ -82,7 +82,7 @@ def test_recovery_is_the_time_without_any_token_and_the_longest_wait_that_of_one
 
 
 def test_goodput_counts_the_tokens_of_answers_that_came_to_their_end() -> None:
-    useful = Useful()
+    useful = GoodputTracker()
     useful.add([0.5, 1.0, 2.0, 3.0])
     useful.add([4.0, 5.0, 6.0, 9.0])
     assert (useful.rate(1.0, 4.0), useful.rate(4.0, 8.0)) == (1.0, 0.75)
@@ -91,40 +91,40 @@ def test_goodput_counts_the_tokens_of_answers_that_came_to_their_end() -> None:
 ENDS = {
     FaultKind.KILL: FaultKind.START,
     FaultKind.STOP: FaultKind.CONTINUE,
-    FaultKind.FILL: FaultKind.FREE,
+    FaultKind.FILL_DISK: FaultKind.FREE_DISK,
     FaultKind.CORRUPT: FaultKind.RESTORE,
     FaultKind.REMOVE: FaultKind.RESTORE,
 }
 ENDS |= {
-    FaultKind.SPOIL: FaultKind.MEND,
-    FaultKind.BREAK_OFF: FaultKind.MEND,
-    FaultKind.AHEAD: FaultKind.RESTART,
-    FaultKind.BEHIND: FaultKind.RESTART,
+    FaultKind.FAIL_REQUESTS: FaultKind.RECOVER,
+    FaultKind.STALL_STREAMS: FaultKind.RECOVER,
+    FaultKind.CLOCK_AHEAD: FaultKind.RESTART,
+    FaultKind.CLOCK_BEHIND: FaultKind.RESTART,
 }
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
+@pytest.mark.parametrize("row", CHAOS_SCENARIOS, ids=lambda row: row.name)
 def test_a_schedule_is_drawn_by_its_seed_and_ends_what_it_begins(row: ChaosScenario) -> None:
     faults = schedule(row, begins_s=1.0, rng=random.Random(7))
     assert faults == schedule(row, begins_s=1.0, rng=random.Random(7))
     assert list(faults) == sorted(faults, key=lambda fault: fault.at_s)
     assert all(fault.at_s >= 1.0 for fault in faults)
     for at, fault in enumerate(faults):
-        if fault.act in ENDS:
-            assert any(later.act is ENDS[fault.act] and later.process == fault.process for later in faults[at:])
-        assert not fault.act.is_of_network or faults[-1].act is FaultKind.HEAL
+        if fault.kind in ENDS:
+            assert any(later.kind is ENDS[fault.kind] and later.process == fault.process for later in faults[at:])
+        assert not fault.kind.is_network_fault or faults[-1].kind is FaultKind.HEAL
 
 
 def test_what_stands_beside_workers_is_there_where_a_row_disturbs_it() -> None:
-    for row in ROWS:
+    for row in CHAOS_SCENARIOS:
         roles = {step.role for step in row.steps}
-        assert (FRONT in roles) == (row.backdrop is Backdrop.FRONTS), row.name
-        assert (SERVER in roles) == (row.backdrop is Backdrop.SERVERS), row.name
+        assert (PROXY in roles) == (row.backend is ChaosBackend.PROXIES), row.name
+        assert (SERVER in roles) == (row.backend is ChaosBackend.SERVERS), row.name
 
 
 def test_every_etcd_falls_where_all_do() -> None:
-    killed = {fault.process for fault in schedule(named("etcd-lost"), begins_s=0.0, rng=random.Random(3)) if fault.act is FaultKind.KILL}
-    assert killed == {f"etcd-{number}" for number in range(1, ETCDS + 1)}
+    killed = {fault.process for fault in schedule(named("etcd-lost"), begins_s=0.0, rng=random.Random(3)) if fault.kind is FaultKind.KILL}
+    assert killed == {f"etcd-{number}" for number in range(1, ETCD_MEMBERS + 1)}
 
 
 def test_commands_of_a_leader_that_was_followed_are_counted_and_those_of_sidecars_are_not(tmp_path: Path) -> None:
@@ -139,24 +139,24 @@ def test_a_worker_falls_with_the_sidecar_beside_it() -> None:
 
 
 def test_a_verdict_names_each_target_that_was_missed() -> None:
-    assert Result(named("worker-killed"), 1, (WHOLE,)).verdict == "holds"
+    assert ScenarioResult(named("worker-killed"), 1, (WHOLE,)).verdict == "holds"
     bad = Trial(requests=3, tokens=9, lost=1, repeated=0, wrong=0, failures=("NO_CAPACITY",), recovery_s=5.0, longest_s=5.0)
-    verdict = Result(named("worker-killed"), 1, (bad,)).verdict
+    verdict = ScenarioResult(named("worker-killed"), 1, (bad,)).verdict
     assert all(words in verdict for words in ("1 tokens lost", "1 requests failed (NO_CAPACITY)", "median", "worst"))
-    broken = Result(named("worker-killed"), 1, (WHOLE,), broken=("worker-2 did not come up",))
+    broken = ScenarioResult(named("worker-killed"), 1, (WHOLE,), broken=("worker-2 did not come up",))
     assert broken.verdict == "missed: 1 trials came to no end (worker-2 did not come up)"
-    assert not broken.is_whole
-    assert Result(named("coordinator-stopped"), 1, skipped="no such mode").verdict == "skipped: no such mode"
+    assert not broken.is_lossless
+    assert ScenarioResult(named("coordinator-stopped"), 1, skipped="no such mode").verdict == "skipped: no such mode"
 
 
 def test_the_page_has_beside_each_row_the_command_that_repeats_it() -> None:
-    text = page([Result(named("worker-killed"), 4, (WHOLE,))], trials=1, duration_s=15)
+    text = render_report([ScenarioResult(named("worker-killed"), 4, (WHOLE,))], trials=1, duration_s=15)
     assert "`roost chaos --rows worker-killed --trials 1 --seed 4 --duration 15`" in text
 
 
 def test_rows_that_are_not_played_stay_on_the_page() -> None:
-    before = page([Result(named("split"), 4, (WHOLE,)), Result(named("worker-killed"), 4)], trials=1, duration_s=8)
-    after = page([Result(named("worker-killed"), 5, (WHOLE,))], trials=2, duration_s=8, before=before)
+    before = render_report([ScenarioResult(named("split"), 4, (WHOLE,)), ScenarioResult(named("worker-killed"), 4)], trials=1, duration_s=8)
+    after = render_report([ScenarioResult(named("worker-killed"), 5, (WHOLE,))], trials=2, duration_s=8, before=before)
     assert "--rows split --trials 1 --seed 4" in after
     assert "--rows worker-killed --trials 2 --seed 5" in after
     assert after.count("`roost chaos --rows worker-killed ") == 1
@@ -164,32 +164,32 @@ def test_rows_that_are_not_played_stay_on_the_page() -> None:
 
 
 def test_rows_are_chosen_by_name_and_mode_and_a_wrong_name_is_told() -> None:
-    assert [row.name for row in choose("sidecar-killed, worker-killed", "")] == ["worker-killed", "sidecar-killed"]
-    assert {row.mode for row in choose("", "gossip")} == {"gossip"}
+    assert [row.name for row in select_scenarios("sidecar-killed, worker-killed", "")] == ["worker-killed", "sidecar-killed"]
+    assert {row.mode for row in select_scenarios("", "gossip")} == {"gossip"}
     with pytest.raises(InvalidField, match="nothing-such"):
-        choose("nothing-such", "")
+        select_scenarios("nothing-such", "")
 
 
 def test_rows_with_a_real_model_have_lines_of_their_own_and_a_crowd_has_none() -> None:
-    simulated, real = choose("worker-killed", ""), choose("worker-killed", "", "llama-server")
-    text = page([Result(row, 4, (WHOLE,)) for row in (*real, *simulated)], trials=1, duration_s=8)
-    text = page([Result(real[0], 5, (WHOLE,))], trials=1, duration_s=8, before=text)
+    simulated, real = select_scenarios("worker-killed", ""), select_scenarios("worker-killed", "", "llama-server")
+    text = render_report([ScenarioResult(row, 4, (WHOLE,)) for row in (*real, *simulated)], trials=1, duration_s=8)
+    text = render_report([ScenarioResult(real[0], 5, (WHOLE,))], trials=1, duration_s=8, before=text)
     assert text.index("--rows worker-killed --trials 1 --seed 4") < text.index(
         "--rows worker-killed --engine llama-server --trials 1 --seed 5"
     )
     assert text.count("--engine") == 1
-    assert "crowd" not in {row.name for row in choose("", "", "llamacpp")}
+    assert "crowd" not in {row.name for row in select_scenarios("", "", "llamacpp")}
     for rows, engine in (("crowd", "llamacpp"), ("", "vllm")):
         with pytest.raises(InvalidField):
-            choose(rows, "", engine)
+            select_scenarios(rows, "", engine)
 
 
 def test_a_stream_that_says_it_goes_on_in_other_words_may_but_loses_no_token() -> None:
     stream = CheckedStream(("a", "b", "c", "d"))
-    stream.hear(0, "a")
-    stream.differs = True
-    stream.hear(1, "x")
-    stream.hear(3, "y")
+    stream.check_token(0, "a")
+    stream.may_differ = True
+    stream.check_token(1, "x")
+    stream.check_token(3, "y")
     stream.complete()
     assert (stream.lost, stream.repeated, stream.wrong) == (1, 0, 0)
 

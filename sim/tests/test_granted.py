@@ -25,7 +25,7 @@ def begun(piece: str, *, warm: bool = True) -> tuple[SimGossipPlane, SimSchedule
     plane = cluster(piece, warm=warm).plane
     assert isinstance(plane, SimGossipPlane)
     plane.start()
-    one, other = (sidecar.deciding for number in (0, 1) if (sidecar := plane.sidecar(number)) is not None)
+    one, other = (sidecar.scheduler for number in (0, 1) if (sidecar := plane.sidecar(number)) is not None)
     one.refresh()
     other.refresh()
     return plane, one, other
@@ -34,7 +34,7 @@ def begun(piece: str, *, warm: bool = True) -> tuple[SimGossipPlane, SimSchedule
 @pytest.mark.parametrize("piece", PIECES)
 def test_with_demand_a_sidecar_counts_what_another_is_asked_for(piece: str) -> None:
     plane, one, other = begun(piece)
-    plane.granted.asked(one, REQUEST)
+    plane.granted.share_demand(one, REQUEST)
     assert (other.decider.placer.demand.rate(REQUEST.model, 0.0) > 0) is (piece == DEMAND)
 
 
@@ -42,9 +42,9 @@ def test_with_demand_a_sidecar_counts_what_another_is_asked_for(piece: str) -> N
 @pytest.mark.parametrize(("warm", "needed"), [(True, RESERVATIONS), (False, LOADS)])
 def test_with_reservations_or_loads_a_sidecar_counts_on_what_another_has_decided(piece: str, needed: str, *, warm: bool) -> None:
     plane, one, other = begun(piece, warm=warm)
-    decision = one.decider.ask(REQUEST, 0.0)
+    decision = one.decider.schedule(REQUEST, 0.0)
     assert isinstance(decision, Decision)
-    plane.granted.decided(one, REQUEST, decision)
+    plane.granted.share_decision(one, REQUEST, decision)
     assert [each.decider.placer.reserved(decision.worker_id) for each in (one, other)] == [1, piece == needed]
 
 
@@ -52,7 +52,7 @@ def test_with_reservations_or_loads_a_sidecar_counts_on_what_another_has_decided
 def test_with_news_a_sidecar_hears_anothers_worker_at_once(piece: str) -> None:
     plane, one, other = begun(piece)
     state = one.decider.view.entries["worker-0"].state
-    plane.granted.reported(one, replace(state, sequence=state.sequence + 1, busy_slots=1))
+    plane.granted.share_report(one, replace(state, sequence=state.sequence + 1, busy_slots=1))
     assert other.decider.view.entries["worker-0"].state.busy_slots == (piece == NEWS)
 
 

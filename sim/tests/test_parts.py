@@ -18,7 +18,7 @@ from roost.sim.load.clients import Delays
 from roost.sim.load.distributions import Distribution, deterministic, exponential, gamma_time, lognormal, uniform_between
 from roost.sim.load.popularity import drifting, shares, zipf
 from roost.sim.planes.report_links import Reports
-from roost.sim.planes.staleness import HEARS_AFTER_S, NOTICES_AFTER_S, Staleness
+from roost.sim.planes.staleness import DETECTION_S, PROPAGATION_S, Staleness
 from roost.sim.records import RequestRecord, RunRecord, WorkerSample
 from roost.sim.simulation import Simulation
 from roost.sim.summary import evenness, hit_rate, jains_index, mean_by_worker, quantile, summarize, throughput
@@ -113,12 +113,12 @@ def test_bad_parameters_are_named() -> None:
 def test_news_takes_longer_the_more_there_are_to_hear_it() -> None:
     def mean_s(nodes: int) -> float:
         ageing, rng = Staleness(nodes), Random(6)
-        return fmean(ageing.hears_after_s(rng) for _ in range(4_000))
+        return fmean(ageing.propagation_delay_s(rng) for _ in range(4_000))
 
     means = [mean_s(nodes) for nodes in (5, 20, 60, 150, 1_000)]
     assert means == sorted(means)
     assert means[-1] < 1.0
-    for table in (HEARS_AFTER_S, NOTICES_AFTER_S):
+    for table in (PROPAGATION_S, DETECTION_S):
         assert all(list(quantiles) == sorted(quantiles) for quantiles in table.values())
 
 

@@ -150,7 +150,7 @@ def test_every_request_ends_once_and_its_times_add_up(
         assert record.attempts <= 8
     for machine in simulation.machines:
         assert machine.slots.unfinished == 0 or not machine.is_up
-        assert not machine.flights
+        assert not machine.active_requests
 
 
 @pytest.mark.parametrize("plane", PLANES)

@@ -8,7 +8,7 @@ from statistics import fmean
 
 import pytest
 
-from roost.sim.tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, drawn_regimes
+from roost.sim.tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, random_regimes
 from roost.sim.tournament.runs import Game, GameResult, play
 from roost.sim.tournament.scoring import Comparison, compared, failed_more, lost_in_any, mean_of, tallied
 
@@ -17,24 +17,24 @@ OUTCOME = GameResult(served=100, failed=0, mean=1.0, p50=1.0, p95=1.0, p99=1.0, 
 
 
 def test_the_same_seed_draws_the_same_regimes_and_each_can_be_played() -> None:
-    regimes = drawn_regimes(50, 7)
-    assert regimes == drawn_regimes(50, 7)
-    assert regimes != drawn_regimes(50, 8)
+    regimes = random_regimes(50, 7)
+    assert regimes == random_regimes(50, 7)
+    assert regimes != random_regimes(50, 8)
     assert all(regime.rate_per_s <= HIGHEST_RATE_PER_S for regime in regimes)
     assert len({regime.arrivals for regime in regimes}) == 3
 
 
 def test_requests_are_in_order_and_as_many_as_were_asked_for() -> None:
     for regime in (SMALL, replace(SMALL, arrivals="bursty")):
-        asks = list(regime.asks(1))
+        asks = list(regime.requests(1))
         assert all(first.at_s <= second.at_s for first, second in pairwise(asks))
         assert len(asks) == pytest.approx(regime.rate_per_s * regime.duration_s, rel=0.35)
-    assert list(SMALL.asks(1)) == list(SMALL.asks(1))
+    assert list(SMALL.requests(1)) == list(SMALL.requests(1))
 
 
 def test_unlike_answers_ask_for_as_much_of_the_slots_and_differ_by_model() -> None:
     regime = replace(SMALL, models=12, skew=0.0, service_s=0.02)
-    alike, unlike = list(regime.asks(1)), list(replace(regime, answers=UNLIKE).asks(1))
+    alike, unlike = list(regime.requests(1)), list(replace(regime, answers=UNLIKE).requests(1))
     assert fmean(ask.service_s for ask in unlike) == pytest.approx(regime.service_s, rel=0.15)
     ratios = {after.model: after.service_s / before.service_s for before, after in zip(alike, unlike, strict=True)}
     assert max(ratios.values()) == pytest.approx(25 * min(ratios.values()))
@@ -43,7 +43,7 @@ def test_unlike_answers_ask_for_as_much_of_the_slots_and_differ_by_model() -> No
 def test_a_burst_is_of_twice_the_rate() -> None:
     regime = replace(SMALL, busy=0.8, service_s=0.05, arrivals=BURST)
     half_s = regime.duration_s / 2
-    counts = [sum(begin <= ask.at_s < begin + 10.0 for ask in regime.asks(1)) for begin in (half_s - 10.0, half_s)]
+    counts = [sum(begin <= ask.at_s < begin + 10.0 for ask in regime.requests(1)) for begin in (half_s - 10.0, half_s)]
     assert counts[1] == pytest.approx(2 * counts[0], rel=0.25)
 
 
@@ -52,7 +52,7 @@ def test_drifting_popularity_makes_the_least_wanted_the_most_wanted() -> None:
     quarter_s = regime.duration_s / 4
     hottest = []
     for quarter in range(4):
-        models = [ask.model for ask in regime.asks(1) if quarter <= ask.at_s / quarter_s < quarter + 1]
+        models = [ask.model for ask in regime.requests(1) if quarter <= ask.at_s / quarter_s < quarter + 1]
         hottest.append(max(set(models), key=models.count))
     assert hottest == [0, 7, 6, 5]
 

@@ -60,7 +60,7 @@ def test_attempts_exclude_failed_workers_and_end():
 def test_central_takes_reports_and_decides():
     old = deprecated_import("roost.coordinator.central")
     view = ClusterView(catalogue=(CatalogueModel("m", "simulated", 1),))
-    central = old.Central(view, Placer(view, rng=random.Random(1), decider="c"))
+    central = old.Central(view, Placer(view, rng=random.Random(1), scheduler_id="c"))
     mark, request = central.mark, PlacementRequest("r", "m")
     assert central.report(WorkerState("a", epoch=1), 0.0, is_streamed=True).change is old.Change.JOINED
     assert central.report(WorkerState("a", epoch=2), 0.1, is_streamed=True).change is old.Change.RESTARTED
@@ -93,7 +93,7 @@ def test_a_users_model_or_alias_wins_over_an_unlisted_one():
     own = (CatalogueModel("mistral-7b", "openai", 0), CatalogueModel("mine", "openai", 0, aliases=("phi-2",)))
     view.apply(WorkerState("a", catalogue=own), 0.0, is_streamed=True)
     assert view.catalogue()["mistral-7b"] == own[0]
-    assert view.meant("phi-2") == "mine"
+    assert view.resolve_alias("phi-2") == "mine"
 
 
 def test_simulated_models_of_a_users_catalogue_are_listed(stored):

@@ -12,11 +12,11 @@ from ready_programs import run
 from roost.cli.recordings import replay_file
 from roost.gossip.keys import read_key_file
 from roost.placement.recording.reader import RecordingReader
-from roost.service.auth.callers import names_in, of_certificate
+from roost.service.auth.callers import caller_from_certificate, certificate_names
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import KnownTokens
 from roost.service.catalogue_file import read_catalogue
-from roost.service.tls import TlsFiles, checked
+from roost.service.tls import TlsFiles, read_validated
 from roost.sim.traces import read_trace
 
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive their certificates
@@ -101,7 +101,7 @@ def verified_client(folder, authority, server, client):
         (ssl.PROTOCOL_TLS_SERVER, server, (up, down), {"server_side": True}),
     ):
         files = TlsFiles(folder / f"{name}.pem", folder / f"{name}.key", folder / authority)
-        assert checked(files) == (files.key.read_bytes(), files.certificate.read_bytes(), files.authority.read_bytes())
+        assert read_validated(files) == (files.key.read_bytes(), files.certificate.read_bytes(), files.authority.read_bytes())
         context = ssl.SSLContext(protocol)
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= NO_CHECK_TIME
@@ -116,7 +116,9 @@ def verified_client(folder, authority, server, client):
 
 @pytest.mark.parametrize(("name", "role"), [("worker-1", "worker"), ("operator", "operator"), ("client", "client")])
 def test_a_certificate_keeps_its_role(stored, name, role):
-    caller = of_certificate(names_in(verified_client(stored / "b618f2f7/certs", "authority.pem", "coordinator", name)), "roost")
+    caller = caller_from_certificate(
+        certificate_names(verified_client(stored / "b618f2f7/certs", "authority.pem", "coordinator", name)), "roost"
+    )
     assert (caller.name, caller.role.value) == (name, role)
 
 
@@ -127,4 +129,7 @@ def test_a_certificate_from_before_roles_still_verifies(stored):
 def test_a_stored_authority_signs_new_certificates(stored):
     folder = stored / "b618f2f7/certs"
     assert run("roost.cli", "certs", "add", str(folder), "worker", "worker-2", environment=clean_environment()).returncode == 0
-    assert of_certificate(names_in(verified_client(folder, "authority.pem", "coordinator", "worker-2")), "roost").name == "worker-2"
+    assert (
+        caller_from_certificate(certificate_names(verified_client(folder, "authority.pem", "coordinator", "worker-2")), "roost").name
+        == "worker-2"
+    )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from roost.gateway.settings import SIBLINGS, GatewaySettings
+from roost.gateway.settings import MAX_GATEWAYS_PER_HOST, GatewaySettings
 from tests.containers.stack import WORKSPACE, succeed
 
 PROMETHEUS = WORKSPACE / "deploy/prometheus"
@@ -53,7 +53,7 @@ def test_gateways_are_scraped_at_the_ports_that_they_take() -> None:
     first = GatewaySettings().metrics_port
     for file in ("prometheus.gateways.yml", "prometheus.secure-gateways.yml"):
         scraped = [int(port) for port in re.findall(r"- 127\.0\.0\.1:(\d+)$", text_of(file), re.MULTILINE)]
-        assert scraped == list(range(first, first + SIBLINGS))
+        assert scraped == list(range(first, first + MAX_GATEWAYS_PER_HOST))
 
 
 def test_alerts_that_silence_others_exist() -> None:

@@ -8,7 +8,7 @@ import random
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelPhase, ModelStatus, WorkerState
 from roost.placement.placer import Placer
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.state.fleet import Fleet
 from roost.sim import Reports, Simulation, exponential, poisson, zipf
@@ -22,10 +22,10 @@ class LastByName(Policy):
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         able = [each for each in self._fleet.candidates() if each.node_id not in request.excluded]
-        return the(max(able, key=lambda each: each.node_id)) if able else None
+        return unpriced_choice(max(able, key=lambda each: each.node_id)) if able else None
 
 
 def simulated(plane: str, requests: int) -> str:
@@ -50,7 +50,7 @@ def simulated(plane: str, requests: int) -> str:
 def chosen() -> str:
     """Where the policy above sends three requests."""
     view = ClusterView()
-    placer = Placer(view, "last-by-name", rng=random.Random(1), decider="d", make_policy=lambda fleet, _rng, _costs: LastByName(fleet))
+    placer = Placer(view, "last-by-name", rng=random.Random(1), scheduler_id="d", make_policy=lambda fleet, _rng, _costs: LastByName(fleet))
     for name in ("b", "c", "a"):
         view.apply(WorkerState(name, {"m": ModelStatus("m", ModelPhase.READY)}, epoch=1, sequence=1), 0.0, is_streamed=True)
     excluded = (frozenset[str](), frozenset("c"), frozenset("cb"))

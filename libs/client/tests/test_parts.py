@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from roost.client.transport import prober
 from roost.client.transport.channels import ChannelCache
-from roost.client.transport.targets import parse_deciders, parse_target, parse_targets
+from roost.client.transport.targets import parse_schedulers, parse_target, parse_targets
 from roost.cluster.errors import InvalidField
 
 # --- targets --------------------------------------------------------------------------------------
@@ -48,13 +48,13 @@ def test_several_targets_may_come_in_one_text_and_doubles_count_once() -> None:
     ],
 )
 def test_coordinators_and_sidecars_may_be_told_apart(text: str, order: str) -> None:
-    assert " ".join(map(str, parse_deciders(text))) == order
+    assert " ".join(map(str, parse_schedulers(text))) == order
 
 
 @pytest.mark.parametrize("text", ["", "roost://", "roost:///", "http://a:1/b:2", "roost://a:1/b:2/c:3", "a:1/b:2"])
 def test_what_names_no_decider_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(InvalidField, match="coordinator"):
-        parse_deciders(text)
+        parse_schedulers(text)
 
 
 # --- channels -------------------------------------------------------------------------------------

@@ -202,7 +202,7 @@ async def test_who_has_a_token_is_let_in_and_a_page_finds_its_process_again(tmp_
     token, tokens, shell = new_token(), tmp_path / "tokens", decider()
     tokens.write_text(line_for(token, Role.CLIENT, "ann") + "\n")
     tokens.chmod(0o600)
-    shell.hear(Reported(one_of_a_thousand(7), is_streamed=True, stream=1))
+    shell.handle_event(Reported(one_of_a_thousand(7), is_streamed=True, stream=1))
     terms = AccessConfig(tokens=tokens)
     async with contextlib.AsyncExitStack() as opened:
         with served(shell, terms) as port:
@@ -219,8 +219,8 @@ async def test_who_has_a_token_is_let_in_and_a_page_finds_its_process_again(tmp_
 async def test_a_thousand_workers_fit_a_screen_and_each_can_be_reached(tmp_path: Path) -> None:
     shell = decider()
     for number in range(1000):
-        shell.hear(Reported(one_of_a_thousand(number), is_streamed=True, stream=number + 1))
-    shell.hear(StreamLost("worker-500", 1, 501))
+        shell.handle_event(Reported(one_of_a_thousand(number), is_streamed=True, stream=number + 1))
+    shell.handle_event(StreamLost("worker-500", 1, 501))
     with served(shell, AccessConfig()) as port:
         async with open_page(f"http://127.0.0.1:{port}/console/") as page:
             group = page.get_by_role("button", name="worker-0 … worker-39")
@@ -228,7 +228,7 @@ async def test_a_thousand_workers_fit_a_screen_and_each_can_be_reached(tmp_path:
             await keep(page, "console-thousand", tmp_path)
             assert await complaints(page) == []
             await group.focus()
-            shell.hear(StreamLost("worker-1", 1, 2))
+            shell.handle_event(StreamLost("worker-1", 1, 2))
             await page.get_by_role("row").filter(has=group).get_by_text("38 live").wait_for()
             assert await group.evaluate("it => it === document.activeElement"), "what is drawn anew takes no focus away"
             await page.keyboard.press("Enter")

@@ -30,7 +30,7 @@ class Candidate:
         self.election = LeaseElection(server, "roost", self.leadership, name, clock=clock)
 
     async def turn(self) -> bool:
-        await self.election.turn()
+        await self.election.run_round()
         return self.leadership.is_leading
 
 

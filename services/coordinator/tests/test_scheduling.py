@@ -14,7 +14,7 @@ import pytest
 from coordinator_peers import DEADLINE_S, Cluster, refusal, running_cluster
 from grpc import aio
 
-from roost.placement.explain.records import LAST
+from roost.placement.explain.records import RECENT_COUNT
 from roost.placement.recording.reader import RecordingReader
 from roost.placement.recording.replay import verify
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2
@@ -113,11 +113,11 @@ async def test_a_refused_request_is_explained_too_and_one_that_nobody_knows_is_n
 async def test_without_a_name_the_last_requests_are_told_of() -> None:
     async with running_cluster() as cluster, cluster.worker("worker-1", ready=["sim-a"]):
         assert not (await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(), timeout=5)).records
-        names = [f"request-{number}" for number in range(LAST + 3)]
+        names = [f"request-{number}" for number in range(RECENT_COUNT + 3)]
         for name in names:
             await cluster.schedule("sim-a", request_id=name)
         records = (await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(), timeout=5)).records
-        assert [record.request.request_id for record in records] == names[-LAST:]
+        assert [record.request.request_id for record in records] == names[-RECENT_COUNT:]
 
 
 async def test_a_worker_on_which_a_model_fails_is_passed_over_and_everybody_is_told_why() -> None:

@@ -63,7 +63,7 @@ async def test_the_end_of_a_stream_fails_what_is_under_way_and_what_comes_after(
     with pytest.raises(WorkerUnreachable, match="has ended"):
         await stream.command(LoadModel("m"), LONG_S)
     with pytest.raises(ServerStopping):
-        await stream.refuse_when_ended()
+        await stream.raise_when_ended()
 
 
 async def test_commands_under_way_are_bounded() -> None:
@@ -82,7 +82,7 @@ async def test_a_newer_stream_takes_the_place_of_the_older_one() -> None:
     streams = WorkerStreams("c")
     old, new = opened(streams), opened(streams, epoch=2)
     with pytest.raises(WorkerSuperseded, match="epoch 2"):
-        await old.refuse_when_ended()
+        await old.raise_when_ended()
     assert streams.get("worker-1") is new
     assert not streams.close(old)
     assert streams.get("worker-1") is new

@@ -45,7 +45,7 @@ def prompts_held() -> int:
     """In questions, requests and messages."""
     return (
         sum(bool(each.prompts) for each in living(Question))
-        + sum(bool(each.asked.prompt) for each in living(ServedRequest))
+        + sum(bool(each.request.prompt) for each in living(ServedRequest))
         + len(living(inference_pb2.InferenceGenerateRequest))
     )
 

@@ -60,7 +60,7 @@ def events(node: ObjectNode) -> list[Event]:
 
 
 def happenings(node: ObjectNode) -> list[tuple[str, MemberTransition]]:
-    return [(event.member.name, event.happening) for event in events(node) if isinstance(event, MemberChanged)]
+    return [(event.member.name, event.transition) for event in events(node) if isinstance(event, MemberChanged)]
 
 
 def run_timers(node: ObjectNode, until: float) -> list[tuple[Address, Frame]]:

@@ -45,9 +45,9 @@ def test_the_size_of_a_frame_is_known_without_writing_it(frame: Frame) -> None:
 @given(packets)
 def test_the_room_of_a_packet_is_what_headers_and_seals_leave(packet: Packet) -> None:
     for codec in (PLAIN, sealed()):
-        overhead = WIDE.datagram_bytes - codec.room(packet.sender)
+        overhead = WIDE.datagram_bytes - codec.payload_bytes(packet.sender)
         assert len(codec.encode(packet, 0.0)) == overhead + sum(map(frame_size, packet.frames))
-    assert ObjectCodec(WIDE).room(packet.sender) == sealed().room(packet.sender)
+    assert ObjectCodec(WIDE).payload_bytes(packet.sender) == sealed().payload_bytes(packet.sender)
 
 
 def reject_or_decode(codec: BytesCodec, blob: bytes) -> None:

@@ -32,8 +32,8 @@ def test_the_differences_are_those_of_the_rows_whether_or_not_both_know_the_same
 def test_versions_that_were_noted_are_told_as_if_they_had_been_there_from_the_start(before: Table, noted: Table) -> None:
     held = Versions(rows_of(before))
     for owner, hot, cold in rows_of(noted):
-        held.note_hot(owner, hot)
-        held.note_cold(owner, cold)
+        held.set_hot(owner, hot)
+        held.set_cold(owner, cold)
     assert held.digest() == digest_of(sorted(rows_of({owner: noted.get(owner, was) for owner, was in before.items()})))
 
 

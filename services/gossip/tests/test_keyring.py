@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.gossip.protocol.wire import Rejected
-from roost.gossip.wire.keyring import MAX_BOOTS, SEAL_BYTES, WINDOW, Keyring, _Boot, key_id
+from roost.gossip.wire.keyring import MAX_BOOTS, SEAL_BYTES, WINDOW, Keyring, _SenderBoot, key_id
 
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))
 KIND = b"datagram"
@@ -130,7 +130,7 @@ def test_forged_packets_leave_nothing_in_memory() -> None:
 def test_a_table_of_boots_that_is_full_turns_newcomers_away_until_others_are_long_silent() -> None:
     receiver = ring(boot=2**40)
     for boot in range(MAX_BOOTS):
-        receiver._remember(boot.to_bytes(12, "big"), _Boot(), 1_000_000.0)
+        receiver._remember(boot.to_bytes(12, "big"), _SenderBoot(), 1_000_000.0)
     newcomer = ring(boot=2**41)
     assert reason_of(receiver, newcomer.seal(b"x", KIND, 0.0)) == "crowded"
     assert receiver.open(newcomer.seal(b"x", KIND, 61.0), KIND, 61.0) == b"x"

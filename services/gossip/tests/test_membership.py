@@ -108,7 +108,7 @@ claims = st.builds(
 def final_place(order: list[Claim]) -> tuple[int, bool, int, int]:
     member = members_with(alive(incarnation=0), *order).get("a")
     assert member is not None
-    return member.place
+    return member.precedence
 
 
 @given(st.lists(claims, max_size=4))
@@ -129,7 +129,7 @@ def test_what_is_known_of_a_member_never_goes_back(order: list[tuple[Claim, int]
         members.apply(replace(claim, epoch=epoch), 0.0)
         member = members.get("a")
         assert member is not None
-        places.append(member.place)
+        places.append(member.precedence)
     assert places == sorted(places)
 
 

@@ -13,7 +13,7 @@ from roost.gossip.protocol.events import (
     MemberChanged,
     MemberTransition,
     NameConflict,
-    SeedsSilent,
+    SeedsUnreachable,
 )
 from roost.gossip.protocol.membership.members import owner_id
 from roost.gossip.protocol.messages import (
@@ -103,7 +103,7 @@ def test_seeds_are_asked_again_until_one_answers() -> None:
         node.handle_timer(due)
         asked += [due for request in node.stream_requests(due) if request.address == ("seed.example", 7946)]
     assert 4 <= len(asked) <= 10
-    assert [event for event in events(node) if isinstance(event, SeedsSilent)] == [SeedsSilent((("seed.example", 7946),))]
+    assert [event for event in events(node) if isinstance(event, SeedsUnreachable)] == [SeedsUnreachable((("seed.example", 7946),))]
     assert asked[-1] - asked[-2] > asked[1] - asked[0]
 
 
@@ -298,7 +298,7 @@ def test_those_who_leave_a_state_exchange_unanswered_are_probed_at_once_and_side
     at, ping = first_ping(node)
     hear(node, ping.target, Ack(ping.sequence), now=at)
     for name in ("d", "e", "d"):
-        node.swim.probing.doubt(name, at + 0.3)
+        node.swim.probing.probe_now(name, at + 0.3)
     pings = [frame for _, frame in sent(node, at + 0.3)]
     assert [frame.target for frame in pings if isinstance(frame, Ping)] == ["d", "e"]
 
@@ -307,32 +307,32 @@ def test_of_many_silent_members_only_a_few_are_probed_beside_the_ring() -> None:
     node = node_with(*"abcdefgh")
     first_ping(node)
     for name in "abcdefgh":
-        node.swim.probing.doubt(name, 1.1)
+        node.swim.probing.probe_now(name, 1.1)
     assert len([frame for _, frame in sent(node, 1.1) if isinstance(frame, Ping)]) == 3
 
 
 def test_whom_we_have_accused_waits_for_the_ring_until_it_answers_for_itself() -> None:
     node = node_with(*"abcde")
     node.timers.cancel(("probe", 0))
-    node.swim.probing.doubt("a", 1.0)
+    node.swim.probing.probe_now("a", 1.0)
     (_, ping) = sent(node, 1.0)[0]
     assert isinstance(ping, Ping)
     run_timers(node, 1.6)
     hear(node, "b", *(Nack(ping.sequence) for _ in range(3)), now=1.9)
     run_timers(node, 2.0)
     assert status_of(node, "a") is Status.SUSPECT
-    node.swim.probing.doubt("a", 2.1)
+    node.swim.probing.probe_now("a", 2.1)
     assert not node.swim.probing.prober.probes
     hear(node, "a", alive("a", incarnation=1), now=2.2)
-    node.swim.probing.doubt("a", 2.3)
+    node.swim.probing.probe_now("a", 2.3)
     assert node.swim.probing.prober.is_probing("a")
 
 
 def test_who_is_being_probed_helps_no_other_probe() -> None:
     node = node_with("a", "b", "c", "d")
     node.timers.cancel(("probe", 0))
-    node.swim.probing.doubt("a", 1.0)
-    node.swim.probing.doubt("b", 1.0)
+    node.swim.probing.probe_now("a", 1.0)
+    node.swim.probing.probe_now("b", 1.0)
     asked = {(frame.target, address) for address, frame in run_timers(node, 1.6) if isinstance(frame, IndirectPing)}
     assert asked == {(target, address_of(helper)) for target in "ab" for helper in "cd"}
 
@@ -685,7 +685,7 @@ def test_a_small_cluster_tells_everybody_of_a_load_at_once_while_bytes_are_to_sp
     claims, _ = records_of(others)
     hear(node, claims[0].name, *claims)
     node.outbox.flush(0)
-    node.pace.spend(spent_bytes)
+    node.rate_limiter.spend(spent_bytes)
     node.publish_load(Load(queue_depth=9), 0.0)
     assert sum(isinstance(frame, HotRecords) for _, frame in sent(node)) == told
 

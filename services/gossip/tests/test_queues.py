@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from roost.gossip.protocol.config import StateParameters
 from roost.gossip.protocol.counters import Counters
-from roost.gossip.protocol.membership.probe import Ring
+from roost.gossip.protocol.membership.probe import ProbeRing
 from roost.gossip.protocol.membership.rumours import Rumours
 from roost.gossip.protocol.messages import Ack, Dead, Left, Suspect
 from roost.gossip.protocol.outbox import Outbox
@@ -123,7 +123,7 @@ def test_rumours_fit_their_room_and_are_told_equally_often(lengths: list[int], r
 def test_packets_are_filled_to_their_limit_and_rumours_take_what_is_left() -> None:
     rumours = Rumours(100, frame_size)
     rumours.add(Left("goodbye", 1, 0))
-    outbox = Outbox(room=100, capacity=1000, frame_size=frame_size, rumours=rumours, counters=Counters())
+    outbox = Outbox(payload_bytes=100, capacity=1000, frame_size=frame_size, rumours=rumours, counters=Counters())
     outbox.put(("10.0.0.1", 1), *(Ack(i) for i in range(30)))
     parcels = outbox.flush(rumour_limit=1)
     assert [len(parcel.frames) for parcel in parcels] == [14, 14, 3]  # two acks and the rumour
@@ -132,7 +132,7 @@ def test_packets_are_filled_to_their_limit_and_rumours_take_what_is_left() -> No
 
 def test_a_packet_of_nothing_is_not_sent_and_a_full_outbox_says_so() -> None:
     counters = Counters()
-    outbox = Outbox(room=100, capacity=2, frame_size=frame_size, rumours=Rumours(1, frame_size), counters=counters)
+    outbox = Outbox(payload_bytes=100, capacity=2, frame_size=frame_size, rumours=Rumours(1, frame_size), counters=counters)
     outbox.put(("10.0.0.1", 1))
     assert outbox.flush(1) == []
     for i in range(3):
@@ -145,7 +145,7 @@ def test_a_packet_of_nothing_is_not_sent_and_a_full_outbox_says_so() -> None:
 
 
 def test_every_member_is_probed_once_a_round() -> None:
-    ring = Ring(random.Random(3))
+    ring = ProbeRing(random.Random(3))
     for name in "abcdefg":
         ring.insert(name)
     while ring._position < len(ring):
@@ -156,7 +156,7 @@ def test_every_member_is_probed_once_a_round() -> None:
 
 @given(st.integers(0, 2**32), st.lists(st.tuples(st.sampled_from("abcdefgh"), st.booleans()), max_size=40))
 def test_nobody_waits_longer_than_two_rounds_whoever_comes_and_goes(seed: int, steps: list[tuple[str, bool]]) -> None:
-    ring = Ring(random.Random(seed))
+    ring = ProbeRing(random.Random(seed))
     ring.insert("patient")
     waited = 0
     for name, is_coming in steps:
@@ -191,5 +191,5 @@ def test_traffic_above_the_budget_stretches_the_interval_then_the_fanout_and_rec
 def test_state_frames_are_held_back_when_the_budget_of_a_second_is_spent() -> None:
     pace = RateLimiter(StateParameters(bytes_per_s=10_000), 0.0)
     pace.spend(10_001)
-    assert not pace.has_room(0.0)
-    assert pace.has_room(0.1)
+    assert not pace.has_budget(0.0)
+    assert pace.has_budget(0.1)

@@ -147,9 +147,9 @@ def full(state: ColdState, held: int = 0) -> ColdDelta:
 def test_a_replica_follows_its_owner_by_deltas() -> None:
     owner, replica = ColdState(1), ColdState(1)
     owner.write({"a": b"1", "b": b"2"})
-    assert replica.apply(full(owner)) is DeltaResult.NEWS
+    assert replica.apply(full(owner)) is DeltaResult.APPLIED
     owner.write({"a": None, "c": b"3"})
-    assert replica.apply(full(owner, replica.version)) is DeltaResult.NEWS
+    assert replica.apply(full(owner, replica.version)) is DeltaResult.APPLIED
     assert replica.items() == owner.items() == {"b": b"2", "c": b"3"}
 
 
@@ -169,7 +169,7 @@ def test_one_who_missed_a_forgotten_deletion_is_reset() -> None:
     assert owner.collect({"a": 3})
     delta = full(owner, replica.version)
     assert delta.is_complete
-    assert replica.apply(delta) is DeltaResult.NEWS
+    assert replica.apply(delta) is DeltaResult.APPLIED
     assert replica.items() == {"b": b"2"}
     assert replica.entries() == owner.entries()
 
@@ -242,7 +242,7 @@ def test_replicas_that_gossip_in_any_order_end_up_equal_to_their_owner(script: l
         for _, delta in delayed:
             replica.apply(delta)
         if replica.version < owner.version:
-            assert replica.apply(full(owner, replica.version)) is DeltaResult.NEWS
+            assert replica.apply(full(owner, replica.version)) is DeltaResult.APPLIED
         assert replica.items() == owner.items()
         assert replica.version == owner.version
         assert replica.size_bytes == owner.size_bytes

@@ -13,7 +13,7 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.cluster.errors import InvalidField, ModelLoadFailed
 from roost.cluster.worker_state import ModelFailure
 from roost.placement.state.failures import FIRST_BACKOFF_S, JITTER
-from roost.worker.requests.preflight import REMEMBERED_S, PreflightChecks
+from roost.worker.requests.preflight import FAILURE_TTL_S, PreflightChecks
 
 SPEC = ModelSpec("a", "simulated", "published", 1)
 
@@ -36,7 +36,9 @@ async def test_a_model_that_cannot_load_puts_nobody_out() -> None:
         with pytest.raises(ModelLoadFailed, match="its file is cut"):
             await made.runtime.load("broken")
         assert made.engine.loads == {"good": 1}
-        assert made.runtime.core.failures.told == {"broken": ModelFailure(1, 0, "its file is cut")}  # it was looked at once within a second
+        assert made.runtime.core.failures.snapshot == {
+            "broken": ModelFailure(1, 0, "its file is cut")
+        }  # it was looked at once within a second
         assert [residency.name for residency in made.runtime.core.cache.resident] == ["good"]
         assert made.runtime.core.slots.unfinished == 0
 
@@ -55,14 +57,14 @@ async def test_a_model_that_was_mended_is_loaded() -> None:
     checks = PreflightChecks({"simulated": engine}, clock=clock)
     engine.refusing["a"] = "its server is down"
     with pytest.raises(ModelLoadFailed):
-        await checks.look(SPEC)
+        await checks.check_model(SPEC)
     del engine.refusing["a"]
     with pytest.raises(ModelLoadFailed):
-        await checks.look(SPEC)
+        await checks.check_model(SPEC)
     assert engine.checks["a"] == 1
-    clock.now += REMEMBERED_S
-    await checks.look(SPEC)
-    await checks.look(SPEC)
+    clock.now += FAILURE_TTL_S
+    await checks.check_model(SPEC)
+    await checks.check_model(SPEC)
     assert engine.checks["a"] == 3
 
 
@@ -71,15 +73,15 @@ async def test_an_entry_that_was_changed_is_looked_at_again_at_once() -> None:
     checks = PreflightChecks({"simulated": engine}, clock=Clock())
     engine.refusing["a"] = "x"
     with pytest.raises(ModelLoadFailed):
-        await checks.look(SPEC)
+        await checks.check_model(SPEC)
     del engine.refusing["a"]
-    await checks.look(ModelSpec("a", "simulated", "published", 2))
+    await checks.check_model(ModelSpec("a", "simulated", "published", 2))
 
 
 async def test_all_who_want_a_model_share_one_look() -> None:
     engine = SteeredEngine()
     checks = PreflightChecks({"simulated": engine}, clock=Clock())
-    looks = [asyncio.create_task(checks.look(SPEC)) for _ in range(5)]
+    looks = [asyncio.create_task(checks.check_model(SPEC)) for _ in range(5)]
     await asyncio.sleep(0)
     looks[0].cancel()
     await asyncio.gather(*looks[1:])
@@ -88,7 +90,7 @@ async def test_all_who_want_a_model_share_one_look() -> None:
 
 async def test_an_engine_that_is_not_there_is_named() -> None:
     with pytest.raises(ModelLoadFailed, match="no engine named simulated"):
-        await PreflightChecks({}, clock=Clock()).look(SPEC)
+        await PreflightChecks({}, clock=Clock()).check_model(SPEC)
 
 
 async def test_a_prompt_that_cannot_fit_loads_nothing_and_puts_nobody_out() -> None:
@@ -113,4 +115,4 @@ async def test_a_model_that_is_there_is_not_looked_at() -> None:
 
 
 def test_a_failure_is_forgotten_before_a_decider_asks_again() -> None:
-    assert REMEMBERED_S < FIRST_BACKOFF_S * (1.0 - JITTER)
+    assert FAILURE_TTL_S < FIRST_BACKOFF_S * (1.0 - JITTER)

@@ -15,7 +15,7 @@ from roost.worker.codec import (
     generation_event_to_wire,
     generation_request_from_wire,
     generation_request_to_wire,
-    standing_to_wire,
+    request_status_to_wire,
 )
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
@@ -118,5 +118,5 @@ def test_what_a_generation_is_told_of_itself() -> None:
     completed = CompletedEvent(FinishReason.STOP, 1, 2, PhaseTimes(0.0, 0.0, 0.0, 0.0), CacheResult.HIT, resumes=2)
     completion = generation_event_to_wire(completed).completion
     assert (completion.resumes, completion.exactness) == (2, worker_pb2.EXACTNESS_EXACT)
-    progress = standing_to_wire(RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)).progress
+    progress = request_status_to_wire(RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)).progress
     assert progress == worker_pb2.Progress(phase=worker_pb2.GENERATION_PHASE_LOADING, fraction=0.25, eta_s=3.0)

@@ -10,7 +10,7 @@ from google.rpc import code_pb2
 from worker_world import generate, world
 
 from roost.cluster.errors import HandedOver
-from roost.cluster.limits import HAND_ON_ATTEMPTS
+from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.cluster.worker_state import CacheResult
 from roost.service.admin.codec import command_to_wire
 from roost.service.admin.commands import Action, Cancel, Command, Drain, LoadModel, RerouteRequests, UnloadModel, UnpinModel
@@ -27,9 +27,9 @@ async def test_a_load_that_is_called_off_stops_and_both_commands_are_answered() 
     async with world() as here:
         obedience = CommandHandler(here.runtime, clock=time.monotonic)
         here.engine.hold_loads()
-        loading = asyncio.create_task(obedience.carry_out(command(1, LoadModel("a"))))
+        loading = asyncio.create_task(obedience.execute(command(1, LoadModel("a"))))
         await here.engine.until_loading("a")
-        cancelled = await obedience.carry_out(command(2, Cancel("c-1")))
+        cancelled = await obedience.execute(command(2, Cancel("c-1")))
         assert (cancelled.command_id, cancelled.code) == ("c-2", code_pb2.OK)
         assert (await loading).code == code_pb2.CANCELLED
         await here.until(lambda: here.runtime.core.cache.used_bytes == 0)
@@ -40,11 +40,11 @@ async def test_a_load_that_a_request_waits_for_goes_on() -> None:
     async with world() as here:
         obedience = CommandHandler(here.runtime, clock=time.monotonic)
         here.engine.hold_loads()
-        loading = asyncio.create_task(obedience.carry_out(command(1, LoadModel("a"))))
+        loading = asyncio.create_task(obedience.execute(command(1, LoadModel("a"))))
         await here.engine.until_loading("a")
         generation = generate(here.runtime)
         await generation.until_accepted()
-        await obedience.carry_out(command(2, Cancel("c-1")))
+        await obedience.execute(command(2, Cancel("c-1")))
         assert (await loading).code == code_pb2.CANCELLED
         here.engine.let_loads()
         await generation.completed()
@@ -57,14 +57,14 @@ async def test_a_restart_is_due_when_what_runs_has_ended_and_not_if_it_was_taken
         here.engine.hold_tokens()
         generation = generate(runtime)
         await here.until(lambda: runtime.core.slots.busy == 1)
-        due = asyncio.create_task(runtime.fresh_start.due(runtime.wait_idle))
-        assert (await obedience.carry_out(command(1, Drain(restarts=True)))).unfinished == 1
-        await obedience.carry_out(command(2, Drain(is_resume=True)))
+        due = asyncio.create_task(runtime.restart.wait_until_due(runtime.wait_idle))
+        assert (await obedience.execute(command(1, Drain(restarts=True)))).unfinished == 1
+        await obedience.execute(command(2, Drain(is_resume=True)))
         here.engine.let_tokens()
         await generation.completed()
         await asyncio.wait({due}, timeout=0.01)
         assert not due.done()
-        await obedience.carry_out(command(3, Drain(restarts=True)))
+        await obedience.execute(command(3, Drain(restarts=True)))
         await due
 
 
@@ -74,9 +74,9 @@ async def test_an_unload_that_waits_is_called_off() -> None:
         here.engine.hold_tokens()
         generation = generate(here.runtime)
         await here.until(lambda: here.runtime.core.slots.busy == 1)
-        unloading = asyncio.create_task(obedience.carry_out(command(1, UnloadModel("a", when_free=True))))
+        unloading = asyncio.create_task(obedience.execute(command(1, UnloadModel("a", when_free=True))))
         await asyncio.wait({unloading}, timeout=0.01)
-        await obedience.carry_out(command(2, Cancel("c-1")))
+        await obedience.execute(command(2, Cancel("c-1")))
         assert (await unloading).code == code_pb2.CANCELLED
         here.engine.let_tokens()
         await generation.completed()
@@ -86,11 +86,11 @@ async def test_an_unload_that_waits_is_called_off() -> None:
 async def test_calling_off_what_is_over_or_was_never_there_changes_nothing() -> None:
     async with world() as here:
         obedience = CommandHandler(here.runtime, clock=time.monotonic)
-        assert (await obedience.carry_out(command(1, LoadModel("a", is_pinned=True)))).code == code_pb2.OK
+        assert (await obedience.execute(command(1, LoadModel("a", is_pinned=True)))).code == code_pb2.OK
         for command_id in ("c-1", "c-99"):
-            assert (await obedience.carry_out(command(2, Cancel(command_id)))).code == code_pb2.OK
+            assert (await obedience.execute(command(2, Cancel(command_id)))).code == code_pb2.OK
         assert here.runtime.core.cache.find("a") is CacheResult.HIT
-        assert (await obedience.carry_out(command(3, UnpinModel("a")))).code == code_pb2.OK
+        assert (await obedience.execute(command(3, UnpinModel("a")))).code == code_pb2.OK
         assert here.runtime.core.cache.pinned_bytes == 0
 
 
@@ -98,11 +98,11 @@ async def test_what_calls_off_is_taken_though_there_is_room_for_no_more_commands
     async with world() as here:
         obedience = CommandHandler(here.runtime, clock=time.monotonic)
         here.engine.hold_loads()
-        loads = [asyncio.create_task(obedience.carry_out(command(number, LoadModel("a")))) for number in range(MAX_COMMANDS)]
+        loads = [asyncio.create_task(obedience.execute(command(number, LoadModel("a")))) for number in range(MAX_COMMANDS)]
         await here.engine.until_loading("a")
-        assert (await obedience.carry_out(command(98, LoadModel("a")))).reason == "NO_CAPACITY"
+        assert (await obedience.execute(command(98, LoadModel("a")))).reason == "NO_CAPACITY"
         for number in range(MAX_COMMANDS):
-            assert (await obedience.carry_out(command(100 + number, Cancel(f"c-{number}")))).code == code_pb2.OK
+            assert (await obedience.execute(command(100 + number, Cancel(f"c-{number}")))).code == code_pb2.OK
         assert {(await load).code for load in loads} == {code_pb2.CANCELLED}
         await here.until(lambda: here.runtime.core.cache.used_bytes == 0)
 
@@ -114,13 +114,13 @@ async def test_who_waits_is_handed_on_if_its_caller_can_ask_again_and_who_runs_s
         running = generate(here.runtime, generation_id=b"r" * 16, attempt=1)
         await here.until(lambda: here.runtime.core.slots.busy == 1)
         waiting = [
-            generate(here.runtime, generation_id=b"a" * 16, attempt=HAND_ON_ATTEMPTS[-1]),
-            generate(here.runtime, generation_id=b"b" * 16, attempt=HAND_ON_ATTEMPTS.stop),
+            generate(here.runtime, generation_id=b"a" * 16, attempt=REROUTE_ATTEMPTS[-1]),
+            generate(here.runtime, generation_id=b"b" * 16, attempt=REROUTE_ATTEMPTS.stop),
             generate(here.runtime, generation_id=b"c" * 16),
             generate(here.runtime),
         ]
         await here.until(lambda: here.runtime.core.slots.queue_depth == 4)
-        assert (await obedience.carry_out(command(1, RerouteRequests("a", 4)))).code == code_pb2.OK
+        assert (await obedience.execute(command(1, RerouteRequests("a", 4)))).code == code_pb2.OK
         with pytest.raises(HandedOver):
             await waiting[0].completed()
         assert here.runtime.core.slots.queue_depth == 3

@@ -13,7 +13,7 @@ from worker_world import DEADLINE_S, World, world
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, StaleAttempt
 from roost.v1 import worker_pb2
 from roost.worker.engines.interface import ResumePolicy
-from roost.worker.requests.delivery import LEAVE_S, SILENCE_S, Deliveries
+from roost.worker.requests.delivery import EXPORT_TIMEOUT_S, PROGRESS_INTERVAL_S, Deliveries
 from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.resume_point import Generated
@@ -75,7 +75,7 @@ class Post:
 
     async def pass_time(self, seconds: float) -> None:
         self.now[0] += seconds
-        self.deliveries._look(self.now[0], self.tasks)
+        self.deliveries._check_timers(self.now[0], self.tasks)
         for _ in range(5):
             await asyncio.sleep(0)
 
@@ -98,18 +98,18 @@ async def test_a_stream_that_has_nothing_to_tell_says_every_second_how_it_stands
         task, reader = here.begin(max_tokens=2)
         await reader.until(lambda: "accepted" in reader.kinds)
         for _ in range(8):
-            await here.pass_time(SILENCE_S / 2)
+            await here.pass_time(PROGRESS_INTERVAL_S / 2)
         assert reader.kinds == ["accepted"] + ["progress"] * 4
         assert reader.answers[-1].progress.phase == worker_pb2.GENERATION_PHASE_LOADING
         here.here.engine.let_loads()
         await reader.until(lambda: "started" in reader.kinds)
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         assert reader.answers[-1].progress.phase == worker_pb2.GENERATION_PHASE_PREFILL
         here.here.engine.let_one_token()
         await reader.until(lambda: "token" in reader.kinds)
-        await here.pass_time(SILENCE_S * 0.9)
+        await here.pass_time(PROGRESS_INTERVAL_S * 0.9)
         assert reader.kinds[-1] == "token"
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         assert reader.answers[-1].progress.phase == worker_pb2.GENERATION_PHASE_DECODE
         here.here.engine.let_tokens()
         await task
@@ -123,7 +123,7 @@ async def test_one_that_waits_for_a_slot_is_told_how_many_are_ahead() -> None:
         await here.here.until(lambda: here.here.runtime.core.slots.busy == 1)
         waiting = [here.begin() for _ in range(2)]
         await waiting[-1][1].until(lambda: bool(waiting[-1][1].answers))
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         told = [reader.answers[-1].progress for _, reader in waiting]
         assert [(progress.phase, progress.ahead) for progress in told] == [
             (worker_pb2.GENERATION_PHASE_QUEUED, 0),
@@ -139,7 +139,7 @@ async def test_a_token_that_comes_while_progress_is_being_told_waits_for_it() ->
         task, reader = here.begin(max_tokens=2)
         await reader.until(lambda: "started" in reader.kinds)
         reader.reads.clear()
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         here.here.engine.let_tokens()
         await here.pass_time(0.0)
         reader.reads.set()
@@ -236,7 +236,7 @@ async def test_what_is_handed_over_leaves_its_state_behind_and_goes_on_from_it_a
         assert [answer.token.index for answer in reader.answers if answer.WhichOneof("event") == "token"] == list(range(len(told), 5))
         assert engine.states_used == 1
         assert here.here.count("roost_migration_pause_seconds_count", model="a", by="state") == 1
-        assert here.states.room_bytes == 1_000
+        assert here.states.free_bytes == 1_000
 
 
 async def test_an_engine_that_does_not_give_its_state_away_in_time_is_not_waited_for() -> None:
@@ -247,9 +247,9 @@ async def test_an_engine_that_does_not_give_its_state_away_in_time_is_not_waited
         await reader.until(lambda: "started" in reader.kinds)
         here.here.runtime.core.drain(resume=False, until=0.0)
         await here.pass_time(0.0)
-        await here.pass_time(LEAVE_S * 0.9)
+        await here.pass_time(EXPORT_TIMEOUT_S * 0.9)
         assert not task.done()
-        await here.pass_time(LEAVE_S * 0.1)
+        await here.pass_time(EXPORT_TIMEOUT_S * 0.1)
         with pytest.raises(HandedOver):
             await task
 
@@ -261,12 +261,12 @@ async def test_a_draining_worker_finishes_a_tool_call_instead_of_handing_it_over
         engine.hold_tokens()
         task, reader = here.begin(max_tokens=3, generation_id=G)
         engine.let_one_token()
-        await reader.until(lambda: "token" in reader.kinds)
+        await reader.until(lambda: "token" in reader.parsers)
         here.here.runtime.core.drain(resume=False, until=0.0)
         await here.pass_time(0.1)
         engine.let_tokens()
         await task
-        assert reader.kinds[-1] == "completion"
+        assert reader.parsers[-1] == "completion"
 
 
 async def test_a_worker_that_takes_requests_again_hands_nothing_over() -> None:
@@ -344,7 +344,7 @@ async def test_a_caller_that_leaves_while_progress_is_told_frees_everything() ->
         task, reader = here.begin(max_tokens=2)
         await reader.until(lambda: "started" in reader.kinds)
         reader.reads.clear()
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -363,7 +363,7 @@ async def test_a_request_gets_heartbeats_during_a_slow_source_check(monkeypatch:
         monkeypatch.setattr(here.here.engine, "check", check)
         task, reader = here.begin(max_tokens=1, generation_id=G)
         await checking.wait()
-        await here.pass_time(SILENCE_S)
+        await here.pass_time(PROGRESS_INTERVAL_S)
         before_acceptance = reader.kinds
         checked.set()
         await task

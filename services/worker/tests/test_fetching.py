@@ -59,7 +59,7 @@ def test_a_source_may_be_fetched_before_any_catalogue_names_it(hub: StubHub, tmp
     prepare_models(Catalogue(), [f"{hub.address}/models/tiny.gguf"], tmp_path, said.append)
     (spec,) = parse_catalogue(said[-1].partition("\n\n")[2], "models.toml")
     assert (spec.name, spec.engine, spec.source) == ("tiny", "llama-server", f"{hub.address}/models/tiny.gguf")
-    assert ModelStore(Catalogue(), tmp_path).file_there(spec)
+    assert ModelStore(Catalogue(), tmp_path).existing_file(spec)
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ def test_the_answer_of_a_chat_is_not_cut_where_nobody_wished_it() -> None:
     chat = Chat((ChatMessage("user", "Hi"),))
     spec = replace(SPEC, default_max_tokens=0)
     told = [GenerationRequest(model="m", chat=chat, max_tokens=most).sampling_for(spec) for most in (0, 5)]
-    assert [(sampling.max_tokens, sampling.is_bound_asked_for) for sampling in told] == [(64, False), (5, True)]
+    assert [(sampling.max_tokens, sampling.max_tokens_is_explicit) for sampling in told] == [(64, False), (5, True)]
 
 
 def test_more_tokens_than_the_models_limit_are_refused_naming_it() -> None:

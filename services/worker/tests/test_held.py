@@ -15,7 +15,7 @@ from roost.cluster.errors import NoCapacity
 from roost.service.process.request_memory import RequestMemory
 from roost.v1 import worker_pb2
 from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.memory import COMING, memory_of
+from roost.worker.requests.memory import RECEIVE_OVERHEAD, memory_of
 
 MODELS = '[models.a]\nengine = "simulated"\nsource = "published"\nsize = "40MB"\n'
 
@@ -32,7 +32,7 @@ def asking(characters: int, letter: str = "x") -> tuple[int, int]:
 
 
 def test_requests_are_held_up_to_the_limit_and_one_always() -> None:
-    held = RequestMemory((COMING + 3) * 10_000)
+    held = RequestMemory((RECEIVE_OVERHEAD + 3) * 10_000)
     with held.holding(*asking(1_000_000)), pytest.raises(NoCapacity, match=r"request_memory"), held.holding(*asking(1)):
         raise AssertionError
     with held.holding(*asking(10_000)), held.holding(*asking(10_000)):

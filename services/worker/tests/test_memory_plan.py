@@ -14,13 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.catalogue import Catalogue, LiveCatalogue, ModelSpec, parse_catalogue
-from roost.worker.engines.gguf.header import Array, BadGguf, Header, parts_of, read_header, read_shape
-from roost.worker.engines.gguf.memory import MemoryNeeds, cache_bytes, needs_of
+from roost.worker.engines.gguf.header import Array, BadGguf, Header, read_header, read_shape, shards_of
+from roost.worker.engines.gguf.memory import MemoryNeeds, estimate_memory, kv_cache_bytes
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
-from roost.worker.store.memory_plan import MemoryPlan, fitted, needs_in
+from roost.worker.store.memory_plan import MemoryPlan, estimate_file_memory, fit_to_budget
 from roost.worker.store.model_store import ModelStore
 
 MB = 1_000_000
@@ -41,7 +41,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_weights_contexts_and_process_count() -> None:
-    planned = fitted(spec(max_parallel=2), NEEDS, 10_000 * MB)
+    planned = fit_to_budget(spec(max_parallel=2), NEEDS, 10_000 * MB)
     assert (planned.size_bytes, planned.memory_bytes, planned.max_parallel) == (253 * MB, (253 + 2 * 300 + 95) * MB, 2)
 
 
@@ -50,7 +50,7 @@ def test_weights_contexts_and_process_count() -> None:
     [(10_000, 8, 2748), (2748, 8, 2748), (2747, 7, 2448), (948, 2, 948), (700, 1, 648), (600, 1, 600), (553, 1, 553), (552, 1, 648)],
 )
 def test_as_many_contexts_are_made_as_the_budget_holds(budget_mb: int, parallel: int, memory_mb: int) -> None:
-    planned = fitted(spec(), NEEDS, budget_mb * MB)
+    planned = fit_to_budget(spec(), NEEDS, budget_mb * MB)
     assert (planned.max_parallel, planned.memory_bytes) == (parallel, memory_mb * MB)
 
 
@@ -59,36 +59,36 @@ def test_a_model_counts_with_all_it_needs_or_has_the_budget_for_itself(
     weights: int, context: int, process: int, parallel: int, budget: int
 ) -> None:
     needs = MemoryNeeds(weights, context, process)
-    planned = fitted(spec(max_parallel=parallel), needs, budget)
+    planned = fit_to_budget(spec(max_parallel=parallel), needs, budget)
     assert 1 <= planned.max_parallel <= parallel
     assert planned.memory_bytes in (needs.total(planned.max_parallel), budget)
     assert (planned.memory_bytes <= budget) == (weights + context <= budget)
 
 
 def test_a_size_that_the_catalogue_states_counts_where_it_is_more_than_the_file() -> None:
-    assert fitted(spec(size_bytes=20_000 * MB), NEEDS, 24_000 * MB).size_bytes == 20_000 * MB
-    assert fitted(spec(size_bytes=1), NEEDS, 24_000 * MB).size_bytes == 253 * MB
+    assert fit_to_budget(spec(size_bytes=20_000 * MB), NEEDS, 24_000 * MB).size_bytes == 20_000 * MB
+    assert fit_to_budget(spec(size_bytes=1), NEEDS, 24_000 * MB).size_bytes == 253 * MB
 
 
 def test_the_cache_is_layers_times_heads_times_tokens() -> None:
     model = shape(block_count=18, embedding_length=640, attention__head_count=4, attention__head_count_kv=1)
-    assert cache_bytes(model, 2048) == 2048 * 18 * (160 + 160) * 2
+    assert kv_cache_bytes(model, 2048) == 2048 * 18 * (160 + 160) * 2
     wide = shape(
         block_count=18, attention__head_count=4, attention__head_count_kv=1, attention__key_length=256, attention__value_length=128
     )
-    assert cache_bytes(wide, 2048) == 2048 * 18 * (256 + 128) * 2
-    assert cache_bytes(wide, 1) == 256 * 18 * (256 + 128) * 2
+    assert kv_cache_bytes(wide, 2048) == 2048 * 18 * (256 + 128) * 2
+    assert kv_cache_bytes(wide, 1) == 256 * 18 * (256 + 128) * 2
     by_layer = shape(block_count=3, embedding_length=64, attention__head_count=8, attention__head_count_kv=Array(3, (2, 0, 1)))
-    assert cache_bytes(by_layer, 256) == 256 * 3 * 16 * 2
-    assert needs_of(shape(), weights_bytes=7, context_tokens=256, batch_tokens=64).weights == 7
+    assert kv_cache_bytes(by_layer, 256) == 256 * 3 * 16 * 2
+    assert estimate_memory(shape(), weights_bytes=7, context_tokens=256, batch_tokens=64).weights == 7
 
 
 def test_the_head_of_a_file_tells_its_shape_and_its_length(tiny: Path) -> None:
     header = read_header(tiny)
-    assert header.whole("block_count") == 2
+    assert header.get_int("block_count") == 2
     assert header.needed_bytes == tiny.stat().st_size
     assert header.vocabulary == read_shape(tiny).vocabulary > 256
-    assert read_shape(tiny).whole("context_length") == header.whole("context_length") == 512
+    assert read_shape(tiny).get_int("context_length") == header.get_int("context_length") == 512
 
 
 @given(st.binary(max_size=200), st.integers(0, 4000))
@@ -102,8 +102,8 @@ def test_no_file_breaks_the_reader(tiny: Path, tail: bytes, kept: int) -> None:
 
 def test_a_model_in_parts_is_all_of_them(tmp_path: Path) -> None:
     first = tmp_path / "m-00001-of-00003.gguf"
-    assert [path.name for path in parts_of(first)] == ["m-00001-of-00003.gguf", "m-00002-of-00003.gguf", "m-00003-of-00003.gguf"]
-    assert parts_of(tmp_path / "m.gguf") == (tmp_path / "m.gguf",)
+    assert [path.name for path in shards_of(first)] == ["m-00001-of-00003.gguf", "m-00002-of-00003.gguf", "m-00003-of-00003.gguf"]
+    assert shards_of(tmp_path / "m.gguf") == (tmp_path / "m.gguf",)
 
 
 def test_a_catalogue_without_sizes_is_completed_by_its_files(tiny: Path, tmp_path: Path) -> None:
@@ -118,10 +118,10 @@ source = "path:later.gguf"
 limits = {{ context_tokens = 256 }}
 """
     catalogue = LiveCatalogue(parse_catalogue(text, "models.toml"))
-    catalogue.complete_with(MemoryPlan(ModelStore(catalogue, tmp_path).file_there, 10**9))
+    catalogue.complete_with(MemoryPlan(ModelStore(catalogue, tmp_path).existing_file, 10**9))
     here = catalogue.get("here")
     assert here.size_bytes == tiny.stat().st_size
-    assert here.memory_bytes == needs_in(tiny, here).total(2)
+    assert here.memory_bytes == estimate_file_memory(tiny, here).total(2)
     assert [model.size_bytes for model in catalogue.catalogue_models()] == [here.memory_bytes]
     assert catalogue.get("later").memory_bytes == 0
     (tmp_path / "later.gguf").write_bytes(tiny.read_bytes())
@@ -137,11 +137,11 @@ def test_a_context_that_nobody_stated_is_as_long_as_the_model_was_trained_for(ti
 
 def test_a_context_is_shortened_where_its_process_would_not_fit_beside_it(tiny: Path) -> None:
     entry = llamacpp_spec(tiny, context_tokens=8192, max_parallel=1)
-    whole = needs_in(tiny, entry).total(1)
+    whole = estimate_file_memory(tiny, entry).total(1)
     for share in (0.80, 0.85, 0.90, 0.95, 0.99):
         budget = int(share * whole)
         planned = MemoryPlan(lambda _, tiny=tiny: tiny, budget)(entry)  # type: ignore[misc]
-        assert needs_in(tiny, planned).total(1) <= 1.08 * budget
+        assert estimate_file_memory(tiny, planned).total(1) <= 1.08 * budget
         assert (planned.context_tokens < 8192) == (whole > 1.08 * budget)
     assert MemoryPlan(lambda _: tiny, whole)(entry).context_tokens == 8192
 
@@ -149,7 +149,7 @@ def test_a_context_is_shortened_where_its_process_would_not_fit_beside_it(tiny: 
 def test_a_file_that_is_none_leaves_the_entry_as_it_is(tmp_path: Path) -> None:
     (tmp_path / "m.gguf").write_bytes(b"GGUF")
     entry = llamacpp_spec(tmp_path / "m.gguf")
-    assert MemoryPlan(ModelStore(Catalogue(), tmp_path).file_there, MB)(entry) == entry
+    assert MemoryPlan(ModelStore(Catalogue(), tmp_path).existing_file, MB)(entry) == entry
 
 
 @needs_cyllama
@@ -175,4 +175,4 @@ async def test_a_real_model_takes_what_it_counts_with(engine_name: str, context_
     await engine.close()
     found = re.search(r"VmRSS:\s+(\d+)", status)
     assert found
-    assert int(found[1]) * 1024 == pytest.approx(needs_in(path, entry).total(parallel), rel=0.1)
+    assert int(found[1]) * 1024 == pytest.approx(estimate_file_memory(path, entry).total(parallel), rel=0.1)

@@ -7,7 +7,7 @@ import re
 from prometheus_client import CollectorRegistry, generate_latest
 
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, ModelStatus, WorkerState
-from roost.service.telemetry.labels import MOST_LABELS
+from roost.service.telemetry.labels import MAX_LABELS
 from roost.worker.core.cache.residency import Lease, Residency
 from roost.worker.core.effects import Close, Grant
 from roost.worker.core.jobs import Job
@@ -108,13 +108,13 @@ def test_the_exposition_is_what_dashboards_rely_on() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
     for result in LOOKUP_RESULTS:
-        metrics.looked_up("a", result)
+        metrics.record_lookup("a", result)
     metrics.load_ended("a", is_ok=True, seconds=0.3)
     metrics.load_ended("a", is_ok=False, seconds=0.0)
-    metrics.watch(evicted("a"))
+    metrics.observe_effect(evicted("a"))
     residency = Residency(1, "a", 40)
-    metrics.watch(Grant(Job("a", 0, 1.0, CacheResult.HIT, Lease(residency), granted_at=1.25)))
-    metrics.watch(Close(residency, is_eviction=False))
+    metrics.observe_effect(Grant(Job("a", 0, 1.0, CacheResult.HIT, Lease(residency), granted_at=1.25)))
+    metrics.observe_effect(Close(residency, is_eviction=False))
     metrics.first_token("a", CacheResult.HIT, 0.5)
     metrics.generated("a")
     times = PhaseTimes(queued_s=0.0, load_s=0.0, prefill_s=0.5, decode_s=2.5)
@@ -123,22 +123,22 @@ def test_the_exposition_is_what_dashboards_rely_on() -> None:
         metrics.resumed("a", is_exact=is_exact)
     metrics.migrated("room", is_handed_over=True)
     metrics.migrated("drain", is_handed_over=False)
-    metrics.went_on("a", 0.125, used_state=True)
-    metrics.state_fetched("fetched")
-    metrics.state_travelled("received", 3_700_000)
+    metrics.record_migration_pause("a", 0.125, used_state=True)
+    metrics.record_kv_fetch("fetched")
+    metrics.record_kv_bytes("received", 3_700_000)
     for ended in ("ok", "cancelled", "failed"):
         metrics.request_ended("a", ended, 2.0)
-    metrics.refused("a")
+    metrics.record_rejection("a")
     metrics.connected("coordinator", is_connected=True)
-    metrics.show(state())
+    metrics.update_gauges(state())
     assert exposition(registry) == GOLDEN
 
 
 def test_only_the_source_that_is_in_use_is_shown() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
-    metrics.show(state(GpuSource.BUSY_SLOTS))
-    metrics.show(state(GpuSource.NVML))
+    metrics.update_gauges(state(GpuSource.BUSY_SLOTS))
+    metrics.update_gauges(state(GpuSource.NVML))
     shown = [line for line in exposition(registry).splitlines() if line.startswith("roost_gpu")]
     assert shown == ['roost_gpu_utilization_ratio{source="nvml"} 0.5']
 
@@ -146,29 +146,29 @@ def test_only_the_source_that_is_in_use_is_shown() -> None:
 def test_what_is_counted_of_a_known_model_begins_at_nothing() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
-    metrics.know(["a"])
+    metrics.init_series(["a"])
     for result in LOOKUP_RESULTS.values():
         assert registry.get_sample_value("roost_cache_lookups_total", {"model": "a", "result": result}) == 0
     for name in ("roost_model_loads_total", "roost_requests_total"):
         assert registry.get_sample_value(name, {"model": "a", "result": "failed"}) == 0
-    metrics.looked_up("a", CacheResult.COLD_START)
+    metrics.record_lookup("a", CacheResult.COLD_START)
     assert registry.get_sample_value("roost_time_to_first_token_seconds_count", {"model": "a", "cache": "miss"}) == 0
 
 
 def test_of_more_models_than_get_labels_those_have_them_that_are_asked_for() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
-    metrics.know([f"m{number}" for number in range(MOST_LABELS + 1)])
-    metrics.looked_up(f"m{MOST_LABELS}", CacheResult.HIT)
+    metrics.init_series([f"m{number}" for number in range(MAX_LABELS + 1)])
+    metrics.record_lookup(f"m{MAX_LABELS}", CacheResult.HIT)
     shown = [line for line in exposition(registry).splitlines() if line.startswith("roost_cache_lookups_total")]
-    assert shown == [f'roost_cache_lookups_total{{model="m{MOST_LABELS}",result="hit"}} 1.0']
+    assert shown == [f'roost_cache_lookups_total{{model="m{MAX_LABELS}",result="hit"}} 1.0']
 
 
 def test_beyond_sixty_four_models_the_rest_are_other() -> None:
     registry = CollectorRegistry()
     metrics = WorkerMetrics(registry)
-    for number in range(MOST_LABELS + 10):
-        metrics.watch(evicted(f"m{number}"))
+    for number in range(MAX_LABELS + 10):
+        metrics.observe_effect(evicted(f"m{number}"))
     shown = [line for line in exposition(registry).splitlines() if line.startswith("roost_evictions_total")]
-    assert len(shown) == MOST_LABELS + 1
+    assert len(shown) == MAX_LABELS + 1
     assert 'roost_evictions_total{model="other"} 10.0' in shown

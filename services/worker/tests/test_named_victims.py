@@ -55,8 +55,8 @@ async def test_a_request_cannot_have_a_model_in_use_put_out() -> None:
 async def test_an_order_says_what_leaves_for_it_unless_that_is_pinned(is_pinned: bool, left: str) -> None:  # noqa: FBT001
     async with world() as here:
         await fill(here, pins_b=is_pinned)
-        order = command_to_wire(Command("c-1", LoadModel("c", leaving=Victims(("b",)))))
-        assert not (await CommandHandler(here.runtime, clock=time.monotonic).carry_out(order)).code
+        order = command_to_wire(Command("c-1", LoadModel("c", victims=Victims(("b",)))))
+        assert not (await CommandHandler(here.runtime, clock=time.monotonic).execute(order)).code
         assert resident(here) == left
 
 
@@ -75,14 +75,14 @@ async def test_an_order_does_not_wait_for_a_spare_copy_that_has_come_into_use(
         await fill(here)
         if is_used:
             here.runtime.core.cache.acquire("b", 0, time.monotonic())
-        order = command_to_wire(Command("c-1", LoadModel("c", leaving=Victims(spare_copies=("b",), evicts_no_other=evicts_no_other))))
-        assert ((await CommandHandler(here.runtime, clock=time.monotonic).carry_out(order)).reason, resident(here)) == (reason, left)
+        order = command_to_wire(Command("c-1", LoadModel("c", victims=Victims(spare_copies=("b",), evicts_no_other=evicts_no_other))))
+        assert ((await CommandHandler(here.runtime, clock=time.monotonic).execute(order)).reason, resident(here)) == (reason, left)
 
 
 async def obeyed(here: World, model: str, *in_place_of: str) -> str:
     """Why an order that may put out no others was refused."""
-    order = command_to_wire(Command(f"c-{model}", LoadModel(model, leaving=Victims(in_place_of, evicts_no_other=True))))
-    return (await CommandHandler(here.runtime, clock=time.monotonic).carry_out(order)).reason
+    order = command_to_wire(Command(f"c-{model}", LoadModel(model, victims=Victims(in_place_of, evicts_no_other=True))))
+    return (await CommandHandler(here.runtime, clock=time.monotonic).execute(order)).reason
 
 
 @pytest.mark.parametrize(

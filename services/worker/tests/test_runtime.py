@@ -246,10 +246,10 @@ async def test_a_failed_load_fails_all_who_wait_and_the_next_request_tries_again
             with pytest.raises(ModelLoadFailed, match=r"a\.gguf is missing"):
                 await each.completed()
         assert (here.runtime.core.cache.used_bytes, here.runtime.core.slots.unfinished) == (0, 0)
-        assert here.runtime.core.failures.told == {"a": ModelFailure(1, 0, "a.gguf is missing")}
+        assert here.runtime.core.failures.snapshot == {"a": ModelFailure(1, 0, "a.gguf is missing")}
         del here.engine.failing["a"]
         await generate(here.runtime).completed()
-        assert here.runtime.core.failures.told == {}
+        assert here.runtime.core.failures.snapshot == {}
 
 
 async def test_a_load_that_never_ends_fails_in_time() -> None:
@@ -285,12 +285,12 @@ async def test_one_failed_call_leaves_the_model_and_the_others_on_it_alone() -> 
         here.engine.let_tokens()
         with pytest.raises(EngineFailed, match="told to break"):
             await failing.completed()
-        assert [each.lost_calls for each in here.runtime.core.failures.told.values()] == [1]
+        assert [each.lost_calls for each in here.runtime.core.failures.snapshot.values()] == [1]
         assert (await other.completed()).completion_tokens == 3
         here.engine.breaks_at = None
         assert (await generate(here.runtime).completed()).cache_result is CacheResult.HIT
         assert here.engine.loads["a"] == 1
-        assert here.runtime.core.failures.told == {}
+        assert here.runtime.core.failures.snapshot == {}
 
 
 async def test_a_crashed_model_takes_only_its_own_running_requests_with_it() -> None:
@@ -448,7 +448,7 @@ async def test_a_load_that_was_called_off_stops_and_frees_its_memory() -> None:
         await here.engine.until_loading("a")
         order.cancel()
         await asyncio.wait({order})
-        here.runtime.call_off("a")
+        here.runtime.cancel_load("a")
         await here.until(lambda: here.runtime.core.cache.used_bytes == 0)
         assert (here.engine.cancelled_loads, here.engine.memory_mb) == (["a"], 0)
 
@@ -460,7 +460,7 @@ async def test_a_load_that_others_wait_for_goes_on_when_one_calls_it_off() -> No
         await here.engine.until_loading("a")
         orders[0].cancel()
         await asyncio.wait({orders[0]})
-        here.runtime.call_off("a")
+        here.runtime.cancel_load("a")
         here.engine.let_loads()
         await orders[1]
         assert here.engine.cancelled_loads == []
@@ -517,10 +517,10 @@ async def test_what_a_busy_engine_turns_away_is_refused_not_failed() -> None:
         with pytest.raises(NoCapacity):
             await generate(here.runtime).completed()
         assert here.count("roost_requests_total", model="a", result="refused") == 1
-        assert here.runtime.core.failures.told["a"].lost_calls == 1  # deciders look elsewhere from the third in a row on
+        assert here.runtime.core.failures.snapshot["a"].lost_calls == 1  # deciders look elsewhere from the third in a row on
         here.engine.breaks_at = None
         await generate(here.runtime).completed()
-        assert not here.runtime.core.failures.told
+        assert not here.runtime.core.failures.snapshot
 
 
 async def test_a_refused_request_is_told_to_its_decider() -> None:
@@ -606,9 +606,9 @@ async def test_who_can_go_elsewhere_leaves_a_silent_engine_and_all_others_wait_f
         here.engine.is_silent = True
         with pytest.raises(HandedOver):
             await generate(here.runtime, generation_id=bytes(16), attempt=1).completed()
-        assert here.runtime.core.failures.told["a"].why == "it says nothing"
+        assert here.runtime.core.failures.snapshot["a"].why == "it says nothing"
         assert (await generate(here.runtime).completed()).reason is FinishReason.LENGTH
-        assert not here.runtime.core.failures.told
+        assert not here.runtime.core.failures.snapshot
 
 
 async def test_the_pause_of_a_generation_that_was_handed_over_is_measured_until_its_next_token() -> None:

@@ -16,7 +16,7 @@ from roost.lab.experiments.reporting.outcome import ExperimentResult, distributi
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.reporting.statistics import Verdict
 from roost.lab.experiments.runners import simulated
-from roost.lab.experiments.runners.pool import carried_out
+from roost.lab.experiments.runners.pool import simulate_all
 from roost.sim.load.clients import Delays
 from roost.sim.records import FAILED, HIT, RequestRecord, RunRecord, WorkerSample
 
@@ -31,7 +31,7 @@ def made_up(plan: RunPlan) -> RunRecord:
     requests, samples = [], []
     for number in range(600):
         at_s = number / 10
-        is_lost = any(fault.at_s <= at_s < fault.at_s + fault.back_after_s for fault in down)
+        is_lost = any(fault.at_s <= at_s < fault.at_s + fault.restart_after_s for fault in down)
         ttft_s = 0.0 if is_lost else 0.2 + worse + (number * plan.seed % 7) / 100
         result = FAILED if is_lost else HIT if number % 10 > 3 * worse * 10 else "cold_start"
         requests.append(RequestRecord(number, at_s, "sim-01", "worker-1", "SERVE", result, ttft_s / 2, ttft_s, 2 * ttft_s, 1, 0.0, 0.0))
@@ -64,16 +64,16 @@ def test_reality_is_as_simulated_only_where_hits_and_times_are_close_and_says_ho
     assert (central.verdict, gossip.verdict) == (Verdict.CONTRADICTED, Verdict.SUPPORTED)
     assert "(0.0 points apart; real less simulated, plan by plan: 0.0 [0.0, 0.0])" in gossip.because
     assert len(told) == 12
-    assert len(outcome.tables[0].rows) == 2 * 3 * (1 + reality.CHANCES)
+    assert len(outcome.tables[0].rows) == 2 * 3 * (1 + reality.VARIANTS)
 
 
 def test_equal_seeds_ask_for_equal_requests_whatever_the_plane() -> None:
     one, other = RunPlan(CENTRAL, SETUP, 7), RunPlan(GOSSIP, SETUP, 7)
-    assert one.asks() == other.asks()
-    assert one.asks() != replace(one, seed=8).asks()
-    counts = Counter(ask.model for ask in RunPlan(CENTRAL, replace(SETUP, rate=200.0), 7).asks())
+    assert one.requests() == other.requests()
+    assert one.requests() != replace(one, seed=8).requests()
+    counts = Counter(ask.model for ask in RunPlan(CENTRAL, replace(SETUP, rate=200.0), 7).requests())
     assert counts["sim-01"] > counts["sim-06"] > 0
-    assert all(0 < ask.arrival_s < SETUP.duration_s for ask in one.asks())
+    assert all(0 < ask.arrival_s < SETUP.duration_s for ask in one.requests())
 
 
 def test_plans_are_everything_that_is_asked_for_when_concluding() -> None:
@@ -109,7 +109,7 @@ def test_verdicts_follow_from_the_runs() -> None:
 def test_recovery_is_when_the_last_request_was_hurt() -> None:
     plan = faults.SCENARIOS[0].plan(SETUP, 1)
     measured = faults.measures_of(made_up(plan))
-    assert measured["recovery_s"] == pytest.approx(faults.BACK_AFTER_S, abs=0.11)
+    assert measured["recovery_s"] == pytest.approx(faults.RESTART_AFTER_S, abs=0.11)
     assert measured["success_rate_while_down"] == 0.0
     assert measured["failed"] == 100
     assert faults.measures_of(made_up(replace(plan, faults=())))["recovery_s"] == 0.0
@@ -140,10 +140,10 @@ def test_a_distribution_rises_from_the_smallest_to_the_largest() -> None:
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP])
 def test_the_same_plan_gives_the_same_record(plane: str) -> None:
     plan = RunPlan(plane, SETUP, 3)
-    one, other = simulated.carry(plan), simulated.carry(plan)
+    one, other = simulated.simulate_plan(plan), simulated.simulate_plan(plan)
     assert one.requests == other.requests
     assert one.samples == other.samples
-    assert len(one.requests) == len(plan.asks())
+    assert len(one.requests) == len(plan.requests())
     assert all(request.is_served for request in one.requests)
 
 
@@ -151,7 +151,7 @@ def test_the_same_plan_gives_the_same_record(plane: str) -> None:
 def test_side_by_side_is_the_same_as_one_after_the_other() -> None:
     plans = [RunPlan(CENTRAL, SETUP, seed) for seed in (1, 2, 3)]
     heard: list[int] = []
-    assert carried_out(plans, 2, lambda count, _: heard.append(count)) == carried_out(plans, 1, lambda *_: None)
+    assert simulate_all(plans, 2, lambda count, _: heard.append(count)) == simulate_all(plans, 1, lambda *_: None)
     assert heard == [1, 2, 3]
 
 
@@ -161,7 +161,7 @@ def test_a_dead_coordinator_costs_time_and_no_requests_and_sidecars_behind_it_sa
     """It shows at the tail; the medians of one run are in either order."""
     setup = replace(SETUP, duration_s=40.0)  # which its workers can serve
     central, hybrid = (
-        faults.measures_of(simulated.carry(faults.Scenario("x", plane, faults.COORDINATOR, "x").plan(setup, seed)))
+        faults.measures_of(simulated.simulate_plan(faults.Scenario("x", plane, faults.COORDINATOR, "x").plan(setup, seed)))
         for plane in (CENTRAL, HYBRID)
     )
     assert central["success_rate_while_down"] == hybrid["success_rate_while_down"] == 1.0, "who cannot reach a scheduler asks again"

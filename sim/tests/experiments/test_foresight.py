@@ -12,24 +12,24 @@ from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.rules import demands
 from roost.lab.experiments.rules.eviction import clairvoyant_hits, hits
 from roost.lab.experiments.rules.keep_alive import (
-    Asks,
-    Fixed,
+    FixedKeepAlive,
     HoldingCost,
     HybridHistogram,
-    Learned,
+    LearnedKeepAlive,
+    ModelArrivals,
     clairvoyant,
+    evaluate_keep_alive,
     least_recently_used,
-    play,
 )
-from roost.lab.experiments.rules.replicas import Mean, Peak, Stay, clairvoyant_s
+from roost.lab.experiments.rules.replicas import MeanRule, PeakRule, SlotSpan, clairvoyant_s
 from roost.lab.experiments.rules.replicas import play as play_copies
 from roost.worker.core.cache.eviction import EVICTIONS
 
-ASKS: Asks = [(0.0, "a"), (10.0, "a"), (15.0, "b"), (110.0, "a"), (120.0, "b")]
+ASKS: ModelArrivals = [(0.0, "a"), (10.0, "a"), (15.0, "b"), (110.0, "a"), (120.0, "b")]
 
 
 def test_a_fixed_rule_holds_each_model_for_its_time() -> None:
-    assert play(ASKS, Fixed(20.0)) == HoldingCost(cold_starts=4, held_s=10 + 20 + 20 + 10)
+    assert evaluate_keep_alive(ASKS, FixedKeepAlive(20.0)) == HoldingCost(cold_starts=4, held_s=10 + 20 + 20 + 10)
 
 
 def test_the_clairvoyant_holds_what_comes_back_in_time_and_nothing_else() -> None:
@@ -44,9 +44,9 @@ def test_lru_holds_its_room_full() -> None:
 
 def test_who_is_asked_for_by_the_clock_is_loaded_ahead_by_both_that_learn() -> None:
     asks = [(600.0 * number, "a") for number in range(60)]
-    for rule in (Learned(200.0), HybridHistogram()):
-        kept = play(asks, rule)
-        assert kept.loads_ahead > 40
+    for rule in (LearnedKeepAlive(200.0), HybridHistogram()):
+        kept = evaluate_keep_alive(asks, rule)
+        assert kept.prewarms > 40
         assert kept.cold_starts < 10
         assert kept.held_s < 0.5 * asks[-1][0]
 
@@ -57,16 +57,16 @@ def test_belady_finds_more_than_lru() -> None:
     assert clairvoyant_hits(asks, 2) == 14
 
 
-def crowds(*at_s: float) -> list[Stay]:
+def crowds(*at_s: float) -> list[SlotSpan]:
     """Four requests at once, each time for ten seconds."""
     return [(came_s, came_s + 10.0) for came_s in at_s for _ in range(4)]
 
 
 def test_copies_for_the_peak_are_held_for_as_long_as_a_cold_start_is_worth() -> None:
     """Four requests on copies of two slots: the second copy is missing once if the first crowd is remembered, and else each time."""
-    assert play_copies(crowds(0.0, 60.0), Peak(100.0), 2).without_slot == 1
-    assert play_copies(crowds(0.0, 60.0), Peak(30.0), 2).without_slot == 2
-    assert play_copies(crowds(0.0, 60.0), Mean(), 2).without_slot == 2
+    assert play_copies(crowds(0.0, 60.0), PeakRule(100.0), 2).without_slot == 1
+    assert play_copies(crowds(0.0, 60.0), PeakRule(30.0), 2).without_slot == 2
+    assert play_copies(crowds(0.0, 60.0), MeanRule(), 2).without_slot == 2
 
 
 def test_the_clairvoyant_holds_a_second_copy_between_crowds_where_that_is_cheaper_than_a_load() -> None:
@@ -79,7 +79,7 @@ def test_the_clairvoyant_holds_a_second_copy_between_crowds_where_that_is_cheape
 def test_the_experiment_writes_down_what_it_found_the_same_each_time(tmp_path: Path) -> None:
     texts = []
     for folder in (tmp_path / "one", tmp_path / "other"):
-        outcome = foresight.conclude(demands.drawn((1,))[-1:], lambda _: None)
+        outcome = foresight.conclude(demands.synthetic_workloads((1,))[-1:], lambda _: None)
         report = write(outcome, Setup(), (1,), "roost experiment 6", "nobody", folder)
         texts.append(report.read_text(encoding="utf-8"))
     assert texts[0] == texts[1]

@@ -25,7 +25,7 @@ SETUP = Setup(workers=2, models=3, rate=5.0, duration_s=6.0, slots=2)
 async def test_every_request_of_the_plan_is_sent_and_served(plane: str) -> None:
     plan = RunPlan(plane, SETUP, 1)
     record, delays = await run_measured(plan)
-    assert [request.model for request in record.requests] == [ask.model for ask in plan.asks()]
+    assert [request.model for request in record.requests] == [ask.model for ask in plan.requests()]
     found = summarize(record)
     assert found.success_rate == 1.0
     assert 0.0 < found.hit_rate < 1.0

@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from roost.lab.experiments.migration import CASES, ELSEWHERE, MOVE, MUCH, WAIT, WAYS, Case, Episode, Found, outcome, play
+from roost.lab.experiments.migration import (
+    CASES,
+    CLEAR_WIN_FACTOR,
+    ELSEWHERE,
+    MOVE,
+    STRATEGIES,
+    WAIT,
+    Case,
+    Episode,
+    EpisodeResult,
+    outcome,
+    run_episode,
+)
 from roost.lab.experiments.plan import CENTRAL, GOSSIP
 from roost.lab.experiments.reporting.statistics import Verdict
 
 
 @pytest.mark.parametrize("plane", [CENTRAL, GOSSIP])
 def test_moving_is_sooner_than_waiting_and_than_a_slow_load_elsewhere(plane: str) -> None:
-    found = {way: play(Episode(Case(10.0, 20.0, 1), way, plane, 1)) for way in WAYS}
+    found = {way: run_episode(Episode(Case(10.0, 20.0, 1), way, plane, 1)) for way in STRATEGIES}
     assert found[MOVE].moved > 0
     assert found[MOVE].charged_s < 0.5 * min(found[WAIT].first_token_s, found[ELSEWHERE].first_token_s)
 
@@ -27,9 +39,9 @@ def test_moving_is_sooner_than_waiting_and_than_a_slow_load_elsewhere(plane: str
 def test_verdicts_follow_the_runs(moving_s: dict[bool, float], verdicts: list[Verdict]) -> None:
     seeds = (1, 2)
     runs = {
-        Episode(case, way, plane, seed): Found(moving_s[case.factor >= MUCH] if way == MOVE else 4.0 + (way == WAIT), 0)
+        Episode(case, way, plane, seed): EpisodeResult(moving_s[case.factor >= CLEAR_WIN_FACTOR] if way == MOVE else 4.0 + (way == WAIT), 0)
         for case in CASES
-        for way in WAYS
+        for way in STRATEGIES
         for plane in (CENTRAL, GOSSIP)
         for seed in seeds
     }

@@ -12,19 +12,19 @@ import typer
 
 from roost.cli.exits import exit_codes_help
 from roost.cli.options import PANELS
-from roost.cli.runner import say, written
+from roost.cli.runner import print_stderr, run_with_io_errors
 from roost.cli.version import version_line
-from roost.service.environment import FAMILY, bare
-from roost.service.process.early_signals import collect_garbage
+from roost.service.environment import COMMON_PREFIX, strip_quotes
+from roost.service.process.early_signals import freeze_and_enable_gc
 
-VERBS = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
+SUBCOMMAND_GROUP = "roost.verbs"  # entry-point group: maps a subcommand's name to the function that registers its module's subcommands
 START_HERE = """Start here:
   roost up --model smollm2-135m                        a cluster, until Ctrl-C
   roost generate smollm2-135m "Who are you?" --chat    in another terminal"""
 
 
-def _show_version(is_asked: bool) -> None:
-    if is_asked:
+def _show_version(is_requested: bool) -> None:
+    if is_requested:
         print(version_line())
         raise typer.Exit
 
@@ -37,7 +37,7 @@ def _root(
     """Roost routes each inference request to a worker that already has the model loaded."""
 
 
-def build_app(verb: str = "") -> typer.Typer:
+def build_app(subcommand: str = "") -> typer.Typer:
     """Build the Typer app. If the named subcommand is installed, import only its module, which shortens startup."""
     app = typer.Typer(
         name="roost",
@@ -47,37 +47,37 @@ def build_app(verb: str = "") -> typer.Typer:
         epilog=f"{START_HERE}\n\n{exit_codes_help()}",
     )
     app.callback()(_root)
-    add_verbs(app, verb)
+    add_subcommands(app, subcommand)
     return app
 
 
-def add_verbs(app: typer.Typer, verb: str) -> None:
+def add_subcommands(app: typer.Typer, verb: str) -> None:
     """Register the named subcommand's module, or all modules if the name is unknown. Report and skip any that fail to import."""
-    installed = importlib.metadata.entry_points(group=VERBS)
-    families = {each.value: each for each in installed.select(name=verb) or sorted(installed, key=lambda each: each.value)}
-    for value, family in families.items():
+    installed = importlib.metadata.entry_points(group=SUBCOMMAND_GROUP)
+    modules = {each.value: each for each in installed.select(name=verb) or sorted(installed, key=lambda each: each.value)}
+    for value, entry_point in modules.items():
         try:
-            register = family.load()
+            register = entry_point.load()
         except (ImportError, AttributeError) as error:
-            say(f"roost: subcommand {family.name!r} ({value}) cannot be loaded: {error}")
+            print_stderr(f"roost: subcommand {entry_point.name!r} ({value}) cannot be loaded: {error}")
         else:
             register(app)
     app.registered_commands.sort(key=lambda each: PANELS.index(each.rich_help_panel) if each.rich_help_panel in PANELS else len(PANELS))
 
 
 def main() -> None:
-    written(_run)
+    run_with_io_errors(_run)
 
 
 def _run() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # model output must not crash a terminal with a limited encoding
-    os.environ.update({name: bare(value) for name, value in os.environ.items() if name.startswith(FAMILY)})
+    os.environ.update({name: strip_quotes(value) for name, value in os.environ.items() if name.startswith(COMMON_PREFIX)})
     # bash tab completion passes the command line here
     completed = os.environ.get("COMP_WORDS", "") if "_ROOST_COMPLETE" in os.environ else ""
     app = build_app(*(completed.split() or sys.argv)[1:2])
-    collect_garbage()
+    freeze_and_enable_gc()
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # set by `command.main`; from here on, Ctrl-C must run cleanup code
         signal.signal(signal.SIGINT, signal.default_int_handler)
     app()

@@ -18,17 +18,17 @@ NO_MODELS: Final = "# Model catalogue: one entry per served model.\n"
 
 def with_model(text: str, origin: str, name: str, entry: Mapping[str, object]) -> str:
     """Return the catalogue text with an entry appended. Raises InvalidField, naming `origin` and the line, if it is invalid."""
-    if name in _parsed(text, origin).names:
+    if name in _parse(text, origin).names:
         raise InvalidField("name", f"{name!r} is already listed in {origin}; remove it first, or edit it there")
     added = tomlkit.dumps({"models": {name: entry}})
     whole = f"{text.rstrip()}\n\n{added}" if text.strip() else added
-    _parsed(whole, origin)
+    _parse(whole, origin)
     return whole
 
 
 def without_model(text: str, origin: str, name: str) -> str:
     """Return the catalogue text without a model. Raises UnknownModel, or InvalidField if other models derive from it."""
-    known = _parsed(text, origin)
+    known = _parse(text, origin)
     name = known.get(name).name
     try:
         document = tomlkit.parse(text)
@@ -36,30 +36,30 @@ def without_model(text: str, origin: str, name: str) -> str:
         if not isinstance(models, Table | dict):
             raise UnknownModel(name, ())
         del models[name]
-        left = _with_what_is_said_of_the_next(text, tomlkit.dumps(document)) or NO_MODELS
+        remaining = _restore_following_comments(text, tomlkit.dumps(document)) or NO_MODELS
     except TOMLKitError as error:
         raise InvalidField("name", f"{name!r} cannot be removed from {origin}; edit the file by hand: {error}") from error
-    _parsed(left, origin)
-    return left
+    _parse(remaining, origin)
+    return remaining
 
 
-def _with_what_is_said_of_the_next(text: str, left: str) -> str:
+def _restore_following_comments(text: str, remaining: str) -> str:
     """Restore comments that were deleted with an entry but follow a blank line, and so describe the next entry."""
-    lines, kept = text.splitlines(keepends=True), left.splitlines(keepends=True)
+    lines, kept = text.splitlines(keepends=True), remaining.splitlines(keepends=True)
     begin = next((at for at, (one, other) in enumerate(zip(lines, kept, strict=False)) if one != other), len(kept))
     end = len(lines) - (len(kept) - begin)
     if lines[end:] != kept[begin:]:
-        return left  # the entry was not contiguous
-    gone = lines[begin:end]
-    while gone and (not gone[-1].strip() or gone[-1].startswith("#")):
-        gone.pop()
-    behind = lines[begin + len(gone) : end]
-    while behind and behind[0].strip():
-        behind.pop(0)
-    return "".join((*lines[:begin], *behind[1:], *kept[begin:]))
+        return remaining  # the entry was not contiguous
+    removed = lines[begin:end]
+    while removed and (not removed[-1].strip() or removed[-1].startswith("#")):
+        removed.pop()
+    following = lines[begin + len(removed) : end]
+    while following and following[0].strip():
+        following.pop(0)
+    return "".join((*lines[:begin], *following[1:], *kept[begin:]))
 
 
-def entry_of(source: str, aliases: Iterable[str], settings: Iterable[str]) -> dict[str, object]:
+def build_entry(source: str, aliases: Iterable[str], settings: Iterable[str]) -> dict[str, object]:
     """Build a catalogue entry from command-line values. `settings` are KEY=VALUE, with dotted keys for nesting. Raises InvalidField."""
     entry: dict[str, object] = {"source": source}
     if aliases := list(aliases):
@@ -75,11 +75,11 @@ def entry_of(source: str, aliases: Iterable[str], settings: Iterable[str]) -> di
             if not isinstance(inner, dict):
                 raise InvalidField("set", f"{key!r} cannot be set: {each!r} already has a value and is not a table")
             table = inner
-        table[last] = _value(value.strip())
+        table[last] = _parse_value(value.strip())
     return entry
 
 
-def _value(text: str) -> object:
+def _parse_value(text: str) -> object:
     """Parse a TOML value; treat anything else as a plain string."""
     try:
         return tomlkit.value(text).unwrap()
@@ -87,7 +87,7 @@ def _value(text: str) -> object:
         return text
 
 
-def _parsed(text: str, origin: str) -> Catalogue:
+def _parse(text: str, origin: str) -> Catalogue:
     try:
         return parse_catalogue(text, origin)
     except CatalogueError as error:

@@ -23,8 +23,8 @@ from roost.service.files import PRIVATE_FOLDER, SHARED, make_folder, write_file
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
-SECRET: Final = 0o600
-EARLIER: Final = dt.timedelta(minutes=5)  # tolerates clock skew
+SECRET_MODE: Final = 0o600
+BACKDATE: Final = dt.timedelta(minutes=5)  # tolerates clock skew
 MAX_NAME: Final = 64  # X.509 limit on the common name
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
@@ -57,7 +57,7 @@ def make_authority(folder: Path, trust_domain: str) -> None:
     builder = (
         _builder(name, name, key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
     )
     _write(folder, AUTHORITY, key, builder.sign(key, hashes.SHA256()))
 
@@ -67,22 +67,22 @@ def sign(folder: Path, trust_domain: str, holder: Holder, *, days: int) -> Path:
 
     Raises InvalidField if there is no CA or a host is invalid, or OSError.
     """
-    authority, signer = _authority(folder)
+    authority, signer = _load_authority(folder)
     key = ec.generate_private_key(ec.SECP256R1())
     names = [x509.UniformResourceIdentifier(f"spiffe://{trust_domain}/{holder.role.value}/{quote(holder.name, safe='')}")]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if holder.hosts else [])]
     builder = (
         _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, holder.name)]), authority.subject, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(x509.SubjectAlternativeName([*names, *_hosts(holder.hosts)]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([*names, *_subject_alt_names(holder.hosts)]), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
     )
     return _write(folder, holder.file, key, builder.sign(signer, hashes.SHA256()))
 
 
-def _authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     try:
         certificate = x509.load_pem_x509_certificate((folder / f"{AUTHORITY}.pem").read_bytes())
         key = serialization.load_pem_private_key((folder / f"{AUTHORITY}.key").read_bytes(), password=None)
@@ -103,13 +103,13 @@ def _builder(subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicK
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - EARLIER)
+        .not_valid_before(now - BACKDATE)
         .not_valid_after(now + dt.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -123,7 +123,7 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _hosts(hosts: Sequence[str]) -> list[x509.GeneralName]:
+def _subject_alt_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
     found: list[x509.GeneralName] = []
     for host in hosts:
         try:
@@ -141,7 +141,7 @@ def _write(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate
     path = folder / f"{name}.pem"
     secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
     for target, text, mode in (
-        (path.with_suffix(".key"), secret, SECRET),
+        (path.with_suffix(".key"), secret, SECRET_MODE),
         (path, certificate.public_bytes(serialization.Encoding.PEM).decode(), SHARED),
     ):
         fresh = target.with_name(f".{target.name}.{os.getpid()}")

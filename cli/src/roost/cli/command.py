@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from roost.service.process.early_signals import import_quickly
+from roost.service.process.early_signals import disable_gc_for_imports
 
 _EXIT_NOT_INSTALLED = 1
 
@@ -14,21 +14,21 @@ def main() -> None:
     """Run the command, or exit with 1 and name the extra to install."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # leave SIGINT ignored if it is, as under `nohup`
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C during imports exits without a traceback
-    if sys.argv[1:] == ["--version"] and _has_shown_version():
+    if sys.argv[1:] == ["--version"] and _try_print_version():
         return
-    from roost.cli.extras import advice, missing_extra  # noqa: PLC0415  # import only after SIGINT is set up
+    from roost.cli.extras import missing_extra, missing_extras_message  # noqa: PLC0415  # import only after SIGINT is set up
 
-    import_quickly()
+    disable_gc_for_imports()
     extra = missing_extra("roost.cli.app")
     if extra is not None:
-        sys.stderr.write(f"{advice({extra})}\n")
+        sys.stderr.write(f"{missing_extras_message({extra})}\n")
         sys.exit(_EXIT_NOT_INSTALLED)
     from roost.cli.app import main as run  # noqa: PLC0415  # needs the optional dependencies
 
     run()
 
 
-def _has_shown_version() -> bool:
+def _try_print_version() -> bool:
     """Print the version. Return False if stdout is not writable; the full command then reports the error."""
     from roost.cli.version import version_line  # noqa: PLC0415
 

@@ -16,36 +16,38 @@ if TYPE_CHECKING:
 
     from roost.client import RoostClient
 
-ANSWER_S: Final = 2.0  # longest acceptable wait for tab completion
+COMPLETION_TIMEOUT_S: Final = 2.0  # longest acceptable wait for tab completion
 
 T = TypeVar("T")
 
 
 def models(context: typer.Context, incomplete: str) -> list[str]:
     """Complete a model name. Returns nothing if the cluster is unreachable."""
-    state = _told(context, lambda client: client.state())
+    state = _query_cluster(context, lambda client: client.state())
     return [] if state is None else [each.model.name for each in state.models if each.model.name.startswith(incomplete)]
 
 
 def workers(context: typer.Context, incomplete: str) -> list[str]:
     """Complete a worker name. Returns nothing if the cluster is unreachable."""
-    state = _told(context, lambda client: client.state())
+    state = _query_cluster(context, lambda client: client.state())
     return [] if state is None else [each.state.node_id for each in state.workers if each.state.node_id.startswith(incomplete)]
 
 
 def requests(context: typer.Context, incomplete: str) -> list[str]:
     """Complete a recent request ID, newest first. Returns nothing if the call fails."""
-    decisions = _told(context, lambda client: client.explain()) or ()
+    decisions = _query_cluster(context, lambda client: client.explain()) or ()
     names = dict.fromkeys(each.request_id for each in reversed(decisions))
     return [name for name in names if name.startswith(incomplete)]
 
 
-def _told(context: typer.Context, ask: Callable[[RoostClient], Awaitable[T]]) -> T | None:
+def _query_cluster(context: typer.Context, ask: Callable[[RoostClient], Awaitable[T]]) -> T | None:
     """Call the cluster selected by the options typed so far and the environment. Return None on error."""
     given = {name: context.params.get(name) for name in inspect.signature(connection_of).parameters}
 
     async def main() -> T:
-        async with connection_of(**{name: value for name, value in given.items() if value}).client(timeout_s=ANSWER_S) as client:
+        async with connection_of(**{name: value for name, value in given.items() if value}).client(
+            timeout_s=COMPLETION_TIMEOUT_S
+        ) as client:
             return await ask(client)
 
     try:

@@ -28,13 +28,13 @@ class Connection:
     def client(self, *, timeout_s: float = 10.0, long_timeout_s: float = 600.0) -> RoostClient:
         """Create a scheduler client. Raises InvalidField for an invalid address or TLS file."""
         if self.tls is not None:
-            _check(self.tls)
+            _validate_tls(self.tls)
         return RoostClient(self.targets, timeout_s=timeout_s, long_timeout_s=long_timeout_s, tls=self.tls)
 
     def sidecars(self, *, timeout_s: float = 10.0) -> GossipClient:
         """Create a gossip client. Without an explicit address, it calls the local sidecar."""
         if self.tls is not None:
-            _check(self.tls)
+            _validate_tls(self.tls)
         return GossipClient(DEFAULT_SIDECAR if self.targets == DEFAULT_TARGETS else self.targets, timeout_s=timeout_s, tls=self.tls)
 
 
@@ -51,24 +51,24 @@ def connection_of(
     return Connection(coordinator, None if files == TlsFiles() else files)
 
 
-def calls_cluster(verb: Callable[..., None]) -> Callable[..., None]:
+def calls_cluster(subcommand: Callable[..., None]) -> Callable[..., None]:
     """Decorate a subcommand: replace its `connection` parameter with the shared connection options, for Typer to parse."""
     make: Callable[..., Connection] = connection_of
-    own = inspect.signature(verb, eval_str=True)
+    own = inspect.signature(subcommand, eval_str=True)
     shared = inspect.signature(make, eval_str=True).parameters
     parameters = [*(parameter for parameter in own.parameters.values() if parameter.name != "connection"), *shared.values()]
 
-    @functools.wraps(verb)
-    def called(**options: object) -> None:
+    @functools.wraps(subcommand)
+    def wrapper(**options: object) -> None:
         connection = make(**{name: options.pop(name) for name in shared})
-        verb(**options, connection=connection)
+        subcommand(**options, connection=connection)
 
-    called.__dict__["__signature__"] = own.replace(parameters=parameters)
-    called.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    return called
+    wrapper.__dict__["__signature__"] = own.replace(parameters=parameters)
+    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return wrapper
 
 
-def _check(tls: TlsFiles) -> None:
+def _validate_tls(tls: TlsFiles) -> None:
     if (tls.certificate is None) != (tls.key is None):
         raise InvalidField("tls", "--tls-certificate and --tls-key must be given together")
     try:

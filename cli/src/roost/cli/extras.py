@@ -9,7 +9,7 @@ from typing import Final
 
 # Each component is probed by packages that only its extra installs.
 _SERVICE: Final = ("grpc_health", "grpc_reflection", "grpc_status", "prometheus_client", "pydantic_settings")
-_NEEDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
+_REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
     {
         "roost.cli.app": ("cli", ("cryptography", "grpc_health", "rich", "tomlkit", "typer")),
         "roost.coordinator": ("coordinator", _SERVICE),
@@ -24,10 +24,10 @@ _NEEDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyType(
 
 def missing_extra(package: str) -> str | None:
     """Return the extra that `package` needs but lacks, or None. Imports nothing."""
-    extra, needs = _NEEDS[package]
+    extra, needs = _REQUIREMENTS[package]
     return extra if any(importlib.util.find_spec(name) is None for name in needs) else None
 
 
-def advice(extras: set[str]) -> str:
+def missing_extras_message(extras: set[str]) -> str:
     """Return the error line for missing extras. It gives no pip command, because the installation source is unknown."""
     return f"roost: missing dependencies; reinstall Roost from the same source with the extras [{','.join(sorted(extras))}]."

@@ -12,7 +12,7 @@ from typing import Final
 from roost.client.errors import NotRecorded
 from roost.client.explain import ExplainedDecision, explained_from_wire
 from roost.placement.config import SchedulerConfig
-from roost.placement.explain.records import DecisionRecords, RecordsOf
+from roost.placement.explain.records import DecisionRecords, SingleRequestRecords
 from roost.placement.recording import format1
 from roost.placement.recording.compare import ResultPair, compare
 from roost.placement.recording.events import Event, Origin, RecordingHeader
@@ -22,7 +22,7 @@ from roost.placement.registry import policy_factory
 from roost.service.scheduler.explain_codec import record_to_wire
 from roost.v1 import scheduler_pb2
 
-MOST_EXPLAINED: Final = 1_000  # decisions kept per request ID; the latest win
+MAX_EXPLAINED: Final = 1_000  # decisions kept per request ID; the latest win
 _PLANES: Final = {"central": scheduler_pb2.PLANE_CENTRAL, "gossip": scheduler_pb2.PLANE_GOSSIP}
 
 
@@ -31,7 +31,7 @@ class ReplayedFile:
     """Result of replaying a recording with its own policy. `note` is set if the file ends abnormally."""
 
     path: Path
-    terms: SchedulerConfig
+    config: SchedulerConfig
     origin: Origin
     verified: Verified
     note: str
@@ -42,13 +42,13 @@ class ComparedFile:
     """Result of replaying a recording with another policy: both policies' results for each request."""
 
     path: Path
-    terms: SchedulerConfig
+    config: SchedulerConfig
     origin: Origin
-    asked: list[ResultPair]
+    results: list[ResultPair]
     note: str
 
 
-def files_of(path: Path) -> list[Path]:
+def recording_files(path: Path) -> list[Path]:
     """Return the rotated file (PATH.1), if any, and the file itself. Raises BadRecording if neither exists."""
     before = path.with_name(f"{path.name}.1")
     found = [each for each in (before, path) if each.is_file()]
@@ -59,24 +59,24 @@ def files_of(path: Path) -> list[Path]:
 
 def replay_file(path: Path, *, records: DecisionRecords | None = None) -> ReplayedFile:
     """Replay a recording with its own policy. Raises BadRecording, or InvalidField if the policy is unknown."""
-    with _opened(path) as opened:
-        verified = verify(opened.happened(), random.Random, records=records)
-        return ReplayedFile(path, opened.terms, opened.origin, verified, opened.note)
+    with _open_recording(path) as opened:
+        verified = verify(opened.events(), random.Random, records=records)
+        return ReplayedFile(path, opened.config, opened.origin, verified, opened.note)
 
 
 def compare_file(path: Path, policy: str) -> ComparedFile:
     """Replay a recording with `policy` as well as its own. Raises BadRecording, or InvalidField if the policy is unknown."""
     policy_factory(policy)
-    with _opened(path) as opened:
-        asked = compare(opened.happened(), random.Random, policy)
-        return ComparedFile(path, opened.terms, opened.origin, asked, opened.note)
+    with _open_recording(path) as opened:
+        results = compare(opened.events(), random.Random, policy)
+        return ComparedFile(path, opened.config, opened.origin, results, opened.note)
 
 
-def terms_of(path: Path) -> SchedulerConfig:
+def read_config(path: Path) -> SchedulerConfig:
     """Return the scheduler config stored in a recording's header. Raises BadRecording."""
-    with _opened(path) as opened:
-        next(opened.happened())
-        return opened.terms
+    with _open_recording(path) as opened:
+        next(opened.events())
+        return opened.config
 
 
 def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], list[ReplayedFile]]:
@@ -86,8 +86,8 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
     """
     explained: list[ExplainedDecision] = []
     replayed: list[ReplayedFile] = []
-    for each in files_of(path):
-        records = RecordsOf(request_id, MOST_EXPLAINED)
+    for each in recording_files(path):
+        records = SingleRequestRecords(request_id, MAX_EXPLAINED)
         done = replay_file(each, records=records)
         replayed.append(done)
         plane, offset_s = _PLANES.get(done.origin.plane, scheduler_pb2.PLANE_UNSPECIFIED), done.origin.wall_offset_s
@@ -97,10 +97,10 @@ def explain_from(path: Path, request_id: str) -> tuple[list[ExplainedDecision], 
     return explained, replayed
 
 
-class _Opened:
+class _OpenRecording:
     """An open recording. `config` and `origin` are set after the first event is read, `note` after the last."""
 
-    terms: SchedulerConfig
+    config: SchedulerConfig
     origin: Origin
 
     def __init__(self, lines: Iterator[str]) -> None:
@@ -111,19 +111,19 @@ class _Opened:
     def note(self) -> str:
         return self._reader.note
 
-    def happened(self) -> Iterator[RecordingHeader | Event | format1.Event]:
+    def events(self) -> Iterator[RecordingHeader | Event | format1.Event]:
         for each in self._reader.read(self._lines):
             if isinstance(each, RecordingHeader):
-                self.terms, self.origin = each.terms, each.origin
+                self.config, self.origin = each.config, each.origin
             yield each
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[_Opened]:
+def _open_recording(path: Path) -> Iterator[_OpenRecording]:
     """Open a recording. Read and format errors are raised as BadRecording with the file's path."""
     try:
         with path.open(encoding="utf-8", newline="\n") as lines:
-            yield _Opened(lines)
+            yield _OpenRecording(lines)
     except BadRecording as error:
         raise BadRecording(f"{path} {error.problem}") from error
     except UnicodeDecodeError as error:

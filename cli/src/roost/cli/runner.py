@@ -21,11 +21,11 @@ from roost.client.errors import ClusterUnreachable, GenerationInterrupted
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import printable
 from roost.service.errors import RemoteError, retry_after_s
-from roost.service.process.standard_streams import keep_standard_streams
+from roost.service.process.standard_streams import reopen_closed_streams
 
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)  # errors from writing to a full or failing disk
 HINT_UNREACHABLE = 'Is the cluster up? Start one with "roost up", or set its address with --coordinator HOST:PORT or ROOST_COORDINATOR.'
 
 
@@ -46,9 +46,9 @@ def run(main: Callable[[], Coroutine[None, None, ExitCode | None]], *, as_json: 
     raise typer.Exit(code)
 
 
-def written(command: Callable[[], object]) -> None:
+def run_with_io_errors(command: Callable[[], object]) -> None:
     """Run the command, and report file errors and a full disk in one line instead of a traceback."""
-    keep_standard_streams()
+    reopen_closed_streams()
     try:
         command()
     except SystemExit as ending:
@@ -57,20 +57,22 @@ def written(command: Callable[[], object]) -> None:
             sys.exit(ExitCode.BROKEN_PIPE)
         raise
     except OSError as error:
-        if error.filename is None and error.errno not in _FULL:
+        if error.filename is None and error.errno not in _DISK_ERRNOS:
             raise
         _silence_stdout()
-        say(f"roost: {'the output cannot be written' if error.filename is None else printable(str(error.filename))}: {error.strerror}")
+        print_stderr(
+            f"roost: {'the output cannot be written' if error.filename is None else printable(str(error.filename))}: {error.strerror}"
+        )
         sys.exit(ExitCode.FAILED)
 
 
-async def _interruptible(verb: Coroutine[None, None, ExitCode | None]) -> ExitCode | None:
+async def _interruptible(coroutine: Coroutine[None, None, ExitCode | None]) -> ExitCode | None:
     """Await a coroutine and cancel it on the first Ctrl-C. A second Ctrl-C raises KeyboardInterrupt.
 
     `asyncio.run` does the same but does not wake its loop, so it misses a signal that arrives just before the loop blocks.
     """
     if threading.current_thread() is not threading.main_thread():
-        return await verb
+        return await coroutine
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     is_interrupted = False
 
@@ -83,7 +85,7 @@ async def _interruptible(verb: Coroutine[None, None, ExitCode | None]) -> ExitCo
 
     loop.add_signal_handler(signal.SIGINT, interrupt)
     try:
-        return await verb
+        return await coroutine
     except asyncio.CancelledError:
         if is_interrupted:
             return ExitCode.INTERRUPTED
@@ -95,7 +97,7 @@ async def _interruptible(verb: Coroutine[None, None, ExitCode | None]) -> ExitCo
 def show_error(error: RoostError, *, as_json: bool) -> ExitCode:
     """Print an error on stderr, and with `as_json` also {"error": ...} on stdout. Return its exit code."""
     with suppress(BrokenPipeError):
-        say(f"roost: {error_text(error)}")
+        print_stderr(f"roost: {error_text(error)}")
         if as_json:
             print_json({"error": error_json(error)})
     return exit_code_of(error)
@@ -103,8 +105,8 @@ def show_error(error: RoostError, *, as_json: bool) -> ExitCode:
 
 def error_text(error: RoostError) -> str:
     """Format an error as one line, with its reason code or a hint for an unreachable cluster."""
-    is_elsewhere = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
-    text = f"{error}. {HINT_UNREACHABLE}" if isinstance(error, ClusterUnreachable) or is_elsewhere else f"{error} [{reason_of(error)}]"
+    is_wrong_service = isinstance(error, RemoteError) and error.code is grpc.StatusCode.UNIMPLEMENTED
+    text = f"{error}. {HINT_UNREACHABLE}" if isinstance(error, ClusterUnreachable) or is_wrong_service else f"{error} [{reason_of(error)}]"
     return " ".join(text.split())
 
 
@@ -118,8 +120,8 @@ def error_json(error: RoostError) -> dict[str, Json]:
     view: dict[str, Json] = {"reason": reason_of(error), "message": str(error), "exit_code": int(exit_code_of(error))}
     if isinstance(error, InvalidField):
         view["field"] = error.field
-    if wish_s := retry_after_s(error):
-        view["retry_after_s"] = wish_s
+    if retry_s := retry_after_s(error):
+        view["retry_after_s"] = retry_s
     if isinstance(error, GenerationInterrupted):
         view["text"] = error.text
         view["worker_id"] = error.worker_id
@@ -140,13 +142,13 @@ def print_secret(text: str) -> None:
     print(text)
 
 
-def say(line: str) -> None:
+def print_stderr(line: str) -> None:
     """Print a line on stderr, with terminal control characters made harmless."""
     print(printable(line), file=sys.stderr, flush=True)
 
 
 def _silence_stdout() -> None:
     """Redirect stdout to /dev/null, so that the interpreter's final flush cannot fail."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, sys.stdout.fileno())
+    os.close(devnull)

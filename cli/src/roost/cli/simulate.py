@@ -98,11 +98,11 @@ def simulate(
 
     Scheduling, caches, slots and gossip run the production code. Only time, the network and token generation are simulated.
     """
-    faults = _faults(kill_coordinator_at, restart_coordinator_at, kill_worker_at, restart_worker_at, workers)
-    rows, names = _trace(trace, mapping, models, speed, seed, duration)
+    faults = _build_faults(kill_coordinator_at, restart_coordinator_at, kill_worker_at, restart_worker_at, workers)
+    rows, names = _load_trace(trace, mapping, models, speed, seed, duration)
     size_bytes = round(model_gb * GB)
     specs = named_models(names, slots, size_bytes) if names else equal_models(models, slots, size_bytes)
-    arrivals = None if rows else _arrivals(rate, cv, clients, think, workers * slots, service, time_scale, model_gb)
+    arrivals = None if rows else _build_arrivals(rate, cv, clients, think, workers * slots, service, time_scale, model_gb)
     try:
         simulation = Simulation(
             workers=workers,
@@ -126,48 +126,48 @@ def simulate(
             sample_s=1.0,
         )
     except (InvalidField, ValueError) as error:
-        _stop(str(error))
-    began, burned = monotonic(), process_time()
+        _usage_error(str(error))
+    began, cpu_start = monotonic(), process_time()
     progress = _Progress(duration, began)
     run = simulation.run(duration_s=duration, progress=progress if sys.stderr.isatty() or not as_json else None)
     progress.end()
-    _print(run, process_time() - burned, is_json=as_json, rows=rows)
+    _print(run, process_time() - cpu_start, is_json=as_json, rows=rows)
 
 
 # --- argument parsing ---
 
 
-def _stop(why: str) -> NoReturn:
+def _usage_error(why: str) -> NoReturn:
     print(f"roost simulate: {why}", file=sys.stderr)
     raise typer.Exit(USAGE)
 
 
-def _trace(
+def _load_trace(
     path: Path | None, mapping: str, models: int, speed: float, seed: int, duration_s: float
 ) -> tuple[list[TraceRow], tuple[str, ...]]:
     if path is None:
         if mapping:
-            _stop("--mapping: requires --trace FILE")
+            _usage_error("--mapping: requires --trace FILE")
         return [], ()
     try:
         rows = scaled(read_trace(path, seed=seed), speed)
     except UnreadableTrace as error:
-        _stop(f"--trace: {error}")
+        _usage_error(f"--trace: {error}")
     except (OSError, UnicodeDecodeError) as error:
-        _stop(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
+        _usage_error(f"--trace: {path} cannot be read: {getattr(error, 'strerror', None) or error}")
     rows = [row for row in rows if row.arrival_s <= duration_s]
     if not rows:
-        _stop(f"--trace: {path} has no request within the first {duration_s:g} s; increase --duration or --speed")
+        _usage_error(f"--trace: {path} has no request within the first {duration_s:g} s; increase --duration or --speed")
     if mapping == "stripe":
         rows = stripe(rows, models)
     elif mapping == "round-robin":
         rows = round_robin(rows, models)
     elif mapping:
-        _stop(f"--mapping: must be stripe or round-robin (got {mapping!r})")
+        _usage_error(f"--mapping: must be stripe or round-robin (got {mapping!r})")
     return rows, models_of(rows)
 
 
-def _arrivals(
+def _build_arrivals(
     rate: float | None, cv: float, clients: int, think: float, slots: int, service: float | None, time_scale: float, model_gb: float
 ) -> Arrivals | ClosedLoop:
     if clients:
@@ -178,11 +178,11 @@ def _arrivals(
         )  # 100 tokens at 12 ms, twice as slow when full
         rate = 0.6 * slots / each_s if each_s else 100.0
     if not 0 < rate < 1e7:
-        _stop(f"--rate: must be more than 0 (got {rate:g})")
+        _usage_error(f"--rate: must be more than 0 (got {rate:g})")
     return poisson(rate) if cv == 1.0 else gamma(rate, cv)
 
 
-def _faults(
+def _build_faults(
     kills: list[float] | None, restarts: list[float] | None, worker_kills: list[str] | None, worker_restarts: list[str] | None, workers: int
 ) -> list[Fault]:
     faults: list[Fault] = []
@@ -190,21 +190,21 @@ def _faults(
         faults += kill_coordinator(at)
     for at in restarts or ():
         faults += restart_coordinator(at)
-    for option, makes, texts in (("--kill-worker", kill_worker, worker_kills), ("--restart-worker", restart_worker, worker_restarts)):
+    for option, make_fault, texts in (("--kill-worker", kill_worker, worker_kills), ("--restart-worker", restart_worker, worker_restarts)):
         for text in texts or ():
-            at_s, number = _when_and_who(option, text, workers)
-            faults += makes(at_s, number)
+            at_s, number = _parse_worker_fault(option, text, workers)
+            faults += make_fault(at_s, number)
     return faults
 
 
-def _when_and_who(option: str, text: str, workers: int) -> tuple[float, int]:
-    when, _, who = text.partition(":")
+def _parse_worker_fault(option: str, text: str, workers: int) -> tuple[float, int]:
+    when, _, worker = text.partition(":")
     try:
-        at_s, number = float(when), int(who)
+        at_s, number = float(when), int(worker)
     except ValueError:
-        _stop(f"{option}: must be SECONDS:WORKER, such as 20:3 (got {text!r})")
+        _usage_error(f"{option}: must be SECONDS:WORKER, such as 20:3 (got {text!r})")
     if at_s < 0 or not 0 <= number < workers:
-        _stop(f"{option}: worker must be 0-{workers - 1} and the time 0 or more (got {text!r})")
+        _usage_error(f"{option}: worker must be 0-{workers - 1} and the time 0 or more (got {text!r})")
     return at_s, number
 
 
@@ -217,14 +217,14 @@ class _Progress:
     def __init__(self, duration_s: float, began: float) -> None:
         self._duration_s = duration_s
         self._began = began
-        self._said_at = began
+        self._printed_at = began
         self._is_terminal = sys.stderr.isatty()
 
     def __call__(self, now_s: float, requests: int) -> None:
         clock = monotonic()
-        if clock - self._said_at < (PROGRESS_EVERY_S if self._is_terminal else 10.0):
+        if clock - self._printed_at < (PROGRESS_EVERY_S if self._is_terminal else 10.0):
             return
-        self._said_at = clock
+        self._printed_at = clock
         passed_s = clock - self._began
         line = f"{max(0.0, now_s):7.1f} of {self._duration_s:g} s simulated, {requests} requests, {requests / passed_s:,.0f}/s"
         sys.stderr.write(f"\r{line}\x1b[K" if self._is_terminal else f"{line}\n")

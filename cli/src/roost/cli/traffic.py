@@ -15,7 +15,7 @@ from roost.client.client import RoostClient
 from roost.client.requests import GenerateOptions
 from roost.client.results import ClusterState, Completed, Token
 from roost.cluster.errors import InvalidField, RoostError
-from roost.cluster.tracking.worker_entry import fits, room_bytes
+from roost.cluster.tracking.worker_entry import fits, unpinned_memory
 from roost.cluster.worker_state import CacheResult, Liveness
 from roost.placement.rng import Rng
 
@@ -52,8 +52,10 @@ class TrafficOptions:
 
 def models_that_fit(state: ClusterState) -> tuple[str, ...]:
     """Return the names of models that fit in some live worker's memory, or all names if no worker is live."""
-    rooms = [room_bytes(worker.state) for worker in state.workers if worker.liveness is Liveness.LIVE] or [0]
-    return tuple(each.model.name for each in state.models if each.ready_on or any(fits(each.model.size_bytes, room) for room in rooms))
+    capacities = [unpinned_memory(worker.state) for worker in state.workers if worker.liveness is Liveness.LIVE] or [0]
+    return tuple(
+        each.model.name for each in state.models if each.ready_on or any(fits(each.model.size_bytes, capacity) for capacity in capacities)
+    )
 
 
 @dataclass(slots=True)
@@ -76,10 +78,10 @@ class TrafficCounts:
     @property
     def hit_rate(self) -> float:
         """Return the model cache hit rate (0.0-1.0) over requests that reported a cache result."""
-        answered = sum(self.cache.values())
-        return self.cache[CacheResult.HIT] / answered if answered else 0.0
+        total = sum(self.cache.values())
+        return self.cache[CacheResult.HIT] / total if total else 0.0
 
-    def first_token_at(self, share: float) -> float:
+    def ttft_quantile(self, share: float) -> float:
         """Return the TTFT quantile `share` (0.0-1.0) in seconds, or 0.0 without samples."""
         ordered = sorted(self.first_token_s)
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
@@ -111,7 +113,7 @@ class Traffic:
         self._options = options
         self._rng = rng
         self._popularity = ModelMix(options.models, options.zipf)
-        self._under_way = 0
+        self._in_flight = 0
 
     async def run(self) -> None:
         """Send requests for the duration, then wait for them to finish. Cancelling aborts the requests and keeps the counts."""
@@ -121,10 +123,10 @@ class Traffic:
         async with asyncio.TaskGroup() as requests:
             while (due := due + next_arrival_s(self._options.rate, self._rng)) < ends_at:
                 await asyncio.sleep(max(0.0, due - clock()))
-                if self._under_way >= self._options.concurrency:
+                if self._in_flight >= self._options.concurrency:
                     self.counts.skipped += 1
                     continue
-                self._under_way += 1
+                self._in_flight += 1
                 self.counts.sent += 1
                 requests.create_task(self._request(self._popularity.choose(self._rng), self.counts.sent))
 
@@ -138,23 +140,23 @@ class Traffic:
                 async for event in events:
                     if isinstance(event, Token) and not has_token:
                         has_token = True
-                        self._note_first_token(asyncio.get_running_loop().time() - started)
+                        self._record_ttft(asyncio.get_running_loop().time() - started)
                     elif isinstance(event, Completed):
-                        self._note_completed(event)
+                        self._record_completed(event)
         except RoostError as error:
             self.counts.failed[error.reason] += 1
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
 
-    def _note_first_token(self, seconds: float) -> None:
+    def _record_ttft(self, seconds: float) -> None:
         if len(self.counts.first_token_s) < MAX_SAMPLES:
             self.counts.first_token_s.append(seconds)
 
-    def _note_completed(self, event: Completed) -> None:
+    def _record_completed(self, event: Completed) -> None:
         self.counts.ok += 1
         self.counts.tokens += event.usage.completion_tokens
         if event.cache is not None:
             self.counts.cache[event.cache] += 1
 
     def __repr__(self) -> str:
-        return f"<Traffic {self._under_way} in flight, {self.counts.sent} sent, {self.counts.ok} ok, {self.counts.failed.total()} failed>"
+        return f"<Traffic {self._in_flight} in flight, {self.counts.sent} sent, {self.counts.ok} ok, {self.counts.failed.total()} failed>"

@@ -62,28 +62,28 @@ def test_a_clash_is_told_by_name_and_line(text: str, complaint: str) -> None:
 
 def test_a_model_that_stays_only_because_it_is_in_use_leaves_its_aliases_to_others() -> None:
     live = LiveCatalogue(parse_catalogue(f'[models.old]\n{ENTRY}aliases = ["chat"]', "models.toml"))
-    live.become(parse_catalogue(f'[models.new]\n{ENTRY}aliases = ["chat"]', "models.toml"), keep=["old"])
+    live.replace_with(parse_catalogue(f'[models.new]\n{ENTRY}aliases = ["chat"]', "models.toml"), keep=["old"])
     assert (live.get("chat").name, live.get("old").name) == ("new", "old")
 
 
 def test_a_name_of_its_own_is_never_an_alias_whatever_other_catalogues_say() -> None:
     view = ClusterView(catalogue=[LLAMA])
-    assert view.meant("llama3") == "llama-3.1-8b"
+    assert view.resolve_alias("llama3") == "llama-3.1-8b"
     view.apply(WorkerState("w", epoch=1, models={"llama3": ModelStatus("llama3", ModelPhase.READY)}), 0.0, is_streamed=True)
-    assert view.meant("llama3") == "llama3"
+    assert view.resolve_alias("llama3") == "llama3"
     with pytest.raises(UnknownModel, match="did you mean chat"):
         view.check_known("chatt")
 
 
 def test_who_asks_by_an_alias_is_served_by_the_model_even_if_it_was_not_known_yet() -> None:
     decider = Decider(ClusterView(), SchedulerConfig("c", "expected-wait"), rng=random.Random(1))
-    waits = decider.ask(PlacementRequest("r", "llama3", may_queue=True), 0.0)
+    waits = decider.schedule(PlacementRequest("r", "llama3", may_queue=True), 0.0)
     assert isinstance(waits, Ticket)
     ready = {LLAMA.name: ModelStatus(LLAMA.name, ModelPhase.READY, 5)}
     state = WorkerState("w", ready, epoch=1, sequence=1, memory_capacity_bytes=9, slots=2, catalogue=(LLAMA,))
-    decider.hear(Reported(state, is_streamed=True, stream=1), 0.1)
+    decider.handle_event(Reported(state, is_streamed=True, stream=1), 0.1)
     (answered,) = (effect for effect in decider.effects() if isinstance(effect, AnswerEffect))
-    asked, previewed = decider.ask(PlacementRequest("r2", "chat"), 0.2), decider.preview(PlacementRequest("r3", "llama3"), 0.3)
+    asked, previewed = decider.schedule(PlacementRequest("r2", "chat"), 0.2), decider.preview(PlacementRequest("r3", "llama3"), 0.3)
     assert [each.worker_id for each in (answered.result, asked, previewed) if isinstance(each, Decision)] == ["w"] * 3
 
 

@@ -1,11 +1,11 @@
 from __future__ import annotations
 
-from roost.cluster.errors import words_of
+from roost.cluster.errors import message_of
 
 
 def test_an_error_that_says_nothing_is_told_by_its_cause_or_its_kind() -> None:
     silent, cause = OSError(), ValueError("wrong version number")
-    assert words_of(cause) == "wrong version number"
-    assert words_of(silent) == "OSError"
+    assert message_of(cause) == "wrong version number"
+    assert message_of(silent) == "OSError"
     silent.__cause__ = cause
-    assert words_of(silent) == "wrong version number"
+    assert message_of(silent) == "wrong version number"

@@ -45,7 +45,7 @@ def test_what_is_copied_for_an_edition_stays_small_however_many_entries_change()
     for name in list(edition):
         edition = edited(edition, {name: -1})
         assert isinstance(edition, TableVersion)
-        assert len(edition._others) ** 2 <= len(edition)
+        assert len(edition._overlay) ** 2 <= len(edition)
     assert set(edition.values()) == {-1}
 
 

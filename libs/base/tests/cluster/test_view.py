@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from roost.cluster.errors import NoCapacity, NoWorkers, UnknownModel, UnknownWorker
-from roost.cluster.tracking.silence import STOOD_STILL_S
+from roost.cluster.tracking.silence import STALL_S
 from roost.cluster.view import ClusterView, LivenessChange, ReportResult, WorkerEntry
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelPhase, ModelStatus, WorkerState
 
@@ -87,9 +87,9 @@ def test_a_second_living_worker_of_the_same_name_is_told_while_it_tries_on() -> 
     told = []
     for now in (0.1, 0.9, 1.2):  # the last words of the life before come late, and at once
         view.apply(WorkerState("w", epoch=1, sequence=9, address="a:1"), now, is_streamed=True, stream=3)
-        told.append(view.namesakes.address_of("w", now))
+        told.append(view.name_conflicts.address_of("w", now))
     assert told == ["", "", "a:1"]
-    assert view.namesakes.address_of("w", 12.0) == ""
+    assert view.name_conflicts.address_of("w", 12.0) == ""
 
 
 def test_a_first_report_makes_a_live_worker() -> None:
@@ -270,7 +270,7 @@ def test_a_pause_that_passes_for_lateness_makes_no_healthy_worker_suspect() -> N
     view = ClusterView()
     report(view)
     assert view.advance(1.0, expected_interval_s=0.25) == []  # the next report is due now
-    assert view.advance(1.0 + 0.25 + STOOD_STILL_S, expected_interval_s=0.25) == []
+    assert view.advance(1.0 + 0.25 + STALL_S, expected_interval_s=0.25) == []
 
 
 def test_a_worker_comes_back_from_the_dead() -> None:

@@ -24,7 +24,7 @@ from roost.cluster.errors import (
     WorkerDraining,
 )
 from roost.flow.backoff import Backoff
-from roost.flow.config import MAX_RESUMES, RETURN_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
+from roost.flow.config import MAX_RESUMES, RESUME_WAIT_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Effect, Emit, Fail, Pause
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted, NoWorkerTookIt
 from roost.flow.events import Decided, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
@@ -82,7 +82,7 @@ def declined(error: RoostError, wish_s: float = 0.0) -> WorkerRejected:
 
 def asked_again(flow: AFlow, heard: AnEvent, now: float) -> tuple[CallScheduler[str], float]:
     """What it asks after the pause that this causes, and when."""
-    pause = flow.hear(heard, now)
+    pause = flow.handle_event(heard, now)
     assert isinstance(pause, Pause)
     at = flow.next_timer()
     assert at == pytest.approx(now + pause.wait_s)
@@ -101,10 +101,10 @@ def error_of(effect: AnEffect) -> RoostError:
 
 def test_a_generation_is_decided_called_and_handed_on_step_by_step() -> None:
     flow = flow_of()
-    call = flow.hear(Decided(To("a")), 0.5)
-    assert call == CallWorker(To("a"), attempt=1, previous="", waited_s=0.5, answer_s=SILENCE_S, timeout_s=19.5)
+    call = flow.handle_event(Decided(To("a")), 0.5)
+    assert call == CallWorker(To("a"), attempt=1, previous="", waited_s=0.5, ack_timeout_s=SILENCE_S, timeout_s=19.5)
     steps: list[Accepted | Token | Completed] = [ACCEPTED, Token(0, 7, "Hi"), Token(1, 8, "!"), COMPLETED]
-    assert [flow.hear(step, 1.0) for step in steps] == [Emit(step) for step in steps]
+    assert [flow.handle_event(step, 1.0) for step in steps] == [Emit(step) for step in steps]
     assert flow.is_over
     assert flow.state is FlowState.DONE
 
@@ -121,12 +121,12 @@ def test_only_plain_text_is_resumed(delta, is_resumed):
 
 
 def test_a_decider_is_told_by_when_it_must_have_begun_only_where_the_caller_set_a_bound() -> None:
-    asks = [first_ask(FlowConfig(20.0, is_told=is_told), served_s=3.0) for is_told in (True, False)]
+    asks = [first_ask(FlowConfig(20.0, is_timeout_explicit=is_told), served_s=3.0) for is_told in (True, False)]
     assert [ask.deadline_s for ask in asks] == [17.0, 0.0]
 
 
 def test_a_generation_that_is_known_to_take_longer_than_there_is_time_still_has_half_of_it() -> None:
-    assert first_ask(FlowConfig(4.0, is_told=True), served_s=300.0).deadline_s == 2.0
+    assert first_ask(FlowConfig(4.0, is_timeout_explicit=True), served_s=300.0).deadline_s == 2.0
 
 
 # --- deciders -------------------------------------------------------------------------------------
@@ -134,10 +134,10 @@ def test_a_generation_that_is_known_to_take_longer_than_there_is_time_still_has_
 
 def test_each_decider_is_asked_in_turn_and_then_all_again_after_a_pause() -> None:
     flow = flow_of(targets=("d1", "d2"))
-    second = flow.hear(UNREACHABLE, 0.1)
+    second = flow.handle_event(UNREACHABLE, 0.1)
     assert isinstance(second, CallScheduler)
     assert second.target == "d2"
-    pause = flow.hear(Unreachable(Failure("d2", "no answer")), 0.2)
+    pause = flow.handle_event(Unreachable(Failure("d2", "no answer")), 0.2)
     assert isinstance(pause, Pause)
     assert str(pause.cause) == "no answer from d1: Connection refused; d2: no answer"
     first_again = flow.handle_timer(flow.next_timer())
@@ -157,13 +157,13 @@ def test_a_decider_that_says_nothing_is_left_for_the_next_one_and_each_has_twice
 
 
 def test_the_only_decider_is_not_left_so_soon() -> None:
-    assert flow_of(FlowConfig(20.0, answer_s=9.0)).next_timer() == 9.0
+    assert flow_of(FlowConfig(20.0, scheduler_timeout_s=9.0)).next_timer() == 9.0
 
 
 def test_a_decider_lets_a_request_wait_for_as_long_as_it_says_so() -> None:
     flow, waits = flow_of(targets=("d1", "d2")), Progress(Phase.QUEUED, ahead=3)
     for now in (0.1, 1.1, 2.1):
-        assert flow.hear(waits, now) == Emit(waits)
+        assert flow.handle_event(waits, now) == Emit(waits)
     assert flow.next_timer() == 2.1 + WAITING_SILENCE_S
     next_ask = flow.handle_timer(flow.next_timer())
     assert isinstance(next_ask, CallScheduler)
@@ -174,7 +174,7 @@ def test_a_decider_lets_a_request_wait_for_as_long_as_it_says_so() -> None:
 def test_deciders_that_do_not_answer_are_asked_until_the_deadline_and_never_after(seed: int, timeout_s: float) -> None:
     flow = flow_of(FlowConfig(timeout_s), seed=seed)
     now, pauses = 0.0, []
-    while isinstance(effect := flow.hear(UNREACHABLE, now), Pause):
+    while isinstance(effect := flow.handle_event(UNREACHABLE, now), Pause):
         pauses.append((now, effect.wait_s))
         now = flow.next_timer()
         flow.handle_timer(now)
@@ -184,18 +184,18 @@ def test_deciders_that_do_not_answer_are_asked_until_the_deadline_and_never_afte
 
 
 def test_a_decider_that_comes_back_serves_the_request() -> None:
-    flow = flow_of(FlowConfig(20.0, is_told=True))
+    flow = flow_of(FlowConfig(20.0, is_timeout_explicit=True))
     ask, now = asked_again(flow, UNREACHABLE, 1.0)
     assert (ask.excluded, ask.may_wait) == (frozenset(), True)
     assert ask.deadline_s == pytest.approx(20.0 - now)
-    assert isinstance(flow.hear(Decided(To("a")), now), CallWorker)
+    assert isinstance(flow.handle_event(Decided(To("a")), now), CallWorker)
 
 
 @pytest.mark.parametrize("refusal", [NoCapacity("1000 requests wait", 1.0), NoWorkers("none came", 1.0)])
 def test_a_decider_without_room_or_workers_is_asked_when_it_wishes_until_the_deadline(refusal: RoostError) -> None:
     flow = flow_of(FlowConfig(600.0, max_attempts=1))
     now, waits = 0.0, []
-    while isinstance(effect := flow.hear(SchedulerRejected(refusal), now), Pause):
+    while isinstance(effect := flow.handle_event(SchedulerRejected(refusal), now), Pause):
         waits.append(effect.wait_s)
         now = flow.next_timer()
         ask = flow.handle_timer(now)
@@ -208,12 +208,12 @@ def test_a_decider_without_room_or_workers_is_asked_when_it_wishes_until_the_dea
 
 def test_a_wish_that_leaves_no_time_ends_it_at_once_in_the_deciders_words() -> None:
     refusal = NoCapacity("1000 requests wait", 5.0)
-    assert error_of(flow_of(FlowConfig(2.0)).hear(SchedulerRejected(refusal), 0.1)) is refusal
+    assert error_of(flow_of(FlowConfig(2.0)).handle_event(SchedulerRejected(refusal), 0.1)) is refusal
 
 
 @pytest.mark.parametrize("refusal", [UnknownModel("x"), InvalidField("model", "is bad"), DeadlineImpossible(1.0, 9.0)])
 def test_what_a_decider_refuses_for_good_is_told_at_once(refusal: RoostError) -> None:
-    assert error_of(flow_of().hear(SchedulerRejected(refusal), 0.1)) is refusal
+    assert error_of(flow_of().handle_event(SchedulerRejected(refusal), 0.1)) is refusal
 
 
 # --- workers --------------------------------------------------------------------------------------
@@ -226,23 +226,23 @@ def test_what_a_decider_refuses_for_good_is_told_at_once(refusal: RoostError) ->
 @pytest.mark.parametrize("is_accepted", [False, True])
 def test_a_worker_that_fails_before_the_first_token_is_left_out_and_nobody_waits(trouble: AnEvent, *, is_accepted: bool) -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     if is_accepted:
-        flow.hear(ACCEPTED, 0.1)
+        flow.handle_event(ACCEPTED, 0.1)
     ask, now = asked_again(flow, trouble, 0.2)
     assert (ask.excluded, ask.may_wait) == (frozenset({"a"}), False)
     assert now < 0.3, "a worker's wish concerns it alone"
-    call = flow.hear(Decided(To("b")), now)
+    call = flow.handle_event(Decided(To("b")), now)
     assert isinstance(call, CallWorker)
     assert (call.attempt, call.previous.startswith("a: ")) == (2, True)
 
 
 def test_workers_are_called_as_often_as_was_said_and_each_failure_is_named() -> None:
     flow, now = flow_of(FlowConfig(20.0, max_attempts=2)), 0.0
-    flow.hear(Decided(To("a")), now)
+    flow.handle_event(Decided(To("a")), now)
     _, now = asked_again(flow, WorkerLost("Socket closed"), now)
-    flow.hear(Decided(To("b")), now)
-    error = error_of(flow.hear(declined(WorkerDraining("b")), now))
+    flow.handle_event(Decided(To("b")), now)
+    error = error_of(flow.handle_event(declined(WorkerDraining("b")), now))
     assert isinstance(error, NoWorkerTookIt)
     assert [failure.who for failure in error.failures] == ["a", "b"]
     assert str(error).endswith("gave up after 2 attempts")
@@ -252,17 +252,17 @@ def test_workers_are_called_as_often_as_was_said_and_each_failure_is_named() -> 
 @pytest.mark.parametrize(("first", "told_s"), [(NoCapacity("its queue is full", 5.0), 7.0), (WorkerDraining("a"), 0.0)])
 def test_when_to_come_again_is_told_where_all_workers_were_only_busy(first: RoostError, told_s: float) -> None:
     flow, now = flow_of(FlowConfig(20.0, max_attempts=2)), 0.0
-    flow.hear(Decided(To("a")), now)
+    flow.handle_event(Decided(To("a")), now)
     _, now = asked_again(flow, declined(first), now)
-    flow.hear(Decided(To("b")), now)
-    error = error_of(flow.hear(declined(NoCapacity("its queue is full", 7.0), 7.0), now))
+    flow.handle_event(Decided(To("b")), now)
+    error = error_of(flow.handle_event(declined(NoCapacity("its queue is full", 7.0), 7.0), now))
     assert isinstance(error, NoWorkerTookIt)
     assert error.retry_after_s == told_s
 
 
 def test_who_was_left_out_is_let_in_again_when_there_is_nobody_else() -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.0)
     again, later = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert (again.excluded, again.may_wait) == (frozenset(), True)
@@ -272,9 +272,9 @@ def test_who_was_left_out_is_let_in_again_when_there_is_nobody_else() -> None:
 def test_a_pause_tells_what_the_workers_said_and_not_that_they_are_left_out() -> None:
     flow, now = flow_of(), 0.0
     for _ in range(2):
-        flow.hear(Decided(To("a")), now)
+        flow.handle_event(Decided(To("a")), now)
         _, now = asked_again(flow, WorkerLost("the server answered 500"), now)
-        pause = flow.hear(SchedulerRejected(NoWorkers("1 worker known: 1 excluded", 1.0)), now)
+        pause = flow.handle_event(SchedulerRejected(NoWorkers("1 worker known: 1 excluded", 1.0)), now)
         assert isinstance(pause, Pause)
         assert str(pause.cause) == "no worker took the request (a: the server answered 500); there is nobody else"
         now = flow.next_timer()
@@ -283,7 +283,7 @@ def test_a_pause_tells_what_the_workers_said_and_not_that_they_are_left_out() ->
 
 def test_a_busy_workers_wish_is_waited_for_only_when_nobody_else_is_left() -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(NoCapacity("full", 5.0), 5.0), 0.0)
     assert now < 0.1
     _, later = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
@@ -292,48 +292,50 @@ def test_a_busy_workers_wish_is_waited_for_only_when_nobody_else_is_left() -> No
 
 def test_a_model_that_one_worker_cannot_load_is_asked_of_another() -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     ask, now = asked_again(flow, declined(ModelLoadFailed("m", "corrupt")), 0.0)
     assert ask.excluded == {"a"}
-    assert isinstance(flow.hear(Decided(To("b")), now), CallWorker)
+    assert isinstance(flow.handle_event(Decided(To("b")), now), CallWorker)
 
 
 def test_a_model_that_nobody_can_load_is_told_in_the_workers_words() -> None:
     flow, failure = flow_of(), ModelLoadFailed("m", "corrupt")
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
-    assert error_of(flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is failure
+    assert error_of(flow.handle_event(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is failure
 
 
 def test_where_one_cannot_load_and_another_that_failed_before_will_be_tried_again_it_is_waited_for() -> None:
     flow, failure = flow_of(), ModelLoadFailed("m", "its server hangs")
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
     ask, now = asked_again(
         flow, SchedulerRejected(NoWorkers("b is tried again in 1.5 s: 2 requests in a row failed there", 1.5, will_try=True)), now
     )
     assert ask.excluded == {"a"}
     assert now >= 1.5
-    assert isinstance(flow.hear(Decided(To("b")), now), CallWorker)
+    assert isinstance(flow.handle_event(Decided(To("b")), now), CallWorker)
 
 
-@pytest.mark.parametrize("wish_s", [1.5, RETURN_S + 1.0])
+@pytest.mark.parametrize("wish_s", [1.5, RESUME_WAIT_S + 1.0])
 def test_nobody_is_waited_for_long_where_all_that_were_asked_cannot_load(wish_s: float) -> None:
     flow, failure = flow_of(), ModelLoadFailed("m", "corrupt")
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(failure), 0.0)
-    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("b is tried again some time", wish_s, will_try=True)), now), Pause):
+    while isinstance(
+        effect := flow.handle_event(SchedulerRejected(NoWorkers("b is tried again some time", wish_s, will_try=True)), now), Pause
+    ):
         now = flow.next_timer()
         flow.handle_timer(now)
     assert error_of(effect) is failure
-    assert now <= RETURN_S + 2.0
+    assert now <= RESUME_WAIT_S + 2.0
 
 
 def test_a_worker_that_cannot_load_stays_left_out_when_others_are_let_in() -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(ModelLoadFailed("m", "corrupt")), 0.0)
-    flow.hear(Decided(To("b")), now)
+    flow.handle_event(Decided(To("b")), now)
     _, now = asked_again(flow, WorkerLost("Socket closed"), now)
     ask, _ = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert ask.excluded == {"a"}
@@ -341,24 +343,24 @@ def test_a_worker_that_cannot_load_stays_left_out_when_others_are_let_in() -> No
 
 def test_what_every_worker_would_refuse_is_told_at_once() -> None:
     flow, refusal = flow_of(), InvalidField("temperature", "is too high")
-    flow.hear(Decided(To("a")), 0.0)
-    assert error_of(flow.hear(declined(refusal), 0.1)) is refusal
+    flow.handle_event(Decided(To("a")), 0.0)
+    assert error_of(flow.handle_event(declined(refusal), 0.1)) is refusal
 
 
 def test_a_prompt_that_two_workers_cannot_hold_loads_the_model_on_no_third() -> None:
     flow, refusal = flow_of(), InvalidField("prompt", "has 900 tokens; the context holds 512")
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     _, now = asked_again(flow, declined(refusal), 0.1)
-    flow.hear(Decided(To("b")), now)
-    assert error_of(flow.hear(declined(refusal), now)) is refusal
+    flow.handle_event(Decided(To("b")), now)
+    assert error_of(flow.handle_event(declined(refusal), now)) is refusal
 
 
 def test_a_prompt_that_one_worker_cannot_hold_is_tried_on_others_and_refused_in_the_last_ones_words() -> None:
     flow, refusal = flow_of(), InvalidField("prompt", "has 900 tokens; the context holds 512")
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     ask, now = asked_again(flow, declined(refusal), 0.1)
     assert ask.excluded == {"a"}
-    assert error_of(flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is refusal
+    assert error_of(flow.handle_event(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)) is refusal
 
 
 # --- after the first token ------------------------------------------------------------------------
@@ -368,16 +370,16 @@ def streaming(terms: FlowConfig | None = None, accepted: Accepted = ACCEPTED) ->
     """Two tokens are told."""
     flow = flow_of(terms)
     for heard in (Decided(To("a")), accepted, HEL, LO):
-        flow.hear(heard, 0.1)
+        flow.handle_event(heard, 0.1)
     return flow
 
 
 def resumed(flow: AFlow, exactness: Exactness = Exactness.EXACT, why: str = "", *, worker_id: str = "b") -> AnEffect:
     """Another worker goes on."""
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
-    flow.hear(Decided(To(worker_id)), now)
-    flow.hear(replace(ACCEPTED, worker_id=worker_id, seed=9, fingerprint="of another", resumed_from=flow.told), now)
-    return flow.hear(Started("of another", exactness, why), now)
+    flow.handle_event(Decided(To(worker_id)), now)
+    flow.handle_event(replace(ACCEPTED, worker_id=worker_id, seed=9, fingerprint="of another", resumed_from=flow.token_count), now)
+    return flow.handle_event(Started("of another", exactness, why), now)
 
 
 @pytest.mark.parametrize(
@@ -395,49 +397,49 @@ def test_a_stream_whose_worker_fails_goes_on_elsewhere_from_the_last_token(troub
     flow = streaming(accepted=replace(ACCEPTED, seed=7, fingerprint="engine=e"))
     ask, now = asked_again(flow, trouble, 0.2)
     assert (ask.excluded, ask.may_wait) == (frozenset({"a"}), False)
-    call = flow.hear(Decided(To("b")), now)
+    call = flow.handle_event(Decided(To("b")), now)
     assert isinstance(call, CallWorker)
     assert (call.attempt, call.seed) == (2, 7)
-    assert call.told == ResumeState((HEL, LO), "engine=e", 0, Exactness.UNKNOWN, "")
-    flow.hear(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
-    assert flow.hear(Started("engine=e", Exactness.EXACT), now) == Emit(Resumed("a", "b", 2, Exactness.EXACT))
-    assert flow.hear(Token(2, 3, "!"), now) == Emit(Token(2, 3, "!"))
-    assert flow.hear(COMPLETED, now) == Emit(COMPLETED)
+    assert call.resume_state == ResumeState((HEL, LO), "engine=e", 0, Exactness.UNKNOWN, "")
+    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
+    assert flow.handle_event(Started("engine=e", Exactness.EXACT), now) == Emit(Resumed("a", "b", 2, Exactness.EXACT))
+    assert flow.handle_event(Token(2, 3, "!"), now) == Emit(Token(2, 3, "!"))
+    assert flow.handle_event(COMPLETED, now) == Emit(COMPLETED)
 
 
 def test_a_stream_that_was_handed_over_says_so_and_its_next_worker_hears_how_long_ago() -> None:
     flow = streaming()
     _, now = asked_again(flow, declined(HandedOver("a")), 0.2)
     assert now == 0.2  # nothing is wrong, so nobody waits
-    call = flow.hear(Decided(To("b")), now + 0.5)
+    call = flow.handle_event(Decided(To("b")), now + 0.5)
     assert isinstance(call, CallWorker)
-    assert call.told is not None
-    assert call.told.handed_over_s == pytest.approx(now + 0.5 - 0.2)
-    assert call.told.handed_over_by == "a"
-    flow.hear(replace(ACCEPTED, worker_id="b", resumed_from=2), now + 0.5)
-    assert flow.hear(Started("", Exactness.EXACT), now + 0.6) == Emit(Resumed("a", "b", 2, Exactness.EXACT, was_handed_over=True))
+    assert call.resume_state is not None
+    assert call.resume_state.handed_over_s == pytest.approx(now + 0.5 - 0.2)
+    assert call.resume_state.handed_over_by == "a"
+    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now + 0.5)
+    assert flow.handle_event(Started("", Exactness.EXACT), now + 0.6) == Emit(Resumed("a", "b", 2, Exactness.EXACT, was_handed_over=True))
 
 
 def test_a_caller_that_tries_once_is_served_by_the_next_worker_where_it_is_handed_on_while_it_waits() -> None:
     flow = flow_of(FlowConfig(20.0, max_attempts=1))
-    flow.hear(Decided(To("a")), 0.0)
-    flow.hear(ACCEPTED, 0.1)
+    flow.handle_event(Decided(To("a")), 0.0)
+    flow.handle_event(ACCEPTED, 0.1)
     ask, now = asked_again(flow, declined(HandedOver("a")), 1.0)
     assert (ask.excluded, now) == (frozenset({"a"}), 1.0)
     for _ in range(MAX_RESUMES - 1):  # as where several servers are silent
-        flow.hear(Decided(To("b")), now)
+        flow.handle_event(Decided(To("b")), now)
         _, now = asked_again(flow, declined(HandedOver("b")), now)
-    flow.hear(Decided(To("b")), now)
-    assert isinstance(flow.hear(declined(HandedOver("b")), now), Fail)
+    flow.handle_event(Decided(To("b")), now)
+    assert isinstance(flow.handle_event(declined(HandedOver("b")), now), Fail)
 
 
 def test_a_stream_that_moves_on_may_come_back_to_the_worker_that_it_left_first() -> None:
     flow = streaming()
     _, now = asked_again(flow, declined(HandedOver("a")), 0.2)
-    flow.hear(Decided(To("b")), now)
-    flow.hear(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
-    flow.hear(Started("", Exactness.EXACT), now)
-    flow.hear(Token(2, 3, "!"), now)
+    flow.handle_event(Decided(To("b")), now)
+    flow.handle_event(replace(ACCEPTED, worker_id="b", resumed_from=2), now)
+    flow.handle_event(Started("", Exactness.EXACT), now)
+    flow.handle_event(Token(2, 3, "!"), now)
     ask, _ = asked_again(flow, declined(HandedOver("b")), now)
     assert ask.excluded == {"b"}
 
@@ -445,28 +447,28 @@ def test_a_stream_that_moves_on_may_come_back_to_the_worker_that_it_left_first()
 def test_seed_and_fingerprint_are_those_of_the_worker_that_told_the_first_token() -> None:
     flow = flow_of()
     for worker_id in "ab":
-        flow.hear(Decided(To(worker_id)), 0.1)
-        flow.hear(replace(ACCEPTED, seed=ord(worker_id)), 0.1)
-        flow.hear(Started(f"of {worker_id}", Exactness.EXACT), 0.1)
+        flow.handle_event(Decided(To(worker_id)), 0.1)
+        flow.handle_event(replace(ACCEPTED, seed=ord(worker_id)), 0.1)
+        flow.handle_event(Started(f"of {worker_id}", Exactness.EXACT), 0.1)
         if worker_id == "a":
             asked_again(flow, WorkerLost("Socket closed"), 0.1)
-    flow.hear(HEL, 0.2)
+    flow.handle_event(HEL, 0.2)
     resumed(flow, worker_id="c")
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.6)
-    call = flow.hear(Decided(To("d")), now)
+    call = flow.handle_event(Decided(To("d")), now)
     assert isinstance(call, CallWorker)
-    assert call.told is not None
-    assert (call.seed, call.told.fingerprint, call.told.resumes) == (ord("b"), "of b", 1)
+    assert call.resume_state is not None
+    assert (call.seed, call.resume_state.fingerprint, call.resume_state.resumes) == (ord("b"), "of b", 1)
 
 
 def test_what_was_approximate_once_is_told_to_whoever_goes_on_next() -> None:
     flow = streaming()
     assert resumed(flow, Exactness.APPROXIMATE, "other weights") == Emit(Resumed("a", "b", 2, Exactness.APPROXIMATE, "other weights"))
-    flow.hear(Token(2, 3, "!"), 0.4)
+    flow.handle_event(Token(2, 3, "!"), 0.4)
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.5)
-    call = flow.hear(Decided(To("c")), now)
+    call = flow.handle_event(Decided(To("c")), now)
     assert isinstance(call, CallWorker)
-    assert call.told == ResumeState((HEL, LO, Token(2, 3, "!")), "", 1, Exactness.APPROXIMATE, "other weights")
+    assert call.resume_state == ResumeState((HEL, LO, Token(2, 3, "!")), "", 1, Exactness.APPROXIMATE, "other weights")
 
 
 def test_a_token_without_an_id_leaves_only_the_text_to_go_on_from() -> None:
@@ -478,16 +480,16 @@ def test_a_token_without_an_id_leaves_only_the_text_to_go_on_from() -> None:
 def test_a_worker_that_would_begin_anew_is_not_listened_to_and_stays_left_out() -> None:
     flow = streaming()
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
-    flow.hear(Decided(To("old")), now)
+    flow.handle_event(Decided(To("old")), now)
     ask, now = asked_again(flow, ACCEPTED, now)
     assert ask.excluded == {"a", "old"}
     ask, now = asked_again(flow, SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now)
     assert ask.excluded == {"old"}
-    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now), Pause):
+    while isinstance(effect := flow.handle_event(SchedulerRejected(NoWorkers("every worker is excluded", 1.0)), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
     assert isinstance(error_of(effect), GenerationInterrupted)
-    assert RETURN_S <= now <= RETURN_S + 2.0, "one that can go on may come back meanwhile"
+    assert RESUME_WAIT_S <= now <= RESUME_WAIT_S + 2.0, "one that can go on may come back meanwhile"
 
 
 def test_who_wants_exact_text_goes_on_with_no_worker_that_says_it_would_not_be() -> None:
@@ -500,13 +502,13 @@ def test_who_wants_exact_text_goes_on_with_no_worker_that_says_it_would_not_be()
 
 @pytest.mark.parametrize("trouble", [WorkerLost("Socket closed"), declined(EngineFailed("m", "died"))])
 def test_what_is_never_to_be_continued_ends_with_the_text_so_far(trouble: AnEvent) -> None:
-    error = error_of(streaming(FlowConfig(20.0, resume=ResumePolicy.NEVER)).hear(trouble, 0.2))
+    error = error_of(streaming(FlowConfig(20.0, resume=ResumePolicy.NEVER)).handle_event(trouble, 0.2))
     assert isinstance(error, GenerationInterrupted)
     assert (error.text, error.worker_id) == ("Hello", "a")
 
 
 def test_what_no_worker_would_continue_ends_with_the_text_so_far() -> None:
-    error = error_of(streaming().hear(declined(InvalidField("x", "y")), 0.2))
+    error = error_of(streaming().handle_event(declined(InvalidField("x", "y")), 0.2))
     assert isinstance(error, GenerationInterrupted)
     assert error.text == "Hello"
     assert isinstance(error.__cause__, InvalidField)
@@ -514,10 +516,10 @@ def test_what_no_worker_would_continue_ends_with_the_text_so_far() -> None:
 
 def test_after_the_first_token_other_workers_are_asked_however_many_attempts_there_were_but_not_without_end() -> None:
     flow, now, calls = streaming(FlowConfig(600.0, max_attempts=1)), 0.2, 0
-    while isinstance(effect := flow.hear(WorkerLost("Socket closed"), now), Pause):
+    while isinstance(effect := flow.handle_event(WorkerLost("Socket closed"), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
-        flow.hear(Decided(To(f"w{calls}")), now)
+        flow.handle_event(Decided(To(f"w{calls}")), now)
         calls += 1
     error = error_of(effect)
     assert isinstance(error, GenerationInterrupted)
@@ -527,7 +529,7 @@ def test_after_the_first_token_other_workers_are_asked_however_many_attempts_the
 def test_a_stream_that_finds_nobody_ends_by_its_deadline_with_the_text_so_far() -> None:
     flow, effect = streaming(), None
     _, now = asked_again(flow, WorkerLost("Socket closed"), 0.2)
-    while isinstance(effect := flow.hear(SchedulerRejected(NoWorkers("none is left", 1.0)), now), Pause):
+    while isinstance(effect := flow.handle_event(SchedulerRejected(NoWorkers("none is left", 1.0)), now), Pause):
         now = flow.next_timer()
         flow.handle_timer(now)
     error = error_of(effect)
@@ -551,14 +553,14 @@ def test_a_stream_that_finds_nobody_ends_by_its_deadline_with_the_text_so_far() 
 @pytest.mark.parametrize("has_token", [False, True])
 def test_a_worker_that_speaks_every_second_and_falls_silent_is_lost(sign: AnEvent, *, has_token: bool) -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.1)
+    flow.handle_event(Decided(To("a")), 0.1)
     if not isinstance(sign, Accepted):
-        flow.hear(ACCEPTED, 0.2)
-    flow.hear(sign, 0.5)
+        flow.handle_event(ACCEPTED, 0.2)
+    flow.handle_event(sign, 0.5)
     if has_token:
-        flow.hear(HEL, 0.5)
+        flow.handle_event(HEL, 0.5)
     assert flow.next_timer() == 0.5 + SILENCE_S
-    assert isinstance(flow.hear(Progress(Phase.DECODE), 2.0), Emit)
+    assert isinstance(flow.handle_event(Progress(Phase.DECODE), 2.0), Emit)
     assert flow.next_timer() == 2.0 + SILENCE_S
     assert isinstance(flow.handle_timer(2.0 + SILENCE_S), Pause)
     assert flow.state is (FlowState.RESUMING if has_token else FlowState.WAITING)
@@ -570,22 +572,22 @@ def test_a_worker_that_speaks_every_second_and_falls_silent_is_lost(sign: AnEven
 def test_a_worker_that_never_says_how_it_stands_may_be_silent_until_the_deadline() -> None:
     flow = flow_of()
     for heard in (Decided(To("a")), ACCEPTED, HEL):
-        flow.hear(heard, 0.1)
+        flow.handle_event(heard, 0.1)
     assert flow.next_timer() == 20.0
 
 
 def test_while_the_caller_is_busy_no_worker_is_silent() -> None:
     flow = flow_of(FlowConfig(60.0))
     for heard in (Decided(To("a")), replace(ACCEPTED, seed=1), HEL):
-        flow.hear(heard, 0.1)
-    flow.listens(30.0)
+        flow.handle_event(heard, 0.1)
+    flow.reset_silence(30.0)
     assert flow.next_timer() == 30.0 + SILENCE_S
 
 
 def test_a_gap_in_the_tokens_is_a_loss() -> None:
     flow = flow_of()
-    flow.hear(Decided(To("a")), 0.0)
-    flow.hear(ACCEPTED, 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
+    flow.handle_event(ACCEPTED, 0.0)
     asked_again(flow, Token(5, 1, "x"), 0.1)
     assert flow.state is FlowState.ASKING
 
@@ -601,7 +603,7 @@ def test_a_gap_in_the_tokens_is_a_loss() -> None:
 def test_it_ends_by_its_deadline_wherever_it_is(heard: list[AnEvent], kind: type[RoostError]) -> None:
     flow = flow_of()
     for one in heard:
-        flow.hear(one, 0.1)
+        flow.handle_event(one, 0.1)
     assert flow.next_timer() <= 20.0
     assert isinstance(error_of(flow.handle_timer(20.0)), kind)
 
@@ -609,7 +611,7 @@ def test_it_ends_by_its_deadline_wherever_it_is(heard: list[AnEvent], kind: type
 def test_a_deadline_after_the_first_token_carries_the_text() -> None:
     flow = flow_of()
     for heard in (Decided(To("a")), Token(0, 1, "Hel")):
-        flow.hear(heard, 0.1)
+        flow.handle_event(heard, 0.1)
     error = error_of(flow.handle_timer(20.0))
     assert isinstance(error, GenerationInterrupted)
     assert str(error) == "a was lost after 1 tokens: the generation did not end within 20 s"
@@ -638,7 +640,7 @@ def test_terms_that_cannot_be_kept_are_named(terms: dict[str, float], field: str
 
 @given(st.integers(0, 1000), st.floats(0, 1e6), st.floats(0, 100), st.randoms(use_true_random=False))
 def test_a_wait_is_bounded_and_never_shorter_than_a_wish_within_bounds(retry: int, wish_s: float, age_s: float, rng: random.Random) -> None:
-    wait_s = Backoff().wait_s(retry, rng, age_s=age_s, server_wish_s=wish_s)
+    wait_s = Backoff().wait_s(retry, rng, age_s=age_s, retry_after_s=wish_s)
     assert min(wish_s, 10.0) <= wait_s <= 12.5
 
 
@@ -653,11 +655,11 @@ def test_while_no_decider_answers_workers_that_are_known_are_called_but_not_with
     )
     flow.begin()
     called: list[str] = []
-    assert isinstance(flow.hear(UNREACHABLE, 0.0), CallScheduler)
-    while isinstance(effect := flow.hear(UNREACHABLE, 0.0), CallWorker):
+    assert isinstance(flow.handle_event(UNREACHABLE, 0.0), CallScheduler)
+    while isinstance(effect := flow.handle_event(UNREACHABLE, 0.0), CallWorker):
         called.append(effect.decision.worker_id)
         asked_again(flow, declined(NoCapacity("full", 1.0)), 0.0)
-        assert isinstance(flow.hear(UNREACHABLE, 0.0), CallScheduler)
+        assert isinstance(flow.handle_event(UNREACHABLE, 0.0), CallScheduler)
     assert called == ["a", "b"]
     assert isinstance(effect, Pause)
 
@@ -667,7 +669,7 @@ def test_while_no_decider_answers_workers_that_are_known_are_called_but_not_with
 
 def test_what_cannot_happen_is_an_error_that_names_state_and_event() -> None:
     with pytest.raises(InvalidTransition, match="a generation that is ASKING cannot hear 'token'"):
-        flow_of().hear(Token(0, 1, "x"), 0.0)
+        flow_of().handle_event(Token(0, 1, "x"), 0.0)
 
 
 def test_every_state_can_be_reached_and_left_but_the_last_two() -> None:
@@ -716,13 +718,13 @@ def test_every_story_ends_by_its_deadline_with_an_answer_or_an_error_and_tells_e
             now = flow.next_timer()
             effect = flow.handle_timer(now)
         elif happening is Trigger.TOKEN:
-            effect = flow.hear(Token(len(told), 1, "x"), now)
+            effect = flow.handle_event(Token(len(told), 1, "x"), now)
         elif happening is Trigger.ACCEPTED:
-            effect = flow.hear(replace(ACCEPTED, seed=1 if number % 3 else None, resumed_from=len(told)), now)
+            effect = flow.handle_event(replace(ACCEPTED, seed=1 if number % 3 else None, resumed_from=len(told)), now)
         elif happening is Trigger.DENIED and flow.state is FlowState.ASKING:
-            effect = flow.hear(SchedulerRejected(UnknownModel("x")), now)
+            effect = flow.handle_event(SchedulerRejected(UnknownModel("x")), now)
         else:
-            effect = flow.hear(HEARD[happening], now)
+            effect = flow.handle_event(HEARD[happening], now)
         if isinstance(effect, Emit) and isinstance(effect.step, Token):
             told.append(effect.step.index)
         assert now <= 3.0

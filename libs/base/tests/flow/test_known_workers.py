@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from roost.cluster.worker_state import CacheResult
-from roost.flow.known_workers import LOST_AFTER, KnownWorkers
+from roost.flow.known_workers import STALE_AFTER, KnownWorkers
 from roost.placement.decision import Action, Decision
 
 
@@ -14,7 +14,7 @@ def decided(worker_id: str) -> Decision:
 def test_known_workers_are_called_in_turn_and_forgotten_when_they_were_left_out_until_they_serve_again() -> None:
     known: KnownWorkers[Decision] = KnownWorkers()
     for worker_id in ("a", "b", "c"):
-        known.served("m", decided(worker_id), CacheResult.HIT)
+        known.record("m", decided(worker_id), CacheResult.HIT)
 
     def recalled(*left_out: str) -> str:
         decision = known.recall("m", left_out)
@@ -22,7 +22,7 @@ def test_known_workers_are_called_in_turn_and_forgotten_when_they_were_left_out_
 
     assert [recalled() for _ in range(4)] == ["a", "b", "c", "a"]
     assert [recalled("b"), recalled(), recalled()] == ["c", "a", "c"]
-    known.served("m", decided("b"), None)
+    known.record("m", decided("b"), None)
     assert [recalled("a", "c"), recalled("b"), recalled()] == ["b", "", ""]
     assert known.recall("another", ()) is None
 
@@ -30,14 +30,14 @@ def test_known_workers_are_called_in_turn_and_forgotten_when_they_were_left_out_
 def test_who_had_a_model_before_it_was_loaded_elsewhere_is_not_called_for_it() -> None:
     known: KnownWorkers[Decision] = KnownWorkers()
     for worker_id, found in (("a", CacheResult.HIT), ("b", CacheResult.COLD_START), ("c", CacheResult.HIT)):
-        known.served("m", decided(worker_id), found)
+        known.record("m", decided(worker_id), found)
     called = [known.recall("m", ()) for _ in range(3)]
     assert [None if each is None else each.worker_id for each in called] == ["b", "c", "b"]
 
 
 def test_who_has_not_served_a_model_for_long_while_others_did_is_not_called_for_it() -> None:
     known: KnownWorkers[Decision] = KnownWorkers()
-    for worker_id in ("a", "b", *["c"] * (LOST_AFTER - 1)):
-        known.served("m", decided(worker_id), CacheResult.HIT)
+    for worker_id in ("a", "b", *["c"] * (STALE_AFTER - 1)):
+        known.record("m", decided(worker_id), CacheResult.HIT)
     called = [known.recall("m", ()) for _ in range(3)]
     assert [None if each is None else each.worker_id for each in called] == ["b", "c", "b"]

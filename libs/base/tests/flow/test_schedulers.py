@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.limits import MAX_SIDECARS
-from roost.flow.schedulers import LATEST_PROBE_S, PROBE_S, STEADY_S, SchedulerPool
+from roost.flow.schedulers import MAX_PROBE_S, PROBE_S, STEADY_S, SchedulerPool
 
 C, S1, S2 = "coordinator", "sidecar-1", "sidecar-2"
 
@@ -20,38 +20,38 @@ def hybrid() -> SchedulerPool[str]:
 def test_sidecars_are_asked_while_the_coordinator_is_gone_and_it_is_again_when_it_has_answered_for_a_while() -> None:
     deciders = hybrid()
     assert deciders.order() == (C, S1, S2)
-    deciders.failed(C, 10.0)
+    deciders.record_failure(C, 10.0)
     assert deciders.order() == (S1, S2, C)
     for now in (11.0, 12.0, 11.0 + STEADY_S - 0.01):
-        deciders.answered(C, now)
+        deciders.record_success(C, now)
         assert deciders.order() == (S1, S2, C)
-    deciders.answered(C, 11.0 + STEADY_S)
+    deciders.record_success(C, 11.0 + STEADY_S)
     assert deciders.order() == (C, S1, S2)
 
 
 def test_one_that_answers_only_now_and_then_is_not_preferred() -> None:
     deciders = hybrid()
     for now in range(10):
-        deciders.failed(C, now)
-        deciders.answered(C, now + 0.5)
+        deciders.record_failure(C, now)
+        deciders.record_success(C, now + 0.5)
         assert deciders.order()[-1] == C
 
 
 def test_the_sidecar_that_answered_last_is_kept_to() -> None:
     deciders = hybrid()
-    deciders.failed(C, 0.0)
-    deciders.failed(S1, 0.0)
-    deciders.answered(S2, 0.0)
-    deciders.answered(S1, 1.0)
-    deciders.answered(S1, 1.0 + STEADY_S)
+    deciders.record_failure(C, 0.0)
+    deciders.record_failure(S1, 0.0)
+    deciders.record_success(S2, 0.0)
+    deciders.record_success(S1, 1.0)
+    deciders.record_success(S1, 1.0 + STEADY_S)
     assert deciders.order() == (S2, S1, C)
 
 
 def test_where_all_have_fallen_one_that_answers_again_comes_first() -> None:
     deciders = hybrid()
     for one in (C, S1, S2):
-        deciders.failed(one, 0.0)
-    deciders.answered(S2, 1.0)
+        deciders.record_failure(one, 0.0)
+    deciders.record_success(S2, 1.0)
     assert deciders.order() == (S2, C, S1)
 
 
@@ -59,29 +59,29 @@ def test_who_has_fallen_is_probed_soon_and_then_more_seldom() -> None:
     deciders = hybrid()
     probes: list[float] = []
     assert deciders.next_probe() is None
-    deciders.failed(C, 0.0)
+    deciders.record_failure(C, 0.0)
     while len(probes) < 6:
         at = deciders.next_probe()
         assert at is not None
         assert deciders.to_probe(at) == (C,)
         probes.append(at)
-        deciders.failed(C, at)
+        deciders.record_failure(C, at)
     pauses = [after - before for before, after in itertools.pairwise(probes)]
-    assert (probes[0], pauses[-1]) == (PROBE_S, LATEST_PROBE_S)
+    assert (probes[0], pauses[-1]) == (PROBE_S, MAX_PROBE_S)
     assert pauses == sorted(pauses)
 
 
 def test_there_is_nobody_to_be_probed_where_there_is_no_choice() -> None:
     alone = SchedulerPool([C])
-    alone.failed(C, 0.0)
+    alone.record_failure(C, 0.0)
     assert alone.next_probe() is None
 
 
 def test_sidecars_that_are_learned_of_come_last_and_are_bounded() -> None:
     deciders = SchedulerPool([C])
-    deciders.learn([S1, C, S1])
+    deciders.add_sidecars([S1, C, S1])
     assert deciders.order() == (C, S1)
-    deciders.learn(f"s{number}" for number in range(200))
+    deciders.add_sidecars(f"s{number}" for number in range(200))
     assert len(deciders) == 1 + MAX_SIDECARS
 
 
@@ -91,7 +91,7 @@ def test_whatever_befell_them_each_is_asked_once_in_a_round(story: list[tuple[st
     for one, answers, later_s in story:
         now += later_s
         if answers:
-            deciders.answered(one, now)
+            deciders.record_success(one, now)
         else:
-            deciders.failed(one, now)
+            deciders.record_failure(one, now)
         assert sorted(deciders.order()) == [C, S1, S2]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from roost.cluster.errors import InvalidField, NoWorkers
-from roost.flow.config import RETURN_S, SILENCE_S, FlowConfig
+from roost.flow.config import RESUME_WAIT_S, SILENCE_S, FlowConfig
 from roost.flow.effects import Continue, Fail
 from roost.flow.events import Decided, SchedulerRejected, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
@@ -51,7 +51,7 @@ def test_the_worker_after_a_silent_one_gets_longer_and_the_silent_one_is_no_alte
     _, now = after_pause(flow, Decided(To("b")))
     assert flow.next_timer() == pytest.approx(now + 2 * SILENCE_S)
     assert flow.unfit_for_failover(flow.next_timer()) == {"a", "b"}
-    assert flow.unfit_for_failover(now + RETURN_S) == {"b"}
+    assert flow.unfit_for_failover(now + RESUME_WAIT_S) == {"b"}
 
 
 def test_the_wait_for_the_last_worker_is_bounded():

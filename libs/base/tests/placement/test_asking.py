@@ -31,14 +31,14 @@ class Chance(random.Random):
 
 @pytest.mark.parametrize("policy", policy_names())
 @pytest.mark.parametrize("plane", ["central", "gossip"])
-@pytest.mark.parametrize("waiting", [None, QueueState(3, 0.5, 4.0, can_tell=True)])
+@pytest.mark.parametrize("waiting", [None, QueueState(3, 0.5, 4.0, can_send_commands=True)])
 def test_asking_changes_nothing_however_often(policy: str, plane: str, waiting: QueueState | None) -> None:
     """Who is asked over and over takes the same turns as who is asked once."""
 
     def turns(times: int) -> list[str]:
         chance = Chance()
         case = Case(policy, UNEQUAL)
-        placer = Placer(case.view, policy, rng=chance, decider="d", is_view_shared=plane == "gossip")
+        placer = Placer(case.view, policy, rng=chance, scheduler_id="d", is_view_shared=plane == "gossip")
         decided = []
         for number in range(12):
             model = "phi-2" if number % 3 else "llama-7b"
@@ -63,7 +63,7 @@ def test_the_chosen_one_is_among_those_that_were_considered_at_its_cost(policy: 
 
 def test_on_a_sidecar_round_robin_gives_each_worker_exactly_its_turn() -> None:
     case = Case("round-robin", idle_workers(4, "llama-7b"))
-    sidecar = Placer(case.view, "round-robin", rng=random.Random(1), decider="g", is_view_shared=True)
+    sidecar = Placer(case.view, "round-robin", rng=random.Random(1), scheduler_id="g", is_view_shared=True)
     turns = [sidecar.decide(PlacementRequest("r", "llama-7b"), float(number)).worker_id for number in range(24)]
     assert turns == turns[:4] * 6
     assert Counter(turns) == dict.fromkeys(turns[:4], 6)

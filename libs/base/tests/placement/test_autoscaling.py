@@ -15,7 +15,7 @@ def asked(case: Case, rate: float, *models: str) -> float:
     """So many requests a second for each; returns when the last came."""
     for number in range(int(rate * ASKED_FOR_S)):
         for model in models:
-            case.placer.asked(PlacementRequest("r", model), number / rate)
+            case.placer.record_arrival(PlacementRequest("r", model), number / rate)
     return ASKED_FOR_S
 
 
@@ -30,20 +30,20 @@ def measured(memory_gb: int = 100, count: int = 1) -> Case:
 @pytest.mark.parametrize("count", [1, 5])
 def test_slots_are_to_be_busy_for_four_fifths_of_their_time_however_many_there_are(rate: float, wanted: int, count: int) -> None:
     case = measured(count=count)
-    assert WorkersWanted().look(case.placer.ground, asked(case, rate, "llama-7b")) == wanted
+    assert WorkersWanted().update(case.placer.plan_context, asked(case, rate, "llama-7b")) == wanted
 
 
 def test_models_in_demand_are_to_fit_into_memory() -> None:
     case = measured(memory_gb=13)
-    assert WorkersWanted().look(case.placer.ground, asked(case, 0.5, "llama-7b", "phi-2")) == 2
+    assert WorkersWanted().update(case.placer.plan_context, asked(case, 0.5, "llama-7b", "phi-2")) == 2
 
 
 def test_the_time_of_requests_that_nobody_measured_asks_for_no_workers() -> None:
     case = Case("expected-wait", [worker("w", "llama-7b", slots=4)])
-    assert WorkersWanted().look(case.placer.ground, asked(case, 15.0, "llama-7b")) == 1
+    assert WorkersWanted().update(case.placer.plan_context, asked(case, 15.0, "llama-7b")) == 1
 
 
 def test_a_peak_counts_for_a_while_and_then_nobody_is_wanted() -> None:
     case, wanted = measured(), WorkersWanted()
     now = asked(case, 15.0, "llama-7b")
-    assert [wanted.look(case.placer.ground, now + later) for later in (0.0, 0.9 * PEAK_FOR_S, 2.0 * PEAK_FOR_S)] == [10, 10, 0]
+    assert [wanted.update(case.placer.plan_context, now + later) for later in (0.0, 0.9 * PEAK_FOR_S, 2.0 * PEAK_FOR_S)] == [10, 10, 0]

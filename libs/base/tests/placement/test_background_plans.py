@@ -8,10 +8,10 @@ import pytest
 from placement_cases import GB, Case
 
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.plans.background import LOOK_EVERY_S, MOST_A_MINUTE, RESTS_S, BackgroundPlanner
+from roost.placement.plans.background import COOLDOWN_S, MAX_PER_MINUTE, POLL_INTERVAL_S, BackgroundPlanner
 from roost.placement.plans.defragment import Defragment
 from roost.placement.plans.drain import DrainMigration
-from roost.placement.plans.plan import Plan, PlannedLoad, PlannedMigration, Step
+from roost.placement.plans.plan import Plan, PlannedAction, PlannedLoad, PlannedMigration
 
 ANSWER_S, LOAD_S, NOW = 30.0, 1.0, 10.0
 SIZES = {"a": 5 * GB, "b": 5 * GB, "big": 10 * GB}
@@ -35,14 +35,14 @@ def holder(node_id: str, *, slots: int = 4, answer_s: float = ANSWER_S, is_drain
     )
 
 
-def drained(*others: WorkerState, **running: int) -> list[Step]:
+def drained(*others: WorkerState, **running: int) -> list[PlannedAction]:
     return looked(DrainMigration, holder("w0", is_draining=True, **running), *others)
 
 
-def looked(make: type[DrainMigration | Defragment], *states: WorkerState, waited_for: tuple[str, ...] = ()) -> list[Step]:
+def looked(make: type[DrainMigration | Defragment], *states: WorkerState, waited_for: tuple[str, ...] = ()) -> list[PlannedAction]:
     placer = Case("expected-wait", states).placer
     placer.advance(NOW)
-    return [step._replace(why="") for step in make(placer.ground).look(waited_for, NOW)]
+    return [step._replace(why="") for step in make(placer.plan_context).propose(waited_for, NOW)]
 
 
 def test_what_runs_on_a_draining_worker_is_handed_over_where_others_have_slots_for_all_of_it() -> None:
@@ -96,29 +96,31 @@ def test_nothing_moves_where_that_helps_nobody(states: tuple[WorkerState, ...], 
 class Always(Plan):
     """Wants the same all the time."""
 
-    def __init__(self, *steps: Step) -> None:
+    def __init__(self, *steps: PlannedAction) -> None:
         self.steps = steps
 
-    def look(self, waited_for: object, now: float) -> tuple[Step, ...]:
-        del waited_for, now
+    def propose(self, queued_models: object, now: float) -> tuple[PlannedAction, ...]:
+        del queued_models, now
         return self.steps
 
 
 def test_a_plan_that_is_not_on_proposes_and_begins_nothing() -> None:
     step = PlannedMigration("w", "a", "why")
-    initiative = BackgroundPlanner({"on": Always(step), "off": Always(PlannedLoad("w", "b"))}, on=("on",))
-    assert initiative.look(tuple, 0.0) == (step,)
-    assert [(each.plan, each.is_on) for each in initiative.proposals] == [("on", True), ("off", False)]
+    initiative = BackgroundPlanner({"on": Always(step), "off": Always(PlannedLoad("w", "b"))}, enabled=("on",))
+    assert initiative.poll(tuple, 0.0) == (step,)
+    assert [(each.plan, each.is_enabled) for each in initiative.proposals] == [("on", True), ("off", False)]
 
 
 def test_a_step_is_begun_once_until_reports_can_tell_and_looks_are_rare() -> None:
-    initiative = BackgroundPlanner({"on": Always(PlannedMigration("w", "a"))}, on=("on",))
-    times = [number * LOOK_EVERY_S / 4 for number in range(int(4 * 2 * RESTS_S / LOOK_EVERY_S))]
-    assert [now for now in times if initiative.look(tuple, now)] == [0.0, RESTS_S]
+    initiative = BackgroundPlanner({"on": Always(PlannedMigration("w", "a"))}, enabled=("on",))
+    times = [number * POLL_INTERVAL_S / 4 for number in range(int(4 * 2 * COOLDOWN_S / POLL_INTERVAL_S))]
+    assert [now for now in times if initiative.poll(tuple, now)] == [0.0, COOLDOWN_S]
 
 
 def test_steps_are_bounded_by_the_minute() -> None:
-    initiative = BackgroundPlanner({"on": Always(*(PlannedLoad(f"w{number}", "a") for number in range(2 * MOST_A_MINUTE)))}, on=("on",))
-    assert len(initiative.look(tuple, 0.0)) == MOST_A_MINUTE
-    assert not initiative.look(tuple, 59.0)
-    assert len(initiative.look(tuple, 60.0)) == MOST_A_MINUTE
+    initiative = BackgroundPlanner(
+        {"on": Always(*(PlannedLoad(f"w{number}", "a") for number in range(2 * MAX_PER_MINUTE)))}, enabled=("on",)
+    )
+    assert len(initiative.poll(tuple, 0.0)) == MAX_PER_MINUTE
+    assert not initiative.poll(tuple, 59.0)
+    assert len(initiative.poll(tuple, 60.0)) == MAX_PER_MINUTE

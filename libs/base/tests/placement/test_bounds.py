@@ -31,23 +31,23 @@ def room(node_id: str, *ready: str, **fields: object) -> WorkerState:
 def decider(*workers: WorkerState, least: int = 0, most: int = 0, **terms: object) -> Decider:
     """Of llama-7b there should be so many copies."""
     wanted = tuple(replace(each, min_copies=least, max_copies=most) if each.name == "llama-7b" else each for each in MODELS)
-    made = Decider(ClusterView(catalogue=wanted), SchedulerConfig("c1", can_tell=True, **terms), rng=random.Random(1))  # type: ignore[arg-type]
+    made = Decider(ClusterView(catalogue=wanted), SchedulerConfig("c1", can_send_commands=True, **terms), rng=random.Random(1))  # type: ignore[arg-type]
     for state in workers:
-        made.hear(Reported(state, is_streamed=True, stream=1), 0.0)
+        made.handle_event(Reported(state, is_streamed=True, stream=1), 0.0)
     made.effects()
     return made
 
 
 def begun(of: Decider, now: float) -> list[Effect]:
     """What it has workers do, as time passes."""
-    of.hear(TimePassed(), now)
+    of.handle_event(TimePassed(), now)
     return [effect._replace(why="") for effect in of.effects() if isinstance(effect, LoadEffect | MigrateEffect)]
 
 
 def test_a_model_that_too_few_workers_have_is_loaded_although_nobody_asks() -> None:
     made = decider(room("w1", "llama-7b"), room("w2"), room("w3"), least=2)
     assert begun(made, 1.0) == [LoadEffect("w2", "llama-7b")]
-    made.hear(Reported(room("w2", loading={"llama-7b": 1.0}, sequence=2), is_streamed=True, stream=1), 1.1)
+    made.handle_event(Reported(room("w2", loading={"llama-7b": 1.0}, sequence=2), is_streamed=True, stream=1), 1.1)
     assert begun(made, 10.0) == []
 
 
@@ -57,7 +57,7 @@ def test_what_leaves_for_it_is_not_in_use_and_not_to_be_kept_itself() -> None:
     busy = replace(busy, models={"phi-2": status})
     assert begun(decider(busy, least=1), 1.0) == []
     spare = room("w2", "phi-2", memory_capacity_bytes=13 * GB)
-    assert begun(decider(busy, spare, least=1), 1.0) == [LoadEffect("w2", "llama-7b", leaving=Victims(spare_copies=("phi-2",)))]
+    assert begun(decider(busy, spare, least=1), 1.0) == [LoadEffect("w2", "llama-7b", victims=Victims(spare_copies=("phi-2",)))]
 
 
 def test_of_too_many_copies_the_one_that_does_least_goes() -> None:
@@ -68,14 +68,14 @@ def test_of_too_many_copies_the_one_that_does_least_goes() -> None:
 @pytest.mark.parametrize(("most", "homes"), [(0, {"w1", "w2"}), (1, {"w1"})], ids=["no bound", "at most one"])
 def test_a_crowd_makes_no_copy_beyond_the_most(most: int, homes: set[str]) -> None:
     made = decider(room("w1", "llama-7b"), room("w2"), most=most)
-    answers = [made.ask(PlacementRequest(f"r{number}", "llama-7b", may_queue=False), 0.1) for number in range(6)]
+    answers = [made.schedule(PlacementRequest(f"r{number}", "llama-7b", may_queue=False), 0.1) for number in range(6)]
     told = [effect.node_id for effect in made.effects() if isinstance(effect, LoadEffect)]
     assert {answer.worker_id for answer in answers if isinstance(answer, Decision)} | set(told) == homes
 
 
 def test_a_forecast_tells_what_the_catalogue_wants_also_of_models_that_nobody_asked_for() -> None:
     made = decider(room("w1"), least=1, most=2)
-    fleet, costs, foresight = made.placer.ground
+    fleet, costs, foresight = made.placer.plan_context
     [forecast] = foresight.forecasts(fleet, costs, 1.0)
     assert (forecast.model, forecast.copies_held, forecast.copies_wanted) == ("llama-7b", 0, 1)
     assert (forecast.min_copies, forecast.max_copies) == (1, 2)

@@ -28,7 +28,7 @@ from roost.placement.policies.policy import Deferral
 from roost.placement.queueing.dispatcher import RETRY_S
 from roost.placement.registry import POLICIES, policy_names
 from roost.placement.request import PlacementRequest
-from roost.placement.state.reservations import TOLD_FOR_S
+from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S
 
 HISTORIES = sorted((Path(__file__).parent / "histories").glob("*.txt"))
 
@@ -43,13 +43,13 @@ def decider_of(*states: WorkerState, policy: str = "weighted-score", max_workers
     view = ClusterView(catalogue=MODELS, max_workers=max_workers)
     decider = Decider(view, SchedulerConfig("c", policy), rng=random.Random(1))
     for state in states:
-        decider.hear(Reported(state, is_streamed=True, stream=1), 0.0)
+        decider.handle_event(Reported(state, is_streamed=True, stream=1), 0.0)
     decider.effects()
     return decider
 
 
 def ask(decider: Decider, now: float = 0.1) -> Decision:
-    answer = decider.ask(PlacementRequest("r", "llama-7b"), now)
+    answer = decider.schedule(PlacementRequest("r", "llama-7b"), now)
     assert isinstance(answer, Decision)
     return answer
 
@@ -57,8 +57,8 @@ def ask(decider: Decider, now: float = 0.1) -> Decision:
 def test_an_older_life_is_told_which_later_one_is_known() -> None:
     decider = decider_of(worker("w", epoch=7))
     for late, later in ((worker("w", epoch=6, sequence=99), 7), (worker("w", epoch=7, sequence=1), 0)):
-        assert not decider.hear(Reported(late, is_streamed=True, stream=2), 1.0)
-        assert decider.later_epoch(late) == later
+        assert not decider.handle_event(Reported(late, is_streamed=True, stream=2), 1.0)
+        assert decider.newer_epoch(late) == later
 
 
 def test_an_outcome_drops_the_reservation_and_corrects_the_statistics() -> None:
@@ -66,7 +66,7 @@ def test_an_outcome_drops_the_reservation_and_corrects_the_statistics() -> None:
     decision = ask(decider)
     assert decider.placer.reserved("w") == 1
     outcome = DecisionOutcome(decision.decision_id, CacheResult.COLD_START)
-    decider.hear(Reported(worker("w", "llama-7b", sequence=2, outcomes=(outcome,)), is_streamed=True, stream=1), 0.2)
+    decider.handle_event(Reported(worker("w", "llama-7b", sequence=2, outcomes=(outcome,)), is_streamed=True, stream=1), 0.2)
     statistics = decider.placer.statistics
     assert decider.placer.reserved("w") == 0
     assert (statistics.hits, statistics.cold_starts, statistics.total_requests) == (0, 1, 1)
@@ -75,21 +75,21 @@ def test_an_outcome_drops_the_reservation_and_corrects_the_statistics() -> None:
 def test_a_stale_report_settles_nothing() -> None:
     decider = decider_of(worker("w", "llama-7b", sequence=5))
     outcome = DecisionOutcome(ask(decider).decision_id, CacheResult.HIT)
-    assert not decider.hear(Reported(worker("w", sequence=4, outcomes=(outcome,)), is_streamed=True, stream=1), 0.2)
+    assert not decider.handle_event(Reported(worker("w", sequence=4, outcomes=(outcome,)), is_streamed=True, stream=1), 0.2)
     assert decider.placer.reserved("w") == 1
 
 
 def test_reservations_expire_with_time_alone() -> None:
     decider = decider_of(worker("w", "llama-7b"))
     ask(decider)
-    decider.hear(SilenceJudged(), 9.0)
+    decider.handle_event(SilenceJudged(), 9.0)
     assert decider.placer.reservations == 0
 
 
 def test_one_worker_too_many_is_refused() -> None:
     decider = decider_of(worker("a"), max_workers=1)
     with pytest.raises(NoCapacity):
-        decider.hear(Reported(worker("b"), is_streamed=True), 1.0)
+        decider.handle_event(Reported(worker("b"), is_streamed=True), 1.0)
 
 
 @pytest.mark.parametrize(
@@ -105,9 +105,9 @@ def test_the_aging_of_the_terms_orders_who_waits() -> None:
     orders = {}
     for aging_s in (0.1, 1000.0):
         decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("d", aging_s=aging_s), rng=random.Random(1))
-        decider.ask(PlacementRequest("old", "llama-7b", 0, may_queue=True), 0.0)
-        decider.ask(PlacementRequest("high", "llama-7b", 5, may_queue=True), 5.0)
-        decider.hear(Reported(worker("w", "llama-7b", slots=2, timings=timings(llama_7b=(0.1, 2.0))), is_streamed=True), 6.0)
+        decider.schedule(PlacementRequest("old", "llama-7b", 0, may_queue=True), 0.0)
+        decider.schedule(PlacementRequest("high", "llama-7b", 5, may_queue=True), 5.0)
+        decider.handle_event(Reported(worker("w", "llama-7b", slots=2, timings=timings(llama_7b=(0.1, 2.0))), is_streamed=True), 6.0)
         orders[aging_s] = [each.ticket.request.request_id for each in decider.effects() if isinstance(each, AnswerEffect)]
     assert orders == {0.1: ["old", "high"], 1000.0: ["high", "old"]}
 
@@ -119,7 +119,7 @@ def test_every_ticket_is_answered_once_or_given_up_and_nobody_waits_beyond_the_l
     """The history removes each ticket when it is answered, and fails where it is none that waits."""
     history = History(policy, seed)
     history.go_on(200)
-    waiting = history.decider.waiting
+    waiting = history.decider.dispatcher
     assert len(history._tickets) == len(waiting) <= 9
     assert all(ticket in waiting for ticket in history._tickets)
     history.now += 4.0
@@ -140,21 +140,26 @@ def test_each_says_what_it_prefers_and_when_it_behaves_badly(registry: dict[str,
 
 def test_a_copy_is_asked_for_once_until_its_worker_could_have_told() -> None:
     case, cost = Case("expected-wait", [worker("v"), worker("w")]), (0.0,)
-    copies = Replicate(case.placer.ground)
+    copies = Replicate(case.placer.plan_context)
     patience = Deferral(0.1, cost, "w")  # type: ignore[arg-type]  # what it costs does not matter
     request = PlacementRequest("r", "a")
-    told = [copies.waits(request, patience, now) for now in (0.0, 0.5 * TOLD_FOR_S, TOLD_FOR_S, 1.5 * TOLD_FOR_S)]
+    told = [
+        copies.on_deferred(request, patience, now)
+        for now in (0.0, 0.5 * LOAD_COMMAND_TIMEOUT_S, LOAD_COMMAND_TIMEOUT_S, 1.5 * LOAD_COMMAND_TIMEOUT_S)
+    ]
     assert [wish and wish[:2] for wish in told] == [("w", "a"), None, ("w", "a"), None]
-    assert copies.waits(PlacementRequest("r", "b"), patience, 0.5) == PlannedLoad("w", "b", "waiting costs its requests more than a load")
-    assert copies.waits(request, replace(patience, copy_to=""), 9.0) is None
+    assert copies.on_deferred(PlacementRequest("r", "b"), patience, 0.5) == PlannedLoad(
+        "w", "b", "waiting costs its requests more than a load"
+    )
+    assert copies.on_deferred(request, replace(patience, replicate_to=""), 9.0) is None
 
 
 def test_the_next_copy_is_asked_for_once_the_last_one_is_ready_and_others_had_its_slots() -> None:
     case = Case("expected-wait", [worker("v"), worker("w")])
-    copies, patience, request = Replicate(case.placer.ground), Deferral(0.1, Cost(1.0), "w"), PlacementRequest("r", "llama-7b")
-    assert copies.waits(request, patience, 0.0)
+    copies, patience, request = Replicate(case.placer.plan_context), Deferral(0.1, Cost(1.0), "w"), PlacementRequest("r", "llama-7b")
+    assert copies.on_deferred(request, patience, 0.0)
     case.view.apply(worker("w", "llama-7b", sequence=2), 0.1, is_streamed=True)
-    assert copies.waits(request, replace(patience, copy_to="v"), 0.1) == PlannedLoad(
+    assert copies.on_deferred(request, replace(patience, replicate_to="v"), 0.1) == PlannedLoad(
         "v", "llama-7b", "waiting costs its requests more than a load"
     )
 
@@ -170,36 +175,36 @@ def test_a_decider_that_was_away_has_nothing_loaded_before_whoever_has_it_may_ha
     """`own` is a model that only the second worker's catalogue has."""
     own = CatalogueModel("own", "simulated", 10)
     decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
-    decider.ask(PlacementRequest("r", wanted, may_queue=True), 0.0)
-    decider.hear(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
-    decider.ask(PlacementRequest("s", wanted, may_queue=True), 0.2)
+    decider.schedule(PlacementRequest("r", wanted, may_queue=True), 0.0)
+    decider.handle_event(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
+    decider.schedule(PlacementRequest("s", wanted, may_queue=True), 0.2)
     decider.handle_timer(0.3)
     assert answered(decider) == []
-    decider.hear(Reported(worker("second", wanted, slots=2, sequence=900, catalogue=(*MODELS, own)), is_streamed=True), 0.4)
+    decider.handle_event(Reported(worker("second", wanted, slots=2, sequence=900, catalogue=(*MODELS, own)), is_streamed=True), 0.4)
     assert answered(decider) == ["serve on second"] * 2
 
 
 def test_after_an_outage_of_the_network_nothing_is_loaded_on_the_first_worker_that_is_heard_again() -> None:
     decider = decider_of(worker("first"), worker("second", "llama-7b"), policy="expected-wait")
     for second in range(1, 14):
-        decider.hear(SilenceJudged(), float(second))
-    decider.ask(PlacementRequest("r", "llama-7b", may_queue=True), 14.0)
+        decider.handle_event(SilenceJudged(), float(second))
+    decider.schedule(PlacementRequest("r", "llama-7b", may_queue=True), 14.0)
     for node_id, models, at in (("first", (), 15.0), ("second", ("llama-7b",), 15.2)):
         assert answered(decider) == []
-        decider.hear(Reported(worker(node_id, *models, sequence=9), is_streamed=True, stream=2), at)
+        decider.handle_event(Reported(worker(node_id, *models, sequence=9), is_streamed=True, stream=2), at)
     assert answered(decider) == ["serve on second"]
 
 
 def test_what_nobody_has_is_loaded_as_soon_as_all_workers_may_have_come_back() -> None:
     decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
-    decider.ask(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
-    decider.ask(PlacementRequest("r", "nonsense", may_queue=True), 0.0)
-    decider.hear(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
+    decider.schedule(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
+    decider.schedule(PlacementRequest("r", "nonsense", may_queue=True), 0.0)
+    decider.handle_event(Reported(worker("first", sequence=700), is_streamed=True), 0.1)
     found: list[str] = []
     while len(found) < 2:
         at = decider.next_timer()
         assert at is not None
-        decider.hear(SilenceJudged(), at)
+        decider.handle_event(SilenceJudged(), at)
         decider.handle_timer(at)
         found += answered(decider)
         assert not found or 0.1 + SETTLE_S <= at <= 0.1 + SETTLE_S + RETRY_S
@@ -208,6 +213,6 @@ def test_what_nobody_has_is_loaded_as_soon_as_all_workers_may_have_come_back() -
 
 def test_in_a_cluster_that_begins_nobody_waits_for_more_workers() -> None:
     decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
-    decider.ask(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
-    decider.hear(Reported(worker("first", sequence=1), is_streamed=True), 0.1)
+    decider.schedule(PlacementRequest("r", "llama-7b", may_queue=True), 0.0)
+    decider.handle_event(Reported(worker("first", sequence=1), is_streamed=True), 0.1)
     assert answered(decider) == ["cold_start on first"]

@@ -7,13 +7,13 @@ import random
 import pytest
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.placement.cost.demand import Demand, cost_of_absence_s
+from roost.placement.cost.demand import Demand, eviction_delay_s
 
 
 def poisson(demand: Demand, model: str, rate: float, until_s: float, rng: random.Random) -> None:
     now = 0.0
     while (now := now + rng.expovariate(rate)) < until_s:
-        demand.arrived(model, now)
+        demand.record_arrival(model, now)
 
 
 @pytest.mark.parametrize("until_s", [20.0, 200.0])
@@ -31,45 +31,45 @@ def test_a_rate_fades_when_nobody_asks_any_more() -> None:
 
 
 def test_a_model_that_was_never_asked_for_costs_nothing_to_put_out() -> None:
-    assert cost_of_absence_s(Demand().rate("m", 5.0), 10.0) == 0.0
+    assert eviction_delay_s(Demand().rate("m", 5.0), 10.0) == 0.0
 
 
 def test_each_who_asks_while_a_model_is_away_waits_as_long_as_it_is() -> None:
-    assert cost_of_absence_s(rate=3.0, away_s=2.0) == 12.0
+    assert eviction_delay_s(rate=3.0, away_s=2.0) == 12.0
 
 
 def test_so_does_each_who_waits_for_it_already() -> None:
-    assert cost_of_absence_s(rate=3.0, away_s=2.0, waiting=5) == 22.0
+    assert eviction_delay_s(rate=3.0, away_s=2.0, waiting=5) == 22.0
 
 
 def test_names_are_bounded_and_faded_ones_make_room() -> None:
     demand = Demand(window_s=1.0)
     for number in range(MAX_MODELS):
-        demand.arrived(f"m{number}", 0.0)
-    demand.arrived("refused", 0.1)
+        demand.record_arrival(f"m{number}", 0.0)
+    demand.record_arrival("refused", 0.1)
     assert demand.rate("refused", 0.1) == 0.0
-    demand.arrived("new", 20.0)
+    demand.record_arrival("new", 20.0)
     assert demand.rate("new", 20.0) > 0.0
 
 
 def test_what_others_are_asked_for_counts_until_they_tell_otherwise() -> None:
     demand = Demand()
-    demand.arrived("m", 0.0)
+    demand.record_arrival("m", 0.0)
     own = demand.rate("m", 10.0)
-    assert demand.told("g2", (("m", 2.0), ("n", 1.0)))
-    assert demand.told("g3", (("m", 0.5),))
-    assert not demand.told("g3", (("m", 0.5),))
+    assert demand.set_remote_rates("g2", (("m", 2.0), ("n", 1.0)))
+    assert demand.set_remote_rates("g3", (("m", 0.5),))
+    assert not demand.set_remote_rates("g3", (("m", 0.5),))
     assert (demand.rate("m", 10.0), demand.rate("n", 10.0)) == (own + 2.5, 1.0)
-    assert demand.own_rates(10.0, 0.01) == {"m": own}
-    demand.told("g2", ())
+    assert demand.local_rates(10.0, 0.01) == {"m": own}
+    demand.set_remote_rates("g2", ())
     assert (demand.rate("m", 10.0), demand.rate("n", 10.0)) == (own + 0.5, 0.0)
 
 
 def test_a_demand_goes_on_from_its_snapshot_with_what_others_told() -> None:
     demand, again = Demand(), Demand()
-    demand.arrived("m", 0.0)
+    demand.record_arrival("m", 0.0)
     for who in ("g2", "g3", "g4"):
-        demand.told(who, (("m", 0.1), ("n", 0.7)))
+        demand.set_remote_rates(who, (("m", 0.1), ("n", 0.7)))
     again.restore(demand.snapshot())
     assert (again.rate("m", 5.0), again.rate("n", 5.0)) == (demand.rate("m", 5.0), demand.rate("n", 5.0))
     assert again.snapshot() == demand.snapshot()
@@ -80,7 +80,7 @@ def asked(*spans: tuple[float, dict[str, float]], follows_shifts: bool = True) -
     demand, rng, now = Demand(follows_shifts=follows_shifts), random.Random(3), 0.0
     for until_s, rates in spans:
         while (now := now + rng.expovariate(sum(rates.values()))) < until_s:
-            demand.arrived(rng.choices(list(rates), list(rates.values()))[0], now)
+            demand.record_arrival(rng.choices(list(rates), list(rates.values()))[0], now)
         now = until_s
     return demand
 

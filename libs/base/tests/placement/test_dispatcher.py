@@ -14,11 +14,11 @@ from placement_cases import GB, Case, timings, worker
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, RoostError
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
-from roost.placement.cost.eviction import BEGINS_WITHIN_S
+from roost.placement.cost.eviction import LOAD_START_TIMEOUT_S
 from roost.placement.decision import Action, Decision
 from roost.placement.queueing.dispatcher import RETRY_S, Dispatcher
 from roost.placement.queueing.model_queue import Ticket
-from roost.placement.queueing.starvation import MOST_CYCLES
+from roost.placement.queueing.starvation import MAX_CYCLES
 from roost.placement.request import PlacementRequest
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 1.0))
@@ -45,7 +45,7 @@ class Desk:
         request = PlacementRequest(request_id, model, priority, deadline_s=deadline_s, may_queue=True)
         decision = self.dispatcher.place(request, now)
         if decision is None:
-            self.tickets[request_id] = self.dispatcher.wait(request, now)
+            self.tickets[request_id] = self.dispatcher.enqueue(request, now)
         else:
             self.decided.append((request_id, decision))
         return decision is not None
@@ -95,20 +95,20 @@ def test_nobody_is_sent_to_a_model_that_is_being_put_out_before_the_worker_has_t
     desk = Desk(holding("w", "phi-2", slots=4))
     assert desk.ask("loads")
     assert not desk.ask("comes too late", "phi-2", now=0.01), "the worker would load it again, in place of what has served nobody yet"
-    assert desk.bind(BEGINS_WITHIN_S) == ["comes too late"], "whoever was sent there for the load has not come"
+    assert desk.bind(LOAD_START_TIMEOUT_S) == ["comes too late"], "whoever was sent there for the load has not come"
 
 
 @pytest.mark.parametrize(("memory_gb", "is_bound"), [(18, False), (31, True)], ids=["full", "room for all"])
 def test_a_load_that_a_worker_was_told_of_holds_requests_back_only_where_it_needs_room(memory_gb: int, *, is_bound: bool) -> None:
     desk = Desk(holding("w", "phi-2", slots=4, memory_capacity_bytes=memory_gb * GB))
-    desk.case.placer.told_to_load("w", "llama-7b", 0.0)
+    desk.case.placer.record_load_command("w", "llama-7b", 0.0)
     assert desk.ask("r", "phi-2", now=0.01) == is_bound
 
 
 def test_who_was_held_back_is_bound_by_the_report_that_tells_that_its_model_stayed() -> None:
     full = {"memory_capacity_bytes": 18 * GB, "slots": 4, "timings": MEASURED}
     desk = Desk(worker("w", "phi-2", "other", memory_used_bytes=10 * GB, **full))
-    desk.case.placer.told_to_load("w", "llama-7b", 0.0)
+    desk.case.placer.record_load_command("w", "llama-7b", 0.0)
     assert not desk.ask("r", "phi-2", now=0.01)
     assert desk.report(worker("w", "phi-2", loading={"llama-7b": 2.0}, sequence=2, memory_used_bytes=18 * GB, **full), 0.015) == ["r"]
 
@@ -158,15 +158,15 @@ def test_a_load_that_would_put_out_a_model_in_demand_waits_until_it_is_worth_it(
     assert not desk.ask("waits", now=1.0)
     assert desk.bind(1.1) == []
     assert desk.bind(3.0) == []
-    turn_s = desk.dispatcher.turn_s("llama-7b", 3.0)
-    assert turn_s == pytest.approx(MOST_CYCLES * 2 * (1.5 * 2.0 + 0.1 * (1 + math.log(8)))), "a cycle: two loads, two stays, two drains"
+    turn_s = desk.dispatcher.starvation_deadline_s("llama-7b", 3.0)
+    assert turn_s == pytest.approx(MAX_CYCLES * 2 * (1.5 * 2.0 + 0.1 * (1 + math.log(8)))), "a cycle: two loads, two stays, two drains"
     assert desk.bind(1.0 + turn_s) == ["waits"], "its turn has come"
 
 
 def test_a_line_has_its_turn_before_its_requests_are_refused_however_long_loads_take() -> None:
     desk = Desk(holding("w", "phi-2", slots=8, timings=timings(llama_7b=(0.1, 40.0), phi_2=(0.1, 40.0))))
     desk.dispatcher = Dispatcher(desk.case.placer, longest_wait_s=30.0)
-    desk.case.placer.demand.told("another sidecar", (("phi-2", 1.0),))
+    desk.case.placer.demand.set_remote_rates("another sidecar", (("phi-2", 1.0),))
     assert not desk.ask("waits")
     assert desk.bind(20.0) == []
     assert desk.bind(29.0) == ["waits"]
@@ -185,8 +185,8 @@ def test_a_line_gets_no_copy_that_puts_out_a_model_for_which_many_wait(still_wai
     for number in range(60):
         desk.ask(f"llama-{number}")
         desk.ask(f"phi-{number}", "phi-2")
-    for ticket in [each for each in desk.dispatcher.waiting() if each.request.model == "phi-2"][still_wait:]:
-        desk.dispatcher.take_out(ticket)
+    for ticket in [each for each in desk.dispatcher.tickets() if each.request.model == "phi-2"][still_wait:]:
+        desk.dispatcher.remove(ticket)
     desk.decided.clear()
     desk.ask("one more", now=200.0)  # neither was asked for lately
     assert desk.workers() == ({} if goes_to is None else {goes_to: 1})
@@ -199,7 +199,7 @@ def test_those_who_wait_together_wait_shorter() -> None:
         desk.ask("phi", "phi-2")
         desk.report(holding("w", "phi-2", slots=8, sequence=2, outcomes=desk.outcomes("w")), 0.5)
         for _ in range(20):  # more are to be expected
-            desk.case.placer.demand.arrived("llama-7b", 1.0)
+            desk.case.placer.demand.record_arrival("llama-7b", 1.0)
         for number in range(crowd):
             assert not desk.ask(f"r{number}", now=1.0)
         now = 1.0
@@ -212,7 +212,7 @@ def test_those_who_wait_together_wait_shorter() -> None:
 def test_a_line_whose_turn_has_come_waits_for_a_slot_without_being_tried_all_the_time() -> None:
     desk = Desk(worker("w", "llama-7b", timings=MEASURED, slots=1, busy_slots=1, queue_depth=9))
     assert not desk.ask("waits")
-    now = 2 * desk.dispatcher.turn_s("llama-7b", 0.0)
+    now = 2 * desk.dispatcher.starvation_deadline_s("llama-7b", 0.0)
     assert desk.bind(now) == []
     assert desk.dispatcher.next_timer() == pytest.approx(now + RETRY_S)
 
@@ -268,9 +268,9 @@ def test_a_full_desk_says_when_a_load_under_way_will_make_room() -> None:
     desk = Desk(loading)
     desk.dispatcher = Dispatcher(desk.case.placer, capacity=1)
     excluded = PlacementRequest("r", "phi-2", may_queue=True, excluded=frozenset({"v"}))
-    desk.dispatcher.wait(excluded, 0.0)
+    desk.dispatcher.enqueue(excluded, 0.0)
     with pytest.raises(NoCapacity) as refused:
-        desk.dispatcher.wait(excluded, 0.0)
+        desk.dispatcher.enqueue(excluded, 0.0)
     assert refused.value.retry_after_s == 3.0
 
 
@@ -293,8 +293,8 @@ def test_whoever_leaves_is_forgotten() -> None:
     while desk.ask("r"):
         pass
     ticket = desk.tickets["r"]
-    assert desk.dispatcher.take_out(ticket)
-    assert not desk.dispatcher.take_out(ticket)
+    assert desk.dispatcher.remove(ticket)
+    assert not desk.dispatcher.remove(ticket)
     assert desk.bind(100.0) == []
     assert len(desk.dispatcher) == 0
 
@@ -327,10 +327,10 @@ def test_nobody_is_lost_or_bound_twice_and_each_has_its_turn(program: list[tuple
             desk.report(holding(str(first), str(second), slots=1, sequence=sequence, outcomes=desk.outcomes(str(first))), now)
         else:
             name = f"r{first}"
-            if name in desk.tickets and desk.dispatcher.take_out(desk.tickets[name]):
+            if name in desk.tickets and desk.dispatcher.remove(desk.tickets[name]):
                 gone.add(name)
         desk.bind(now)
-        oldest = min((each.since for each in desk.dispatcher.waiting()), default=now)
+        oldest = min((each.since for each in desk.dispatcher.tickets()), default=now)
         assert now - oldest < 4.0 + 3.0
     names = [request_id for request_id, _ in desk.decided]
     assert len(names) == len(set(names))

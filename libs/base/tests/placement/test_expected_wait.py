@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
-from roost.placement.cost.costs import SET_BACK_COUNTS
+from roost.placement.cost.costs import BACKLOG_DELAY_WEIGHT
 from roost.placement.decision import Action
 from roost.placement.policies.expected_wait.policy import ExpectedWait
 from roost.placement.policies.expected_wait.ready_workers import ReadyWorkerKeys
@@ -95,7 +95,7 @@ def test_the_parts_of_a_cost_are_told_apart() -> None:
     for number in range(10):
         case.decide("phi-2", now=0.1 * number)
     placer = case.placer
-    placer.asked(PlacementRequest("r", "llama-7b"), 2.0)
+    placer.record_arrival(PlacementRequest("r", "llama-7b"), 2.0)
     candidate = placer._fleet.get("w")
     assert candidate is not None
     cost, _ = placer._costs.of(candidate, PlacementRequest("r", "llama-7b"))
@@ -117,25 +117,25 @@ def test_the_parts_of_a_cost_are_told_apart() -> None:
 )
 def test_slots_that_stand_idle_during_a_load_set_other_lines_back(line_for: str, failing: dict[str, ModelFailure], set_back: int) -> None:
     placer = Case("expected-wait", [replace(full("w", "phi-2"), failing=failing), full("another", "other")]).placer
-    placer.demand.told("another sidecar", (("phi-2", 40.0),))  # four of its eight slots
-    fleet, costs, _ = placer.ground
+    placer.demand.set_remote_rates("another sidecar", (("phi-2", 40.0),))  # four of its eight slots
+    fleet, costs, _ = placer.plan_context
     there, request = fleet.get("w"), PlacementRequest("r", "llama-7b")
     assert there is not None
     alone_s = costs.of(there, request)[0].eviction_s
-    placer.demand.waits(line_for, 10)
+    placer.demand.add_queued(line_for, 10)
     each_s = 2.0 * 4 / 16  # a quarter of all slots for the two seconds of the load
-    assert costs.of(there, request)[0].eviction_s - alone_s == pytest.approx(SET_BACK_COUNTS * set_back * each_s)
+    assert costs.of(there, request)[0].eviction_s - alone_s == pytest.approx(BACKLOG_DELAY_WEIGHT * set_back * each_s)
 
 
 @pytest.mark.parametrize(("queue_depth", "is_missed"), [(0, False), (50, True)])
 def test_a_copy_is_no_spare_one_where_a_queue_waits_for_it_though_gossip_does_not_say_whose(*, queue_depth: int, is_missed: bool) -> None:
     there = replace(full("w", "phi-2"), queue_depth=queue_depth, busy_slots=8 if queue_depth else 0)
     placer = Case("expected-wait", [there, full("v", "phi-2"), full("holder", "llama-7b")]).placer
-    placer.demand.told("another sidecar", (("phi-2", 40.0),))  # one worker could do that
-    fleet, costs, _ = placer.ground
+    placer.demand.set_remote_rates("another sidecar", (("phi-2", 40.0),))  # one worker could do that
+    fleet, costs, _ = placer.plan_context
     candidate = fleet.get("w")
     assert candidate is not None
-    assert (costs.rooms.room(candidate, "llama-7b").eviction_s > 0) is is_missed
+    assert (costs.eviction.plan_for(candidate, "llama-7b").eviction_s > 0) is is_missed
 
 
 def test_before_any_answer_was_measured_a_model_is_loaded_where_there_is_room_however_many_ask_for_what_is_there() -> None:
@@ -144,9 +144,9 @@ def test_before_any_answer_was_measured_a_model_is_loaded_where_there_is_room_ho
     other = worker("full", loading={"other": 3.0}, memory_used_bytes=29 * GB, **room)
     case = Case("expected-wait", [crowded, other])
     for number in range(50):
-        case.placer.asked(PlacementRequest(f"r{number}", "phi-2"), 0.002 * number)
+        case.placer.record_arrival(PlacementRequest(f"r{number}", "phi-2"), 0.002 * number)
     for _ in range(10):
-        case.placer.asked(PlacementRequest("r", "llama-7b"), 0.1)
+        case.placer.record_arrival(PlacementRequest("r", "llama-7b"), 0.1)
     assert case.decide(now=0.1).worker_id == "crowded"
 
 
@@ -174,12 +174,12 @@ def test_a_copy_too_many_is_the_first_to_go() -> None:
 @pytest.mark.parametrize(("slots", "is_missed"), [(1, True), (32, False)])
 def test_the_third_of_three_copies_that_are_a_third_busy_is_missed_where_they_have_few_slots(slots: int, *, is_missed: bool) -> None:
     placer = Case("expected-wait", [replace(full(name, "phi-2"), slots=slots) for name in "abc"]).placer
-    placer.demand.told("another sidecar", (("phi-2", 10.0 * slots),))
-    fleet, costs, _ = placer.ground
+    placer.demand.set_remote_rates("another sidecar", (("phi-2", 10.0 * slots),))
+    fleet, costs, _ = placer.plan_context
     there = fleet.get("a")
     assert there is not None
-    assert (costs.rooms.absence_s(there, "phi-2") > 0) == is_missed
-    assert costs.rooms.spare_copies(there, "llama-7b") == (() if is_missed else ("phi-2",))
+    assert (costs.eviction.eviction_cost_s(there, "phi-2") > 0) == is_missed
+    assert costs.eviction.spare_replicas(there, "llama-7b") == (() if is_missed else ("phi-2",))
 
 
 @st.composite
@@ -249,7 +249,7 @@ def test_a_report_has_only_those_models_looked_at_whose_requests_may_start_earli
     names = [f"model-{number}" for number in range(50)]
     holder = worker("w", *names, slots=4)
     case = Case("expected-wait", [holder])
-    keys, candidate = ReadyWorkerKeys(case.placer.ground.costs.estimates), case.placer.fleet.get("w")
+    keys, candidate = ReadyWorkerKeys(case.placer.plan_context.costs.estimates), case.placer.fleet.get("w")
     assert candidate is not None
 
     def report(sequence: int, *measured: str) -> set[str]:
@@ -291,9 +291,9 @@ def test_a_model_does_not_go_where_others_wait_for_the_slots() -> None:
     """One has room for it, and a line here for its slots; of the other something must leave that is asked for."""
     states = [worker("crowded", "phi-2", slots=1, busy_slots=1, timings=timings(phi_2=(1.0, 1.0))), full("w", "other")]
     case = Case("expected-wait", states)
-    case.placer.demand.arrived("other", 0.0)
+    case.placer.demand.record_arrival("other", 0.0)
     assert case.placer.preview(PlacementRequest("r", "llama-7b"), 0.1).worker_id == "crowded"
-    case.placer.demand.waits("phi-2", 20)
+    case.placer.demand.add_queued("phi-2", 20)
     assert case.decide(now=0.1).worker_id == "w"
 
 
@@ -303,10 +303,10 @@ def test_a_copy_is_made_when_lines_for_other_models_keep_its_holder_busy(others:
     states = [worker("holder", "llama-7b", "phi-2", slots=1, busy_slots=1, timings=measured), worker("idle", timings=measured)]
     case = Case("expected-wait", states)
     if others:
-        case.placer.demand.waits("phi-2", others)
-    patience = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(backlog=1, can_tell=True), 0.0)
+        case.placer.demand.add_queued("phi-2", others)
+    patience = case.placer.decide_or_defer(PlacementRequest("r", "llama-7b"), QueueState(backlog=1, can_send_commands=True), 0.0)
     assert isinstance(patience, Deferral)
-    assert patience.copy_to == copy_to
+    assert patience.replicate_to == copy_to
 
 
 @pytest.mark.parametrize(("left_s", "chosen"), [(0.2, "idle"), (9.0, "loads")])
@@ -318,7 +318,7 @@ def test_a_slot_that_others_will_have_a_load_for_in_a_moment_is_left_to_them(lef
     models = {"phi-2": ModelStatus("phi-2", ModelPhase.READY, 5 * GB), "llama-7b": loading}
     case = Case("expected-wait", [worker("loads", models=models, queue_depth=loading.queued, **measured), worker("idle", **measured)])
     if waits_here:
-        case.placer.demand.waits("llama-7b")
+        case.placer.demand.add_queued("llama-7b")
     assert case.decide("phi-2").worker_id == chosen
 
 
@@ -327,7 +327,7 @@ def test_a_model_does_not_go_where_a_copy_is_being_loaded_for_those_who_wait() -
     states = [worker("copies", loading={"phi-2": 0.9}, **measured), worker("idle", **measured)]
     for seed in range(5):
         case = Case("expected-wait", states, seed)
-        case.placer.demand.waits("phi-2")
+        case.placer.demand.add_queued("phi-2")
         assert case.decide("llama-7b").worker_id == "idle"
 
 
@@ -335,7 +335,7 @@ def test_a_model_does_not_go_where_a_copy_is_being_loaded_for_those_who_wait() -
 def test_where_every_worker_has_the_model_none_runs_out_of_requests_between_two_reports(others: list[str], *, is_bound: bool) -> None:
     measured = {"timings": timings(llama_7b=(0.2, 2.0)), "slots": 4, "busy_slots": 4}
     states = [worker("a", "llama-7b", queue_depth=2, **measured), worker("b", *others, queue_depth=9, **measured)]
-    found = Case("expected-wait", states).placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(can_tell=True), 0.0)
+    found = Case("expected-wait", states).placer.decide_or_defer(PlacementRequest("r", "llama-7b"), QueueState(can_send_commands=True), 0.0)
     assert isinstance(found, Deferral) is not is_bound
 
 
@@ -344,10 +344,10 @@ def test_who_has_waited_for_longer_than_a_slot_should_take_has_a_copy_made(waite
     """The next answer should end in half a second, and a load takes two: what has not come for three is not half a second away."""
     measured = {"timings": timings(llama_7b=(0.5, 2.0)), "slots": 1}
     case = Case("expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", measured)))
-    waiting = QueueState(waited_s=waited_s, weight=1.0, can_tell=True)
-    patience = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), waiting, 0.0)
+    waiting = QueueState(waited_s=waited_s, weight=1.0, can_send_commands=True)
+    patience = case.placer.decide_or_defer(PlacementRequest("r", "llama-7b"), waiting, 0.0)
     assert isinstance(patience, Deferral)
-    assert patience.copy_to == copy_to
+    assert patience.replicate_to == copy_to
 
 
 def test_idle_workers_share_the_first_loads() -> None:
@@ -364,16 +364,16 @@ def test_a_load_into_full_memory_is_told_which_copies_others_have_too(elsewhere:
 @pytest.mark.parametrize(("service_s", "copy_to"), [(1.5, "b"), (0.3, "")])
 def test_a_copy_is_loaded_beside_a_wait_that_may_well_outlast_it(service_s: float, copy_to: str) -> None:
     case = Case("expected-wait", [worker("a", "llama-7b", busy_slots=1, timings=timings(llama_7b=(service_s, 2.0))), worker("b")])
-    found = case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(can_tell=True))
+    found = case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(can_send_commands=True))
     assert isinstance(found, Deferral)
-    assert found.copy_to == copy_to
+    assert found.replicate_to == copy_to
 
 
 @pytest.mark.parametrize(("asked", "waits"), [(1, False), (60, False), (240, True)])
 def test_a_load_is_not_put_off_for_others_to_share_it_where_few_are_expected(asked: int, waits: bool) -> None:  # noqa: FBT001
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * asked):
-        case.placer.asked(PlacementRequest("r", model), now)
+        case.placer.record_arrival(PlacementRequest("r", model), now)
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState()), Deferral) == waits
 
 
@@ -381,8 +381,8 @@ def test_a_load_is_not_put_off_for_others_to_share_it_where_few_are_expected(ask
 def test_those_who_have_asked_other_deciders_meanwhile_have_waited_for_the_load_too(elsewhere_per_s: float, *, waits: bool) -> None:
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
     for now in (0.0, *[100.0] * 150):
-        case.placer.asked(PlacementRequest("r", "phi-2"), now)
-    case.placer.demand.told("another sidecar", (("llama-7b", elsewhere_per_s),))
+        case.placer.record_arrival(PlacementRequest("r", "phi-2"), now)
+    case.placer.demand.set_remote_rates("another sidecar", (("llama-7b", elsewhere_per_s),))
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState(waited_s=1.0)), Deferral) == waits
 
 
@@ -392,7 +392,7 @@ def test_a_model_whose_queue_is_many_loads_long_is_copied_even_to_where_it_will_
     measured = {"timings": timings(llama_7b=(0.1, 0.2), phi_2=(0.1, 0.2))}
     holder = worker("holder", "llama-7b", busy_slots=1, queue_depth=queued, **measured)
     case = Case("expected-wait", [holder, worker("crowded", "phi-2", **measured)])
-    case.placer.demand.told("another sidecar", (("llama-7b", 20.0), ("phi-2", 10.0)))
+    case.placer.demand.set_remote_rates("another sidecar", (("llama-7b", 20.0), ("phi-2", 10.0)))
     assert case.decide().worker_id == chosen
 
 
@@ -401,8 +401,8 @@ def test_a_model_is_crowded_by_those_that_stay_and_not_by_the_one_whose_place_it
     models = {name: ModelStatus(name, ModelPhase.READY, 13 * GB) for name in ("llama-7b", "phi-2")}
     memory = {"timings": MEASURED, "memory_used_bytes": 13 * GB, "memory_capacity_bytes": capacity_gb * GB}
     case = Case("expected-wait", [worker(name, models={name: status}, **memory) for name, status in models.items()])
-    case.placer.demand.told("another sidecar", (("llama-7b", 5.0), ("phi-2", 5.0)))
-    ground = case.placer.ground
+    case.placer.demand.set_remote_rates("another sidecar", (("llama-7b", 5.0), ("phi-2", 5.0)))
+    ground = case.placer.plan_context
     other = ground.fleet.get("phi-2")
     assert other is not None
     cost, _ = ground.costs.of(other, PlacementRequest("r", "llama-7b"))
@@ -414,7 +414,7 @@ def test_a_line_that_has_waited_for_long_takes_the_next_slot_of_a_worker_that_ha
     """Else it waits for copy after copy, while the lines of the worker's other models have all its slots."""
     measured = {"timings": timings(llama_7b=(0.05, 2.0)), "slots": 1}
     case = Case("expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", measured | other)))
-    decision = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(waited_s=9.0, can_tell=True), 0.0)
+    decision = case.placer.decide_or_defer(PlacementRequest("r", "llama-7b"), QueueState(waited_s=9.0, can_send_commands=True), 0.0)
     assert not isinstance(decision, Deferral)
     assert (decision.worker_id, decision.action) == ("a", SERVE)
 
@@ -432,8 +432,8 @@ def test_before_any_answer_was_measured_no_copy_takes_the_last_room_of_a_larger_
 def test_a_line_for_short_answers_may_take_each_place_at_a_worker_that_one_for_long_answers_may(model: str) -> None:
     state = worker("a", "llama-7b", "phi-2", slots=8, busy_slots=8, timings=timings(llama_7b=(1.6, 3.0), phi_2=(0.05, 3.0)))
     case = Case("expected-wait", [replace(state, models={**state.models, "llama-7b": replace(state.models["llama-7b"], in_flight=8)})])
-    case.placer.demand.waits(model, 20)
-    found = case.placer.decide_or_wait(PlacementRequest("r", model), QueueState(waited_s=1.0, is_one_tenant=True), 0.0)
+    case.placer.demand.add_queued(model, 20)
+    found = case.placer.decide_or_defer(PlacementRequest("r", model), QueueState(waited_s=1.0, is_one_tenant=True), 0.0)
     assert not isinstance(found, Deferral)
 
 
@@ -441,7 +441,9 @@ def test_a_line_for_short_answers_may_take_each_place_at_a_worker_that_one_for_l
 def test_memory_in_use_is_free_when_the_last_request_that_holds_it_has_ended(running: int, queued: int, memory_s: float) -> None:
     state = full("w", "phi-2")
     held = replace(state.models["phi-2"], in_flight=running, queued=queued)
-    fleet, costs, _ = Case("expected-wait", [replace(state, models={"phi-2": held}, busy_slots=running, queue_depth=queued)]).placer.ground
+    fleet, costs, _ = Case(
+        "expected-wait", [replace(state, models={"phi-2": held}, busy_slots=running, queue_depth=queued)]
+    ).placer.plan_context
     there = fleet.get("w")
     assert there is not None
     assert costs.of(there, PlacementRequest("r", "llama-7b"))[0].memory_s == pytest.approx(memory_s, abs=0.005)
@@ -453,8 +455,8 @@ def test_who_waits_alone_is_bound_to_a_busy_slot_only_where_slots_are_scarce(oth
     case = Case(
         "expected-wait", states_of(("a", "llama-7b", {"busy_slots": 1, **measured}), ("b", "", {"busy_slots": others_busy, **measured}))
     )
-    case.placer.demand.waits("llama-7b")
-    found = case.placer.decide_or_wait(PlacementRequest("r", "llama-7b"), QueueState(is_one_tenant=True), 0.0)
+    case.placer.demand.add_queued("llama-7b")
+    found = case.placer.decide_or_defer(PlacementRequest("r", "llama-7b"), QueueState(is_one_tenant=True), 0.0)
     assert isinstance(found, Deferral) is not is_bound
 
 

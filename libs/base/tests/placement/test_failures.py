@@ -57,7 +57,7 @@ def told_in_turn(reports: Sequence[tuple[int, int]], seed: int) -> FailureTracke
     failures, rng = FailureTracker(), random.Random(seed)
     for second, (loads, calls) in enumerate(reports):
         told = failing(loads, calls) if loads or calls else {}
-        failures.heard(worker("w", failing=told), float(second), rng)
+        failures.apply_report(worker("w", failing=told), float(second), rng)
     return failures
 
 
@@ -67,7 +67,7 @@ counts = st.tuples(st.integers(0, 12), st.integers(0, 12))
 @given(st.lists(counts, min_size=1, max_size=20), st.integers(0, 2**32))
 def test_whatever_was_told_a_bar_is_of_the_last_report_and_never_longer_than_its_backoff(reports: list[tuple[int, int]], seed: int) -> None:
     failures, last = told_in_turn(reports, seed), ModelFailure(*reports[-1])
-    passed = failures.told(MODEL)
+    passed = failures.failing_workers(MODEL)
     assert bool(passed) is bool(strikes(last))
     for each in passed:
         assert each.until <= len(reports) - 1 + backoff_s(max(strikes(ModelFailure(*report)) for report in reports))
@@ -77,27 +77,27 @@ def test_whatever_was_told_a_bar_is_of_the_last_report_and_never_longer_than_its
 @given(st.lists(counts, min_size=1, max_size=20), st.integers(0, 2**32))
 def test_failures_go_on_from_what_was_written_down(reports: list[tuple[int, int]], seed: int) -> None:
     failures, again = told_in_turn(reports, seed), FailureTracker()
-    again.go_on(failures.snapshot())
-    assert (again.told(MODEL), again.snapshot()) == (failures.told(MODEL), failures.snapshot())
+    again.restore(failures.snapshot())
+    assert (again.failing_workers(MODEL), again.snapshot()) == (failures.failing_workers(MODEL), failures.snapshot())
 
 
 def test_a_report_that_says_the_same_again_bars_nobody_anew() -> None:
     failures, rng = FailureTracker(), random.Random(1)
-    failures.heard(worker("w", failing=failing(1)), 0.0, rng)
-    first = failures.told(MODEL)
-    failures.heard(worker("w", failing=failing(1)), 0.9, rng)
-    assert failures.told(MODEL) == first
+    failures.apply_report(worker("w", failing=failing(1)), 0.0, rng)
+    first = failures.failing_workers(MODEL)
+    failures.apply_report(worker("w", failing=failing(1)), 0.9, rng)
+    assert failures.failing_workers(MODEL) == first
 
 
 def test_what_a_later_life_does_not_tell_is_forgotten_and_so_is_a_worker_that_has_gone() -> None:
     view = ClusterView()
     decider = Decider(view, SchedulerConfig("d"), rng=random.Random(1))
-    decider.hear(inputs.Reported(worker("a", failing=failing(3)), is_streamed=True), 0.0)
-    assert [each.node_id for each in decider.placer.failures.told(MODEL)] == ["a"]
-    decider.hear(inputs.Reported(worker("a", epoch=2), is_streamed=True), 0.1)
+    decider.handle_event(inputs.Reported(worker("a", failing=failing(3)), is_streamed=True), 0.0)
+    assert [each.node_id for each in decider.placer.failures.failing_workers(MODEL)] == ["a"]
+    decider.handle_event(inputs.Reported(worker("a", epoch=2), is_streamed=True), 0.1)
     assert decider.placer.failures.by_model == {}
-    decider.hear(inputs.Reported(worker("a", epoch=2, sequence=2, failing=failing(1)), is_streamed=True), 0.2)
-    decider.hear(inputs.Forgotten("a"), 0.3)
+    decider.handle_event(inputs.Reported(worker("a", epoch=2, sequence=2, failing=failing(1)), is_streamed=True), 0.2)
+    decider.handle_event(inputs.Forgotten("a"), 0.3)
     assert decider.placer.failures.by_model == {}
 
 
@@ -106,7 +106,7 @@ def test_what_a_later_life_does_not_tell_is_forgotten_and_so_is_a_worker_that_ha
 def test_no_policy_asks_a_worker_whose_load_failed_before_its_backoff_is_over(policy: str, plane: str) -> None:
     decider = Decider(ClusterView(), SchedulerConfig("d", policy, is_view_shared=plane == "gossip"), rng=random.Random(3))
     for state in (worker("bad", failing=failing(1)), worker("good", busy_slots=1, queue_depth=3)):
-        decider.hear(inputs.Reported(state, is_streamed=True), 0.0)
+        decider.handle_event(inputs.Reported(state, is_streamed=True), 0.0)
     early = {ask(decider, 0.5 * number / 20).worker_id for number in range(20)}
     assert early == {"good"}
     others = {ask(decider, 0.6, model="phi-2").worker_id for _ in range(20)}
@@ -114,7 +114,7 @@ def test_no_policy_asks_a_worker_whose_load_failed_before_its_backoff_is_over(po
 
 
 def ask(decider: Decider, now: float, model: str = MODEL, **fields: object) -> Decision:
-    decision = decider.ask(PlacementRequest("r", model, **fields), now)  # type: ignore[arg-type]
+    decision = decider.schedule(PlacementRequest("r", model, **fields), now)  # type: ignore[arg-type]
     assert isinstance(decision, Decision)
     return decision
 
@@ -148,7 +148,7 @@ def test_a_worker_that_loses_calls_is_half_open_after_three_and_open_to_all_when
 
 
 def test_who_may_be_well_is_asked_where_nobody_else_is() -> None:
-    silent = {MODEL: ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)}
+    silent = {MODEL: ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_healthy=True)}
     case = Case("affinity", [worker("slow", MODEL, failing=silent), worker("far", queue_depth=20, busy_slots=1)])
     assert [case.decide(now=now).worker_id for now in (0.1, 0.2)] == ["far", "far"]
     assert [case.decide(now=now, excluded=frozenset({"far"})).worker_id for now in (0.3, 0.4)] == ["slow", "slow"]
@@ -160,14 +160,14 @@ def answers(decider: Decider) -> list[AnswerEffect]:
 
 def alone(loads: int, **terms: object) -> Decider:
     decider = Decider(ClusterView(), SchedulerConfig("d", **terms), rng=random.Random(1), records=DecisionRecords())  # type: ignore[arg-type]
-    decider.hear(inputs.Reported(worker("only", failing=failing(loads)), is_streamed=True), 0.0)
+    decider.handle_event(inputs.Reported(worker("only", failing=failing(loads)), is_streamed=True), 0.0)
     return decider
 
 
 def test_who_may_wait_waits_for_the_one_whose_backoff_ends_first() -> None:
     decider = alone(3)
-    decider.hear(inputs.Reported(worker("sooner", failing=failing(1)), is_streamed=True), 0.0)
-    ticket = decider.ask(PlacementRequest("r", MODEL, may_queue=True), 0.0)
+    decider.handle_event(inputs.Reported(worker("sooner", failing=failing(1)), is_streamed=True), 0.0)
+    ticket = decider.schedule(PlacementRequest("r", MODEL, may_queue=True), 0.0)
     assert isinstance(ticket, Ticket)
     decider.handle_timer(0.0)
     due = decider.next_timer()
@@ -185,24 +185,24 @@ def test_who_may_not_wait_is_told_why_and_when_to_ask_again() -> None:
         NoWorkers,
         match="1 worker known: 1 passed over because llama-7b fails there; only is tried again in",
     ) as refused:
-        decider.ask(PlacementRequest("r", MODEL), 0.0)
+        decider.schedule(PlacementRequest("r", MODEL), 0.0)
     assert 8.0 * (1.0 - JITTER) <= refused.value.retry_after_s <= 8.0
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
-    assert [(each.node_id, each.why) for each in record.passed_over] == [("only", "4 loads in a row failed (no such file)")]
+    assert [(each.node_id, each.why) for each in record.skipped] == [("only", "4 loads in a row failed (no such file)")]
 
 
 @pytest.mark.parametrize(("loads", "deadline_s"), [(4, 2.0), (10, 0.0)])
 def test_a_backoff_that_ends_after_the_deadline_or_the_longest_wait_is_not_waited_for(loads: int, deadline_s: float) -> None:
     decider = alone(loads)
     with pytest.raises(NoWorkers, match="only is tried again in"):
-        decider.ask(PlacementRequest("r", MODEL, may_queue=True, deadline_s=deadline_s), 0.0)
+        decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=deadline_s), 0.0)
     assert decider.next_timer() is None
 
 
 def test_who_waits_hears_at_once_when_the_next_try_is_too_far_off() -> None:
     decider = alone(1)
-    decider.ask(PlacementRequest("r", MODEL, may_queue=True, deadline_s=5.0), 0.0)
-    decider.hear(inputs.Reported(worker("only", sequence=2, failing=failing(6)), is_streamed=True), 0.1)
+    decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=5.0), 0.0)
+    decider.handle_event(inputs.Reported(worker("only", sequence=2, failing=failing(6)), is_streamed=True), 0.1)
     (answered,) = answers(decider)
     assert isinstance(answered.result, NoWorkers)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
@@ -211,10 +211,10 @@ def test_who_waits_hears_at_once_when_the_next_try_is_too_far_off() -> None:
 
 def test_who_waits_goes_at_once_to_a_worker_that_forgets_its_failures() -> None:
     decider = alone(5)
-    decider.ask(PlacementRequest("r", MODEL, may_queue=True), 0.0)
+    decider.schedule(PlacementRequest("r", MODEL, may_queue=True), 0.0)
     decider.handle_timer(0.0)
     assert answers(decider) == []
-    decider.hear(inputs.Reported(worker("only", sequence=2), is_streamed=True), 0.2)
+    decider.handle_event(inputs.Reported(worker("only", sequence=2), is_streamed=True), 0.2)
     (answered,) = answers(decider)
     assert isinstance(answered.result, Decision)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
@@ -224,14 +224,14 @@ def test_who_waits_goes_at_once_to_a_worker_that_forgets_its_failures() -> None:
 def test_while_nobody_is_there_a_request_waits_as_before() -> None:
     decider = Decider(ClusterView(), SchedulerConfig("d"), rng=random.Random(1))
     with pytest.raises(NoWorkers):
-        decider.ask(PlacementRequest("r", MODEL), 0.0)
-    assert decider.placer.failures.barred_for_s(PlacementRequest("r", MODEL), decider.placer.fleet, 0.0) == math.inf
+        decider.schedule(PlacementRequest("r", MODEL), 0.0)
+    assert decider.placer.failures.backoff_remaining_s(PlacementRequest("r", MODEL), decider.placer.fleet, 0.0) == math.inf
 
 
 def test_a_decision_tells_who_was_passed_over_for_it() -> None:
     decider = alone(2)
-    decider.hear(inputs.Reported(worker("good"), is_streamed=True), 0.0)
+    decider.handle_event(inputs.Reported(worker("good"), is_streamed=True), 0.0)
     ask(decider, 0.1)
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
-    assert [each.node_id for each in record.passed_over] == ["only"]
-    assert 2.0 * (1.0 - JITTER) <= record.passed_over[0].until <= LONGEST_BACKOFF_S
+    assert [each.node_id for each in record.skipped] == ["only"]
+    assert 2.0 * (1.0 - JITTER) <= record.skipped[0].until <= LONGEST_BACKOFF_S

@@ -17,18 +17,18 @@ WORTH_S = 60.0  # of a cold start
 def learned(*gaps_s: float, others_s: tuple[float, ...] = ()) -> IdleGaps:
     gaps = IdleGaps()
     for gap_s in others_s:
-        gaps.ended("other", gap_s)
+        gaps.record_gap("other", gap_s)
     for gap_s in gaps_s:
-        gaps.ended("a", gap_s)
+        gaps.record_gap("a", gap_s)
     return gaps
 
 
 def held_for_s(gaps: IdleGaps, idle_s: float = 0.0) -> float:
-    return gaps.holding("a", idle_s, WORTH_S).for_s
+    return gaps.keep_alive("a", idle_s, WORTH_S).for_s
 
 
 def test_a_model_that_nothing_is_known_of_is_held_for_as_long_as_a_cold_start_is_worth() -> None:
-    assert IdleGaps().holding("a", 0.0, WORTH_S) == KeepAliveCosts(WORTH_S, WORTH_S)
+    assert IdleGaps().keep_alive("a", 0.0, WORTH_S) == KeepAliveCosts(WORTH_S, WORTH_S)
     assert held_for_s(learned(1_000.0, 1_000.0), idle_s=20.0) == WORTH_S - 20.0
     assert held_for_s(IdleGaps(), idle_s=100.0) == 0.0
 
@@ -39,7 +39,7 @@ def test_a_model_that_comes_back_soon_is_held_until_then_and_one_that_stays_away
 
 
 def test_a_model_that_was_never_away_for_so_long_is_not_expected_back() -> None:
-    assert learned(*[20.0] * 10).holding("a", 100.0, WORTH_S) == KeepAliveCosts()
+    assert learned(*[20.0] * 10).keep_alive("a", 100.0, WORTH_S) == KeepAliveCosts()
 
 
 def test_what_all_models_do_counts_for_one_that_was_seldom_seen() -> None:
@@ -69,7 +69,7 @@ def test_a_model_that_is_asked_for_by_the_clock_is_loaded_ahead_and_one_that_com
 @given(st.lists(st.floats(0.0, 1e7), max_size=40), st.floats(0.0, 1e7), st.floats(0.01, 1e6))
 @pytest.mark.filterwarnings("error")
 def test_holding_never_gains_more_than_the_cold_start_that_it_spares(gaps_s: list[float], idle_s: float, worth_s: float) -> None:
-    holding = learned(*gaps_s).holding("a", idle_s, worth_s)
+    holding = learned(*gaps_s).keep_alive("a", idle_s, worth_s)
     assert 0.0 <= holding.gain_s <= worth_s * (1 + 1e-9)
     assert 0.0 <= holding.for_s < math.inf
     assert (holding.for_s > 0) == (holding.gain_s > 0)

@@ -14,7 +14,7 @@ from roost.placement.request import PlacementRequest
 
 MODEL, OTHER = "llama-7b", "phi-2"
 REQUEST = PlacementRequest("r", MODEL)
-NEW = QueueState(can_tell=True, is_new=True)
+NEW = QueueState(can_send_commands=True, is_new=True)
 MEASURED = timings(llama_7b=(2.0, 3.0), phi_2=(2.0, 3.0))
 
 
@@ -37,12 +37,12 @@ def answer(states: list[WorkerState], waiting: QueueState = NEW, **lines: int) -
     """What becomes of a request, in words; idle workers are not told apart."""
     placer = Case("expected-wait", states).placer
     for model, count in lines.items():
-        placer.demand.waits(model.replace("_", "-"), count)
+        placer.demand.add_queued(model.replace("_", "-"), count)
     found = placer.choose(REQUEST, waiting)
     if isinstance(found, Choice):
         return f"goes to {found.candidate.node_id.split('-')[0]}"
     assert found is not None
-    return f"waits beside a copy on {found.copy_to.split('-')[0]}" if found.copy_to else "waits"
+    return f"waits beside a copy on {found.replicate_to.split('-')[0]}" if found.replicate_to else "waits"
 
 
 def test_who_would_queue_behind_the_request_of_a_load_has_a_load_of_its_own() -> None:
@@ -75,16 +75,16 @@ def test_the_second_of_a_line_has_a_copy_of_its_own_unless_the_first_ones_has_a_
 
 def test_who_has_a_copy_coming_has_no_second_one_made() -> None:
     states = [machine("holder", MODEL, busy_slots=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
-    assert answer(states, QueueState(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+    assert answer(states, QueueState(waited_s=1.0, can_send_commands=True), llama_7b=1) == "waits"
 
 
 def test_nor_before_the_worker_has_reported_that_it_loads() -> None:
     placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
     first = placer.choose(REQUEST, NEW)
     assert isinstance(first, Deferral)
-    placer.told_to_load(first.copy_to, MODEL, 0.0)
-    placer.demand.waits(MODEL)
-    again = placer.choose(REQUEST, QueueState(can_tell=True))
+    placer.record_load_command(first.replicate_to, MODEL, 0.0)
+    placer.demand.add_queued(MODEL)
+    again = placer.choose(REQUEST, QueueState(can_send_commands=True))
     assert isinstance(again, Deferral)
     assert (first.is_hedge, again.is_hedge) == (True, False)
 
@@ -100,7 +100,7 @@ def test_of_two_idle_holders_the_one_is_taken_whose_slot_nobody_has_waited_for()
     states = [loading("promised", OTHER, MODEL, left_s=2.5), machine("free", MODEL)]
     for seed in range(8):
         placer = Case("expected-wait", states, seed).placer
-        placer.demand.waits(OTHER)
+        placer.demand.add_queued(OTHER)
         found = placer.choose(REQUEST, NEW)
         assert isinstance(found, Choice)
         assert found.candidate.node_id == "free"
@@ -113,13 +113,13 @@ def test_the_slot_of_a_load_that_ends_before_the_answer_would_is_left_to_who_wai
 
 def test_who_has_left_such_a_slot_waits_for_its_copy_and_asks_for_no_other() -> None:
     states = [loading("promised", OTHER, MODEL, left_s=0.2, queued=1), loading("loads", MODEL, left_s=2.0), *idle(5)]
-    assert answer(states, QueueState(waited_s=1.0, can_tell=True), llama_7b=1) == "waits"
+    assert answer(states, QueueState(waited_s=1.0, can_send_commands=True), llama_7b=1) == "waits"
 
 
 @pytest.mark.parametrize("is_hedge", [True, False])
 def test_a_hedge_is_begun_though_a_copy_was_asked_for_a_moment_ago(*, is_hedge: bool) -> None:
     placer = Case("expected-wait", [machine("holder", MODEL, busy_slots=1), *idle(5)]).placer
-    patience, copies = placer.choose(REQUEST, NEW), Replicate(placer.ground)
+    patience, copies = placer.choose(REQUEST, NEW), Replicate(placer.plan_context)
     assert isinstance(patience, Deferral)
-    assert copies.waits(REQUEST, patience, 0.0) is not None
-    assert (copies.waits(REQUEST, replace(patience, is_hedge=is_hedge), 0.1) is not None) == is_hedge
+    assert copies.on_deferred(REQUEST, patience, 0.0) is not None
+    assert (copies.on_deferred(REQUEST, replace(patience, is_hedge=is_hedge), 0.1) is not None) == is_hedge

@@ -11,7 +11,7 @@ from placement_cases import worker
 
 from roost.cluster.view import ClusterView
 from roost.placement.state.candidate import Candidate
-from roost.placement.state.load_index import LoadIndex, lightest
+from roost.placement.state.load_index import LoadIndex, pick_min
 from roost.placement.state.reservations import ReservationTotals
 
 
@@ -42,10 +42,10 @@ def test_the_lightest_is_what_a_scan_would_find(seed: int) -> None:
             before = candidate.queue_depth
             candidate.queue_depth = rng.randrange(8)
             if candidate.queue_depth < before:
-                filed[candidate].lighter(candidate)
+                filed[candidate].decrease_key(candidate)
         excluded = {rng.choice(everyone).node_id for _ in range(rng.randrange(3))}
         allowed = [candidate for candidate in filed if candidate.node_id not in excluded]
-        found = lightest(indexes, rng, excluded)
+        found = pick_min(indexes, rng, excluded)
         if allowed:
             assert found is not None
             assert found.node_id not in excluded
@@ -64,7 +64,7 @@ def test_equals_over_several_indexes_are_equally_likely_though_some_are_filed_to
         for number, candidate in enumerate(everyone):
             (small if number == 0 else large).add(candidate)
         everyone[5].queue_depth = 1  # heavier, and nobody told the index
-        found = lightest([small, large], rng, {"w4"})
+        found = pick_min([small, large], rng, {"w4"})
         assert found is not None
         counts[found.node_id] += 1
     assert set(counts) == {"w0", "w1", "w2", "w3"}
@@ -79,6 +79,6 @@ def test_keys_that_are_used_up_are_not_kept() -> None:
     index.add(high)
     for key in range(999_999, 990_000, -1):
         high.queue_depth = key
-        index.lighter(high)
+        index.decrease_key(high)
     assert len(index._heap) < 200
     assert len(index._buckets) == len(index._heap)

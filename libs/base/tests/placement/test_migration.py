@@ -9,7 +9,7 @@ from placement_cases import GB, Case
 
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.decision import Action, Decision, Move
-from roost.placement.plans.migration import MODEL_RESTS_S, PAUSE_S, Migration
+from roost.placement.plans.migration import MODEL_COOLDOWN_S, PAUSE_S, Migration
 from roost.placement.request import PlacementRequest
 
 ANSWER_S, LOAD_S = 30.0, 1.0
@@ -40,8 +40,8 @@ def decided(*states: WorkerState, now: float = NOW) -> Decision:
 
 
 def asked(case: Case, now: float) -> Decision:
-    if case.placer.instead is None:
-        case.placer.instead = Migration(case.placer.ground).instead
+    if case.placer.override is None:
+        case.placer.override = Migration(case.placer.plan_context).override
     return case.decide("absent", now=now)
 
 
@@ -86,9 +86,9 @@ def test_memory_that_nobody_uses_is_taken_without_a_move() -> None:
 def test_a_model_that_was_moved_rests() -> None:
     case = Case("expected-wait", (holder("w1", running=1), holder("w2", running=1)))
     assert asked(case, NOW).moves
-    case.placer.advance(NOW + 0.9 * MODEL_RESTS_S)  # the reservation is forgotten, and no report came: nobody did as was told
-    assert not asked(case, NOW + 0.9 * MODEL_RESTS_S).moves
-    assert asked(case, NOW + 1.1 * MODEL_RESTS_S).moves
+    case.placer.advance(NOW + 0.9 * MODEL_COOLDOWN_S)  # the reservation is forgotten, and no report came: nobody did as was told
+    assert not asked(case, NOW + 0.9 * MODEL_COOLDOWN_S).moves
+    assert asked(case, NOW + 1.1 * MODEL_COOLDOWN_S).moves
 
 
 @pytest.mark.parametrize(("load_s", "is_moved"), [(LOAD_S, True), (60.0, False)])
@@ -96,5 +96,5 @@ def test_a_copy_that_is_asked_for_and_takes_long_to_load_again_stays(load_s: flo
     times = {"popular": ModelTiming(ANSWER_S, load_s), "absent": ModelTiming(ANSWER_S, LOAD_S)}
     case = Case("expected-wait", [replace(holder(name, running=1), timings=times) for name in ("w1", "w2")])
     for at in (0.0, NOW / 2, NOW):  # more than one copy alone could serve
-        case.placer.asked(PlacementRequest("r", "popular"), at)
+        case.placer.record_arrival(PlacementRequest("r", "popular"), at)
     assert bool(asked(case, NOW).moves) is is_moved

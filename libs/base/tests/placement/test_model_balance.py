@@ -25,10 +25,10 @@ def holding(node_id: str, models: str, **fields: object) -> WorkerState:
 
 def begun(rates: Mapping[str, float], other: WorkerState, waited_s: float = 100.0, line_for: str = "b") -> list[str]:
     placer = Case("expected-wait", [holding("busy", "ab"), other]).placer
-    placer.demand.told("whoever asks", tuple(rates.items()))
+    placer.demand.set_remote_rates("whoever asks", tuple(rates.items()))
     placer.advance(1.0)
-    placer.demand.waits(line_for)
-    wishes = ModelBalance(placer.ground).asked(PlacementRequest("r", "a"), Deferral(0.1, Cost(waited_s)), 0, 1.0)
+    placer.demand.add_queued(line_for)
+    wishes = ModelBalance(placer.plan_context).on_wait(PlacementRequest("r", "a"), Deferral(0.1, Cost(waited_s)), 0, 1.0)
     return [f"{wish.node_id}: {wish.model} for {' '.join(wish.in_place_of)}" for wish in wishes]
 
 

@@ -157,7 +157,7 @@ def test_a_decision_is_a_reservation_until_its_outcome_arrives() -> None:
 def test_what_a_worker_was_told_to_load_has_its_memory_and_its_requests_until_a_report_shows_it() -> None:
     small = {"memory_capacity_bytes": 14 * GB, "slots": 4}
     case = case_of(worker("w1", **small), worker("w2", **small), policy="expected-wait")
-    case.placer.told_to_load("w1", "llama-7b", 0.0)
+    case.placer.record_load_command("w1", "llama-7b", 0.0)
     assert case.decide("phi-2").worker_id == "w2"
     assert case.decide("llama-7b").worker_id == "w1"
     assert case.placer.reserved("w1") == 2

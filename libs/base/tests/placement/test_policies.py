@@ -23,7 +23,7 @@ def test_the_policies_have_the_documented_names() -> None:
 
 def test_an_unknown_policy_is_refused_with_the_names_there_are() -> None:
     with pytest.raises(InvalidField, match="policy: 'best' is not one of expected-wait, affinity"):
-        Placer(ClusterView(), "best", rng=random.Random(0), decider="d")
+        Placer(ClusterView(), "best", rng=random.Random(0), scheduler_id="d")
 
 
 @every_policy

@@ -40,14 +40,14 @@ class Cluster:
 
     def hear(self, state: WorkerState, now: float = 0.0) -> None:
         self.states[state.node_id] = state
-        self.decider.hear(Reported(state, is_streamed=True, stream=1), now)
+        self.decider.handle_event(Reported(state, is_streamed=True, stream=1), now)
 
     def ask(self, prefix: tuple[int, ...] = CHAT, now: float = 1.0) -> Decision:
-        answer = self.decider.ask(PlacementRequest("r", MODEL, prefix=prefix), now)
+        answer = self.decider.schedule(PlacementRequest("r", MODEL, prefix=prefix), now)
         assert isinstance(answer, Decision)
         state = self.states[answer.worker_id]
         self.hear(replace(state, sequence=state.sequence + 1, outcomes=()), now)
-        self.decider.placer.seen(answer.worker_id, now + 1)  # it was served at once
+        self.decider.placer.confirm_reservations(answer.worker_id, now + 1)  # it was served at once
         return answer
 
     def busy(self, node_id: str, waiting: int, now: float = 2.0) -> None:
@@ -109,15 +109,15 @@ def test_blocks_are_bounded() -> None:
 def test_what_is_known_is_bounded_and_the_newest_stays() -> None:
     prefixes = PrefixIndex()
     for number in range(MAX_HOLDERS + 2):
-        prefixes.sent("m", (1, 2), f"w{number}", float(number))
-    known = prefixes.known("m", (1, 2, 3))
+        prefixes.record("m", (1, 2), f"w{number}", float(number))
+    known = prefixes.lookup("m", (1, 2, 3))
     assert known["w9"] == CachedPrefix(2, 9.0)
     assert len(known) == MAX_HOLDERS
     assert "w0" not in known
     for block in range(3, 70_000):
-        prefixes.sent("m", (1, block), "w", 10.0)
+        prefixes.record("m", (1, block), "w", 10.0)
     assert len(prefixes) <= 65_536
-    assert prefixes.known("m", (1,)), "what all prompts share is forgotten last"
+    assert prefixes.lookup("m", (1,)), "what all prompts share is forgotten last"
 
 
 def test_a_recording_keeps_beginnings_and_what_reading_takes() -> None:

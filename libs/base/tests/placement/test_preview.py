@@ -30,10 +30,10 @@ class Chance(random.Random):
 
 
 def decider_of(policy: str) -> Decider:
-    terms = SchedulerConfig(decider="d", policy=policy)
+    terms = SchedulerConfig(scheduler_id="d", policy=policy)
     decider = Decider(ClusterView(catalogue=MODELS), terms, rng=Chance(5), records=DecisionRecords())
     for state in UNEQUAL:
-        decider.hear(Reported(state, is_streamed=True), 0.0)
+        decider.handle_event(Reported(state, is_streamed=True), 0.0)
     return decider
 
 
@@ -49,7 +49,7 @@ def test_who_is_asked_over_and_over_decides_as_if_nobody_had_asked(policy: str) 
         for number in range(24):
             for _ in range(previews):
                 decider.preview(asked(number + 1), 0.1 * number)
-            made.append(decider.ask(asked(number), 0.1 * number))
+            made.append(decider.schedule(asked(number), 0.1 * number))
         return [*made, decider.snapshot().placer, decider.placer.statistics.total_requests, decider.effects()]
 
     assert decisions(0) == decisions(3)
@@ -59,7 +59,7 @@ def test_who_is_asked_over_and_over_decides_as_if_nobody_had_asked(policy: str) 
 def test_a_preview_tells_what_is_decided_next(policy: str) -> None:
     decider = decider_of(policy)
     for number in range(12):
-        foretold, made = decider.preview(asked(number), 1.0), decider.ask(asked(number), 1.0)
+        foretold, made = decider.preview(asked(number), 1.0), decider.schedule(asked(number), 1.0)
         assert isinstance(made, Decision)
         assert (foretold.worker_id, foretold.action, foretold.estimated_wait_s) == (made.worker_id, made.action, made.estimated_wait_s)
         assert (foretold.decision_id, foretold.request_id, foretold.policy) == ("", f"r{number}", policy)

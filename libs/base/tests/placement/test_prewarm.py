@@ -14,10 +14,10 @@ from roost.cluster.worker_state import WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import LoadEffect
-from roost.placement.forecast.forecaster import LOOK_EVERY_S
+from roost.placement.forecast.forecaster import SAMPLE_INTERVAL_S
 from roost.placement.inputs import Reported, TimePassed
 from roost.placement.plans.background import owner_of
-from roost.placement.plans.plan import PlannedLoad, PlannedMigration, Step
+from roost.placement.plans.plan import PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.plans.prewarm import Prewarm
 from roost.placement.plans.release import STEADY_S, Release
 from roost.placement.request import PlacementRequest
@@ -29,7 +29,7 @@ FULL = {"memory_capacity_bytes": 13 * GB, "memory_used_bytes": 5 * GB, "slots": 
 
 
 def looks(until_s: float) -> Iterator[float]:
-    return (number * LOOK_EVERY_S for number in range(1, int(until_s / LOOK_EVERY_S)))
+    return (number * SAMPLE_INTERVAL_S for number in range(1, int(until_s / SAMPLE_INTERVAL_S)))
 
 
 def asked_by_the_clock(case: Case, *also: str) -> None:
@@ -38,21 +38,21 @@ def asked_by_the_clock(case: Case, *also: str) -> None:
     for now in looks(ROUNDS * PERIOD_S):
         if now >= asks_at:
             for model in ("llama-7b", *(also if not asks_at else ())):
-                placer.asked(PlacementRequest("r", model), now)
+                placer.record_arrival(PlacementRequest("r", model), now)
             asks_at += PERIOD_S
         learn(case, now)
 
 
 def learn(case: Case, now: float) -> None:
-    fleet, costs, foresight = case.placer.ground
-    foresight.look(fleet, costs, now)
+    fleet, costs, foresight = case.placer.plan_context
+    foresight.sample(fleet, costs, now)
 
 
-def steps(case: Case, after_s: float, waited_for: Sequence[str] = ()) -> list[Step]:
+def steps(case: Case, after_s: float, waited_for: Sequence[str] = ()) -> list[PlannedAction]:
     """What is begun so long after the last request."""
     now = (ROUNDS - 1) * PERIOD_S + after_s
     case.placer.advance(now)
-    return [step._replace(why="") for step in Prewarm(case.placer.ground).look(waited_for, now)]
+    return [step._replace(why="") for step in Prewarm(case.placer.plan_context).propose(waited_for, now)]
 
 
 def test_a_model_that_is_asked_for_by_the_clock_is_loaded_shortly_before() -> None:
@@ -82,7 +82,7 @@ def test_nothing_is_begun_where_it_would_not_help(state: WorkerState) -> None:
 def test_a_forecast_tells_when_the_last_copy_goes_and_when_the_next_load_pays() -> None:
     case = Case("expected-wait", [worker("w", "llama-7b", **FREE)])
     asked_by_the_clock(case)
-    fleet, costs, foresight = case.placer.ground
+    fleet, costs, foresight = case.placer.plan_context
     [forecast] = foresight.forecasts(fleet, costs, (ROUNDS - 1) * PERIOD_S + 20.0)
     assert (forecast.model, forecast.copies_held, forecast.copies_wanted, forecast.held_for_s) == ("llama-7b", 1, 0, 0.0)
     assert forecast.idle_s == pytest.approx(20.0, abs=1.0)
@@ -97,9 +97,9 @@ def test_loads_before_any_request_are_counted_by_what_became_of_them() -> None:
         case.view.apply(worker("w", there, sequence=sequence, **FREE), now, is_streamed=True)
         learn(case, now)
         if is_asked:
-            case.placer.asked(PlacementRequest("r", there), now + 0.1)
+            case.placer.record_arrival(PlacementRequest("r", there), now + 0.1)
             learn(case, now + 0.6)
-    assert case.placer.foresight.prewarmed == {"used": 1, "wasted": 1}
+    assert case.placer.forecaster.prewarmed == {"used": 1, "wasted": 1}
 
 
 def test_of_sidecars_the_one_that_owns_the_model_has_it_loaded() -> None:
@@ -110,28 +110,28 @@ def test_of_sidecars_the_one_that_owns_the_model_has_it_loaded() -> None:
 
 def _begun_beside(name: str, names: Sequence[str]) -> list[LoadEffect]:
     """Everybody hears the same here."""
-    terms = SchedulerConfig(f"g-{name}", is_view_shared=True, can_tell=True, beside=name, plans=("prewarm",))
+    terms = SchedulerConfig(f"g-{name}", is_view_shared=True, can_send_commands=True, local_worker=name, plans=("prewarm",))
     decider, begun, asks_at = Decider(ClusterView(catalogue=MODELS, dead_after_s=1e9), terms, rng=random.Random(1)), [], 0.0
     for each in names:
-        decider.hear(Reported(worker(each, **FREE), is_streamed=True, stream=1), 0.0)
+        decider.handle_event(Reported(worker(each, **FREE), is_streamed=True, stream=1), 0.0)
     for now in looks(ROUNDS * PERIOD_S):
         if now >= asks_at:
-            decider.ask(PlacementRequest("r", "llama-7b"), now)
+            decider.schedule(PlacementRequest("r", "llama-7b"), now)
             asks_at += PERIOD_S
-        decider.hear(TimePassed(), now)
+        decider.handle_event(TimePassed(), now)
         begun += [effect for effect in decider.effects() if isinstance(effect, LoadEffect)]
     return begun
 
 
 def releases(case: Case, from_s: float, until_s: float) -> list[float]:
     """Seconds after the last request at which the copy would go, looking once a second."""
-    plan = Release(case.placer.ground)
+    plan = Release(case.placer.plan_context)
     found: list[float] = []
     for after_s in range(int(from_s), int(until_s)):
         now = (ROUNDS - 1) * PERIOD_S + after_s
         case.placer.advance(now)
         learn(case, now)
-        steps = [step._replace(why="") for step in plan.look((), now)]
+        steps = [step._replace(why="") for step in plan.propose((), now)]
         assert steps in ([], [PlannedMigration("w", "llama-7b")])
         found += [after_s] * len(steps)
     return found
@@ -148,8 +148,8 @@ def test_a_model_is_held_as_long_as_its_catalogue_entry_says_that_a_cold_start_i
     found = []
     for worth_s in (0.0, 100.0):
         case = Case("expected-wait", [worker("w", "llama-7b", **FREE)])
-        case.view.take_catalogue(tuple(replace(model, cold_start_worth_s=worth_s) for model in MODELS))
-        case.placer.asked(PlacementRequest("r", "llama-7b"), (ROUNDS - 1) * PERIOD_S)
+        case.view.set_catalogue(tuple(replace(model, cold_start_worth_s=worth_s) for model in MODELS))
+        case.placer.record_arrival(PlacementRequest("r", "llama-7b"), (ROUNDS - 1) * PERIOD_S)
         found.append(releases(case, 1, 300)[0])
     assert found == pytest.approx([30 * 1.0 + STEADY_S, 100 + STEADY_S], abs=2)
 

@@ -227,7 +227,7 @@ def test_an_item_s_place_is_how_many_are_taken_out_before_it(items: list[tuple[i
     for number, (priority, gap_s) in enumerate(items):
         now += gap_s
         tickets.append(queue.push(number, priority, now))
-    places = [queue.place(ticket, now + passed_s) for ticket in tickets]
+    places = [queue.position(ticket, now + passed_s) for ticket in tickets]
     order = [queue.pop(now + passed_s) for _ in tickets]
     assert [order[place] for place in places] == list(range(len(items)))
-    assert queue.place(tickets[0], now + passed_s) == 0, "it waits no more"
+    assert queue.position(tickets[0], now + passed_s) == 0, "it waits no more"

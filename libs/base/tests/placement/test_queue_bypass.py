@@ -31,7 +31,7 @@ def next_of(
     """The place by arrival of who is next, from 0."""
     states = [worker(f"w{number}", MODEL, **BUSY) for number in range(holders)] + [worker(f"v{number}") for number in range(idle_workers)]
     placer = Case("expected-wait", states).placer
-    placer.demand.told("others", ((MODEL, rate),))
+    placer.demand.set_remote_rates("others", ((MODEL, rate),))
     line = ModelQueue(1_000, AGING_S, placer.shares)
     for number, seconds in enumerate(waited_s):
         request = first if first is not None and not number else PlacementRequest(f"r{number}", MODEL)
@@ -74,10 +74,10 @@ def test_nobody_passes_one_who_has_aged(first_s: float, others_s: list[float], r
 
 def test_a_slot_that_comes_free_is_no_spare_one_and_goes_to_who_may_pass_and_the_next_to_the_first() -> None:
     case = Case("expected-wait", [worker(name, MODEL, **BUSY) for name in "vw"])
-    case.placer.demand.told("others", ((MODEL, 1.0),))
+    case.placer.demand.set_remote_rates("others", ((MODEL, 1.0),))
     dispatcher = Dispatcher(case.placer)
     for name, since in (("first", 0.0), ("second", 0.2), ("newest", 1.9)):
-        dispatcher.wait(PlacementRequest(name, MODEL, may_queue=True), since)
+        dispatcher.enqueue(PlacementRequest(name, MODEL, may_queue=True), since)
     bound = []
     for name in "vw":
         case.view.apply(worker(name, MODEL, **BUSY | {"busy_slots": 0, "sequence": 2}), 2.0, is_streamed=True)

@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from placement_cases import Case, timings, worker
 
 from roost.placement.queueing.dispatcher import Dispatcher
-from roost.placement.queueing.ordering import ALIKE, urgency
+from roost.placement.queueing.ordering import SIMILAR_RATIO, urgency
 from roost.placement.request import PlacementRequest
 
 PRIORITIES, AGES, SHORTER = st.integers(0, 9), st.floats(0.0, 12.0), st.floats(1.0, 1e6)
 
 
-@given(PRIORITIES, AGES, st.floats(1.0, ALIKE))
+@given(PRIORITIES, AGES, st.floats(1.0, SIMILAR_RATIO))
 def test_answers_that_are_alike_only_age(priority: int, aged: float, shorter: float) -> None:
     assert urgency(priority, aged, shorter) == pytest.approx(min(9.0, priority + aged))
 
@@ -41,6 +41,6 @@ def test_short_answers_pass_no_higher_priority(priority: int, aged: float, short
 def test_a_free_slot_goes_to_who_has_waited_longest_for_the_length_of_the_answer(short_s: float, now: float, first: str) -> None:
     measured = timings(llama_7b=(5.0, 2.0), phi_2=(short_s, 2.0))
     dispatcher = Dispatcher(Case("expected-wait", [worker("w", "llama-7b", "phi-2", slots=1, timings=measured)]).placer)
-    dispatcher.wait(PlacementRequest("older", "llama-7b", may_queue=True), 0.0)
-    dispatcher.wait(PlacementRequest("younger", "phi-2", may_queue=True), 1.0)
+    dispatcher.enqueue(PlacementRequest("older", "llama-7b", may_queue=True), 0.0)
+    dispatcher.enqueue(PlacementRequest("younger", "phi-2", may_queue=True), 1.0)
     assert dispatcher.bind(now)[0].ticket.request.model == first

@@ -58,7 +58,7 @@ def test_a_replay_of_any_history_decides_the_same(policy: str, seed: int, file_e
 def test_who_waits_is_answered_the_same_in_a_replay_when_the_decider_stops(policy: str) -> None:
     history = History(policy, 111)  # where somebody waits soon, whatever the policy
     history.go_on(20)
-    while not len(history.decider.waiting):
+    while not len(history.decider.dispatcher):
         history.go_on(1)
     history.stop()
     result = verify(happened(history.files[0]), random.Random)
@@ -235,7 +235,7 @@ def test_every_request_has_a_fate_under_both_policies(policy: str, other: str) -
     told = summary(asked)
     for side in (told.recorded, told.other):
         assert side.served + side.cold_starts + side.refused + side.gave_up + side.still_waiting == len(asked)
-    assert sum(each.asked for each in by_model(asked).values()) == len(asked)
+    assert sum(each.requests for each in by_model(asked).values()) == len(asked)
     recorded_answers = [each.answer for each in happened(text) if isinstance(each, RecordedRequest)]
     recorded_answers += [answer for each in happened(text) if isinstance(each, RecordedEvent | RecordedTimer) for _, answer in each.answers]
     assert told.recorded.refused == sum(isinstance(answer, RecordedRejection) for answer in recorded_answers)
@@ -246,7 +246,7 @@ def test_the_same_policy_goes_the_same_way_where_nobody_waits() -> None:
     """A failing worker is tried again a little sooner or later by chance, which the two do not share; in this history nobody asks then."""
     text = recorded("weighted-score", 1, 500, may_queue=False)
     told = summary(compare(happened(text), random.Random, "weighted-score"))
-    assert told.elsewhere == 0
+    assert told.different == 0
     assert told.recorded == told.other
 
 

@@ -13,7 +13,7 @@ from roost.cluster.errors import NoWorkers
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, DecisionOutcome, ModelPhase, ModelStatus, WorkerState
 from roost.placement.decision import Decision
-from roost.placement.explain.records import MOST_CONSIDERED, DecisionRecords, RecordsOf
+from roost.placement.explain.records import MAX_CONSIDERED, DecisionRecords, SingleRequestRecords
 from roost.placement.placer import Placer
 from roost.placement.registry import policy_names
 from roost.placement.request import PlacementRequest
@@ -21,7 +21,7 @@ from roost.placement.request import PlacementRequest
 
 def placer_of(*states: WorkerState, policy: str = "expected-wait", capacity: int = 100) -> Placer:
     view = ClusterView(catalogue=MODELS)
-    placer = Placer(view, policy, rng=random.Random(3), decider="d", records=DecisionRecords(capacity))
+    placer = Placer(view, policy, rng=random.Random(3), scheduler_id="d", records=DecisionRecords(capacity))
     for state in states:
         view.apply(state, 0.0, is_streamed=True)
     return placer
@@ -82,7 +82,7 @@ def test_retries_and_refusals_of_one_request_are_told_in_order() -> None:
     first = ask(placer)
     second = placer.decide(PlacementRequest("r", "llama-7b", excluded=frozenset({first.worker_id})), 2.0)
     refusal = NoWorkers("none is left")
-    records_of(placer).refused(PlacementRequest("r", "llama-7b"), refusal, 3.0)
+    records_of(placer).record_rejection(PlacementRequest("r", "llama-7b"), refusal, 3.0)
     assert [record.result for record in records_of(placer).of("r")] == [first, second, refusal]
 
 
@@ -93,7 +93,7 @@ def test_every_policy_is_recorded_with_its_choice_first_and_at_most_eight(policy
     considered = records_of(placer).of("r")[0].considered
     assert considered[0].entry.state.node_id == decision.worker_id
     names = [each.entry.state.node_id for each in considered]
-    assert len(names) == len(set(names)) <= MOST_CONSIDERED
+    assert len(names) == len(set(names)) <= MAX_CONSIDERED
 
 
 @given(st.integers(1, 6), st.lists(st.integers(0, 4), max_size=40))
@@ -112,7 +112,7 @@ def test_the_last_ones_are_remembered_and_no_others(capacity: int, asked: list[i
 def test_remembering_changes_no_decision(policy: str) -> None:
     def decisions(records: DecisionRecords | None) -> list[Decision]:
         view = ClusterView(catalogue=MODELS)
-        placer = Placer(view, policy, rng=random.Random(3), decider="d", records=records)
+        placer = Placer(view, policy, rng=random.Random(3), scheduler_id="d", records=records)
         for number in range(5):
             view.apply(worker(f"w{number}", *(("llama-7b",) if number < 2 else ())), 0.0, is_streamed=True)
         return [ask(placer, f"r{number}", now=number / 10) for number in range(60)]
@@ -121,8 +121,8 @@ def test_remembering_changes_no_decision(policy: str) -> None:
 
 
 def test_how_long_one_request_waited_is_kept_however_many_others_wait_after_it() -> None:
-    records = RecordsOf("asked for", capacity=2)
+    records = SingleRequestRecords("asked for", capacity=2)
     for name in ("asked for", "a", "b", "c"):
-        records.waited(name, 1.5, 2.0)
-        records.refused(PlacementRequest(name, "m"), NoWorkers("none came"), 2.0)
+        records.record_wait(name, 1.5, 2.0)
+        records.record_rejection(PlacementRequest(name, "m"), NoWorkers("none came"), 2.0)
     assert [each.waited_s for each in records.of("asked for")] == [1.5]

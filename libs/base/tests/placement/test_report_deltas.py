@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from roost.cluster.errors import RoostError
-from roost.cluster.tracking.worker_entry import room_bytes
+from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
 from roost.placement.decision import Decision
@@ -78,7 +78,7 @@ def decided(placer: Placer, request: PlacementRequest, now: float) -> Decision |
 def test_it_decides_the_same(policy: str, seed: int) -> None:
     rng = random.Random(seed)
     told, compared = ClusterView(), ClusterView()
-    placers = [Placer(view, policy, rng=random.Random(seed), decider="d") for view in (told, compared)]
+    placers = [Placer(view, policy, rng=random.Random(seed), scheduler_id="d") for view in (told, compared)]
     states = {name: first_report(name) for name in ("w-1", "w-2", "w-3")}
     for state in states.values():
         told.apply(state, 0.0, is_streamed=True)
@@ -92,7 +92,7 @@ def test_it_decides_the_same(policy: str, seed: int) -> None:
         compared.apply(replace(state, changes=None), now, is_streamed=True)
         assert told.version == compared.version
         assert told.catalogue() == compared.catalogue()
-        assert room_bytes(state) == room_bytes(replace(state, changes=None))
+        assert unpinned_memory(state) == unpinned_memory(replace(state, changes=None))
         request = PlacementRequest(f"r-{step}", rng.choice(MODELS), rng.choice([0, 5]))
         assert decided(placers[0], request, now) == decided(placers[1], request, now)
         assert placers[0].snapshot() == placers[1].snapshot(), "what the workers disagree about is learned alike, to the last digit"

@@ -24,7 +24,7 @@ class Sidecar:
     """A decider beside OWN, and what it has handed on. All workers have two slots."""
 
     def __init__(self, *, is_view_shared: bool = True) -> None:
-        terms = SchedulerConfig("d", is_view_shared=is_view_shared, can_tell=True, beside=OWN)
+        terms = SchedulerConfig("d", is_view_shared=is_view_shared, can_send_commands=True, local_worker=OWN)
         self.decider = Decider(ClusterView(dead_after_s=NEVER_S, catalogue=CATALOGUE), terms, rng=random.Random(1))
         self._sequence = 0
 
@@ -62,7 +62,7 @@ class Sidecar:
         )
 
     def _hear(self, fact: Reported | Gossiped) -> list[RerouteEffect]:
-        self.decider.hear(fact, self._now)
+        self.decider.handle_event(fact, self._now)
         return [effect for effect in self.decider.effects() if isinstance(effect, RerouteEffect)]
 
 
@@ -138,9 +138,9 @@ def test_who_would_wait_as_long_elsewhere_stays() -> None:
 def test_news_matter_at_once_while_somebody_waits_at_the_worker() -> None:
     sidecar = Sidecar()
     sidecar.own(a=1)
-    assert sidecar.decider.awaits_news
+    assert sidecar.decider.needs_prompt_updates
     sidecar.own(a=0)
-    assert not sidecar.decider.awaits_news
+    assert not sidecar.decider.needs_prompt_updates
 
 
 def test_a_coordinator_binds_late_and_hands_nobody_on() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from roost.cluster.worker_state import CacheResult, DecisionOutcome
 from roost.placement.decision import Action
-from roost.placement.state.reservations import TOLD_FOR_S, Reservation, Reservations
+from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S, Reservation, Reservations
 from roost.placement.statistics import PlacementStatistics
 
 WHAT = ["make", "load", "begun", "drop", "expire", "before", "forget"]
@@ -33,7 +33,7 @@ def test_a_tally_is_always_the_sum_of_the_open_reservations(steps: list[tuple[st
             reservations.make_for_load(node, f"m{number % 2}", now)
         elif what == "begun":
             open_ones.pop(f"load of m0 on {node}", None)
-            if (late := open_ones.get(f"load of m1 on {node}")) is not None and late.made_at + TOLD_FOR_S <= now:
+            if (late := open_ones.get(f"load of m1 on {node}")) is not None and late.made_at + LOAD_COMMAND_TIMEOUT_S <= now:
                 del open_ones[f"load of m1 on {node}"]
             reservations.drop_loads(node, {"m0"}, now)
         elif what == "drop":
@@ -52,7 +52,7 @@ def test_a_tally_is_always_the_sum_of_the_open_reservations(steps: list[tuple[st
                 reservations.forget(node)
         for node in ("w0", "w1", "w2"):
             mine = [one for one in open_ones.values() if one.node_id == node]
-            tally = reservations.tally(node)
+            tally = reservations.totals(node)
             assert tally.count == reservations.count(node) == len(mine)
             assert tally.by_model == Counter(one.model for one in mine)
             assert [tally.at_or_above(priority) for priority in range(10)] == [
@@ -65,7 +65,7 @@ def test_a_tally_is_always_the_sum_of_the_open_reservations(steps: list[tuple[st
             ]
         if step % 7 == 3:  # another process goes on
             other = Reservations(bound_s=5.0)
-            other.go_on(reservations.open())
+            other.restore(reservations.open())
             reservations = other
 
 
@@ -75,12 +75,12 @@ def test_the_counts_add_up_and_outcomes_win(decisions: list[tuple[Action, CacheR
     statistics = PlacementStatistics("d")
     expected: Counter[CacheResult] = Counter()
     for number, (action, found) in enumerate(decisions):
-        statistics.decided(number, action)
+        statistics.record_decision(number, action)
         expected[found or (CacheResult.HIT if action is Action.SERVE else CacheResult.COLD_START)] += 1
     for number, (_, found) in enumerate(decisions):
         if found is not None:
-            statistics.settled(DecisionOutcome(f"d{number}", found))
-            statistics.settled(DecisionOutcome(f"d{number}", CacheResult.JOIN))  # told twice, with another word
+            statistics.record_outcome(DecisionOutcome(f"d{number}", found))
+            statistics.record_outcome(DecisionOutcome(f"d{number}", CacheResult.JOIN))  # told twice, with another word
     counts = (statistics.hits, statistics.cold_starts, statistics.joins)
     assert counts == (expected[CacheResult.HIT], expected[CacheResult.COLD_START], expected[CacheResult.JOIN])
     assert sum(counts) == statistics.total_requests == len(decisions) - expected[CacheResult.REFUSED]
@@ -89,9 +89,9 @@ def test_the_counts_add_up_and_outcomes_win(decisions: list[tuple[Action, CacheR
 def test_only_recent_decisions_can_be_corrected() -> None:
     statistics = PlacementStatistics("d", recent_decisions=2)
     for number in range(5):
-        statistics.decided(number, Action.COLD_START)
+        statistics.record_decision(number, Action.COLD_START)
     for number in range(5):
-        statistics.settled(DecisionOutcome(f"d{number}", CacheResult.JOIN))
+        statistics.record_outcome(DecisionOutcome(f"d{number}", CacheResult.JOIN))
     assert (statistics.cold_starts, statistics.joins) == (3, 2)
 
 

@@ -8,7 +8,7 @@ import pytest
 from placement_cases import GB, Case
 
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.placement.plans.plan import PlannedMigration, Step
+from roost.placement.plans.plan import PlannedAction, PlannedMigration
 from roost.placement.plans.rebalance import Rebalance
 from roost.placement.plans.scale_in import ScaleIn
 from roost.placement.request import PlacementRequest
@@ -34,10 +34,10 @@ def holder(node_id: str, *, queued: int = 0, answer_s: float = 30.0, slots: int 
     )
 
 
-def rebalanced(*states: WorkerState) -> list[Step]:
+def rebalanced(*states: WorkerState) -> list[PlannedAction]:
     placer = Case("expected-wait", states).placer
     placer.advance(NOW)
-    return [step._replace(why="") for step in Rebalance(placer.ground).look((), NOW)]
+    return [step._replace(why="") for step in Rebalance(placer.plan_context).propose((), NOW)]
 
 
 def test_a_model_that_runs_elsewhere_too_leaves_the_longest_queue() -> None:
@@ -58,13 +58,13 @@ def test_nothing_leaves_a_queue_where_that_helps_nobody(states: tuple[WorkerStat
     assert rebalanced(*states) == []
 
 
-def scaled_in(*states: WorkerState, rate: float = 0.05, waited_for: tuple[str, ...] = ()) -> list[Step]:
+def scaled_in(*states: WorkerState, rate: float = 0.05, waited_for: tuple[str, ...] = ()) -> list[PlannedAction]:
     """While each of the models was asked for so often a second."""
     placer = Case("expected-wait", states).placer
     for number in range(int(rate * ASKED_FOR_S)):
-        placer.asked(PlacementRequest("r", "a"), number / rate)
+        placer.record_arrival(PlacementRequest("r", "a"), number / rate)
     placer.advance(NOW)
-    return [step._replace(why="") for step in ScaleIn(placer.ground).look(waited_for, NOW)]
+    return [step._replace(why="") for step in ScaleIn(placer.plan_context).propose(waited_for, NOW)]
 
 
 FEW = holder("w0", a=1), holder("w1", a=1, b=0), holder("w2", a=1, b=0)

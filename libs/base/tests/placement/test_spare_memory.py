@@ -11,13 +11,13 @@ from roost.cluster.worker_state import CatalogueModel, WorkerState
 from roost.placement.cost.demand import WINDOW_S
 from roost.placement.decision import Cost
 from roost.placement.plans.plan import PlannedLoad
-from roost.placement.plans.queueing_delay import CROWDED, FADES_IN_S, LOOK_AGAIN_S
-from roost.placement.plans.spare_replicas import PRICE_LOADS, SpareReplicas
+from roost.placement.plans.queueing_delay import BUSY_UTILIZATION, DECAY_S, RECHECK_S
+from roost.placement.plans.spare_replicas import FREE_MEMORY_COST_LOADS, SpareReplicas
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 
 LOAD_S = 0.4
-PRICE_S = PRICE_LOADS * LOAD_S
+PRICE_S = FREE_MEMORY_COST_LOADS * LOAD_S
 BEGAN, LASTS = 1.0, 1.0 + LOAD_S  # when the first pays, and when the first comes that may buy
 LATER = BEGAN + 2 * WINDOW_S
 MEASURED = timings(llama_7b=(0.1, LOAD_S), phi_2=(0.1, 1.0))
@@ -33,7 +33,7 @@ class Ground:
 
     def __init__(self, *states: WorkerState) -> None:
         self.case = Case("expected-wait", states)
-        self.plan = SpareReplicas(self.case.placer.ground)
+        self.plan = SpareReplicas(self.case.placer.plan_context)
         assert self.asked(PRICE_S / 1000, BEGAN) is None
 
     def asked(  # as many as there are sides to a wait
@@ -41,9 +41,9 @@ class Ground:
     ) -> PlannedLoad | None:
         self.case.placer.advance(now)
         choice = Deferral(0.1, Cost(waits_s), copy_to)
-        wish = next(iter(self.plan.asked(PlacementRequest("r", model, priority), choice, backlog, now)), None)
+        wish = next(iter(self.plan.on_wait(PlacementRequest("r", model, priority), choice, backlog, now)), None)
         if wish is not None:
-            self.case.placer.told_to_load(wish.node_id, wish.model, now)
+            self.case.placer.record_load_command(wish.node_id, wish.model, now)
         return wish
 
 
@@ -60,7 +60,7 @@ def test_a_hundred_that_wait_for_the_load_under_way_and_are_answered_in_a_moment
     busy = held("w1", loading={"llama-7b": LOAD_S}, slots=64)
     ground = Ground(busy, held("w2"))
     for _ in range(100):
-        ground.case.placer.asked(PlacementRequest("r", "llama-7b"), BEGAN)
+        ground.case.placer.record_arrival(PlacementRequest("r", "llama-7b"), BEGAN)
         assert ground.asked(PRICE_S, BEGAN) is None
 
 
@@ -78,7 +78,7 @@ def test_what_is_bought_is_paid_for_anew() -> None:
 def test_rent_that_was_paid_long_ago_buys_nothing() -> None:
     ground = Ground(held("w1", "llama-7b"), held("w2"))
     assert ground.asked(0.9 * PRICE_S) is None
-    assert ground.asked(0.5 * PRICE_S, LASTS + 2 * FADES_IN_S) is None
+    assert ground.asked(0.5 * PRICE_S, LASTS + 2 * DECAY_S) is None
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_rent_that_was_paid_long_ago_buys_nothing() -> None:
 def test_it_goes_where_there_is_room(states: list[WorkerState], home: str | None) -> None:
     ground = Ground(held("w1", "llama-7b"), *states)
     for number in range(20):
-        ground.case.placer.asked(PlacementRequest(f"phi-{number}", "phi-2"), 0.05 * number)
+        ground.case.placer.record_arrival(PlacementRequest(f"phi-{number}", "phi-2"), 0.05 * number)
     wish = ground.asked(PRICE_S)
     assert (wish and wish.node_id) == home
 
@@ -108,9 +108,9 @@ def test_a_copy_makes_room_for_a_busier_model_once_the_demand_no_longer_pays_for
     ground = Ground(held("w1", "llama-7b", "phi-2"), held("w2", "phi-2", memory_used_bytes=10 * GB))
     for model, asked in (("llama-7b", llama), ("phi-2", phi)):
         for number in range(asked):  # in the first second, for 0.1 s each
-            ground.case.placer.asked(PlacementRequest(f"{model}-{number}", model), BEGAN)
+            ground.case.placer.record_arrival(PlacementRequest(f"{model}-{number}", model), BEGAN)
     assert ground.asked(PRICE_S) is None, "something has to go for it"
-    wish = ground.asked(LOAD_S, LASTS + LOOK_AGAIN_S)
+    wish = ground.asked(LOAD_S, LASTS + RECHECK_S)
     assert (wish and wish.node_id) == home
 
 
@@ -121,7 +121,7 @@ def test_a_copy_makes_room_for_a_model_whose_only_worker_is_kept_busy_by_others(
     ground = Ground(held("w1", "llama-7b", "phi-2", **full), held("w2", "gpt-neo", **full), held("w3", "gpt-neo", **full))
     for model, asked in (("llama-7b", 4), ("phi-2", phi), ("gpt-neo", 1)):
         for number in range(asked):
-            ground.case.placer.asked(PlacementRequest(f"{model}-{number}", model), BEGAN)
+            ground.case.placer.record_arrival(PlacementRequest(f"{model}-{number}", model), BEGAN)
     assert (ground.asked(LOAD_S) is not None) == makes_room
 
 
@@ -131,17 +131,17 @@ def test_a_priority_pays_more_and_a_model_that_nobody_has_pays_nothing() -> None
     assert ground.asked(PRICE_S / 10, priority=9) is not None
 
 
-@pytest.mark.parametrize(("busy_share", "bought"), [(1.5 * CROWDED, 1), (0.5 * CROWDED, 0)])
+@pytest.mark.parametrize(("busy_share", "bought"), [(1.5 * BUSY_UTILIZATION, 1), (0.5 * BUSY_UTILIZATION, 0)])
 def test_beside_a_first_load_a_copy_is_bought_only_if_the_slots_there_will_be_crowded(busy_share: float, bought: int) -> None:
     ground = Ground(held("w1", loading={"llama-7b": LOAD_S}), held("w2"))
     placer = ground.case.placer
     joins = PlacementRequest("r", "llama-7b")
     for _ in range(math.ceil(busy_share * 2 / 0.1)):  # in the first second, on two slots, for 0.1 s each
-        placer.asked(joins, LASTS)
+        placer.record_arrival(joins, LASTS)
     placer.advance(LASTS)
-    candidate = placer.ground.fleet.get("w1")
+    candidate = placer.plan_context.fleet.get("w1")
     assert candidate is not None
-    assert len(ground.plan.asked(joins, Choice(candidate, Cost(0.0, load_s=LOAD_S)), 0, LASTS)) == bought
+    assert len(ground.plan.on_wait(joins, Choice(candidate, Cost(0.0, load_s=LOAD_S)), 0, LASTS)) == bought
 
 
 @pytest.mark.parametrize(("backlog", "bought"), [(0, 0), (1, 1)])
@@ -169,19 +169,19 @@ def test_a_worker_that_is_told_to_load_it_anyway_is_not_told_again() -> None:
 def test_who_waits_behind_others_in_the_decider_pays_for_that_too() -> None:
     ground = Ground(held("w1", "llama-7b"), held("w2"))
     ground.case.placer.advance(LASTS)
-    candidate = ground.case.placer.ground.fleet.get("w1")
+    candidate = ground.case.placer.plan_context.fleet.get("w1")
     assert candidate is not None
     backlog = round(PRICE_S / (0.1 / 2)) + 1  # each of them takes one of two slots for 0.1 s
-    assert ground.plan.asked(PlacementRequest("r", "llama-7b"), Choice(candidate, Cost(0.0)), backlog, LASTS)
+    assert ground.plan.on_wait(PlacementRequest("r", "llama-7b"), Choice(candidate, Cost(0.0)), backlog, LASTS)
 
 
 @pytest.mark.parametrize(("phi_asked", "at", "bought"), [(0, LASTS, 0), (0, LATER, 1), (3, LATER, 0)])
 def test_memory_that_models_without_a_home_will_want_is_not_to_spare(phi_asked: int, at: float, bought: int) -> None:
     """In the first seconds the other model of the catalogue may be asked for next; later only what is asked for counts."""
     ground = Ground(held("w1", "llama-7b", memory_used_bytes=20 * GB), held("w2", memory_capacity_bytes=16 * GB))
-    ground.case.placer.asked(PlacementRequest("r", "llama-7b"), BEGAN)
+    ground.case.placer.record_arrival(PlacementRequest("r", "llama-7b"), BEGAN)
     for number in range(phi_asked):
-        ground.case.placer.asked(PlacementRequest(f"phi-{number}", "phi-2"), at)
+        ground.case.placer.record_arrival(PlacementRequest(f"phi-{number}", "phi-2"), at)
     assert (ground.asked(PRICE_S, at) is not None) == bought
 
 
@@ -198,8 +198,8 @@ def test_memory_that_models_without_a_home_will_want_is_not_to_spare(phi_asked: 
 def test_a_copy_is_made_before_anybody_waits(slots: int, busy: int, asked: int, other: WorkerState, home: str | None) -> None:
     ground, request = Ground(held("w1", "llama-7b", "phi-2", slots=slots, busy_slots=busy), other), PlacementRequest("r", "llama-7b")
     for now in (BEGAN, *[LATER] * asked):
-        ground.case.placer.asked(request, now)
-    wish = ground.plan.served(request, LATER)
+        ground.case.placer.record_arrival(request, now)
+    wish = ground.plan.on_hit(request, LATER)
     assert (wish and wish.node_id) == home
 
 
@@ -227,7 +227,7 @@ def test_a_sudden_crowd_has_the_place_of_a_spare_copy_before_its_rate_shows_it(w
     full = {"memory_used_bytes": 10 * GB}
     ground = Ground(held("w1", "llama-7b", **full), held("w2", "phi-2", **full), held("w3", "phi-2", **full))
     for _ in range(waiting):
-        ground.case.placer.demand.waits("llama-7b")
+        ground.case.placer.demand.add_queued("llama-7b")
     assert (ground.asked(LOAD_S) is not None) == makes_room
 
 

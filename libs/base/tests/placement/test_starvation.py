@@ -7,7 +7,7 @@ import math
 import pytest
 from placement_cases import GB, Case, timings, worker
 
-from roost.placement.queueing.starvation import MOST_CYCLES, SHORTEST_TURN_S, StarvationDeadlines, turn_s
+from roost.placement.queueing.starvation import MAX_CYCLES, MIN_DEADLINE_S, StarvationDeadlines, deadline_s
 
 MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
 
@@ -15,7 +15,7 @@ MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
 @pytest.mark.parametrize(
     ("load_s", "service_s", "slots", "models_per_space", "expected_s"),
     [
-        (0.1, 0.01, 1, 1.0, SHORTEST_TURN_S),
+        (0.1, 0.01, 1, 1.0, MIN_DEADLINE_S),
         (3.0, 0.05, 1, 0.5, 6.0),
         (3.0, 0.05, 1, 2.0, 2.0 * (4.5 + 0.05)),
         (1.0, 3.0, 4, 16 / 12, 16 / 12 * (1.5 + 3.0 * (1 + math.log(4)))),
@@ -23,7 +23,7 @@ MEASURED = timings(llama_7b=(0.1, 2.0), phi_2=(0.1, 2.0))
     ids=["never hasty", "two loads where the models fit", "each space serves two in turn", "what runs must end first"],
 )
 def test_a_turn_is_a_fair_cycle(load_s: float, service_s: float, slots: int, models_per_space: float, expected_s: float) -> None:
-    assert turn_s(load_s, service_s, slots, models_per_space, stretches_to_s=0.0) == pytest.approx(expected_s)
+    assert deadline_s(load_s, service_s, slots, models_per_space, stretches_to_s=0.0) == pytest.approx(expected_s)
 
 
 @pytest.mark.parametrize(
@@ -34,27 +34,27 @@ def test_a_turn_is_a_fair_cycle(load_s: float, service_s: float, slots: int, mod
 def test_the_further_models_outnumber_spaces_the_more_cycles_a_turn_is(
     models_per_space: float, stretches_to_s: float, expected_s: float
 ) -> None:
-    assert turn_s(1.0, 0.5, 1, models_per_space, stretches_to_s) == pytest.approx(expected_s)
+    assert deadline_s(1.0, 0.5, 1, models_per_space, stretches_to_s) == pytest.approx(expected_s)
 
 
 def test_models_that_wait_count_and_those_on_several_workers_count_once() -> None:
     full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": MEASURED, "slots": 1}
     case = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full), worker("w2", "llama-7b", "phi-2", **full)])
     one_turn_s = 1.5 * 2.0 + 0.1
-    assert StarvationDeadlines(case.placer.fleet, case.placer.estimates).turn_s("llama-7b", 0, 30.0, 1.0) == pytest.approx(4.0), (
+    assert StarvationDeadlines(case.placer.fleet, case.placer.estimates).deadline_s("llama-7b", 0, 30.0, 1.0) == pytest.approx(4.0), (
         "two models in four spaces"
     )
-    assert StarvationDeadlines(case.placer.fleet, case.placer.estimates).turn_s("llama-7b", 6, 30.0, 1.0) == pytest.approx(
+    assert StarvationDeadlines(case.placer.fleet, case.placer.estimates).deadline_s("llama-7b", 6, 30.0, 1.0) == pytest.approx(
         8 / 4 * one_turn_s
     )
 
 
-@pytest.mark.parametrize(("waited_for", "cycles"), [(["phi-2"], 1.0), (["a", "b", "c"], MOST_CYCLES)], ids=["all fit", "too many"])
+@pytest.mark.parametrize(("waited_for", "cycles"), [(["phi-2"], 1.0), (["a", "b", "c"], MAX_CYCLES)], ids=["all fit", "too many"])
 def test_lines_for_slots_make_no_turn_longer_by_cycles_where_all_models_fit(waited_for: list[str], cycles: float) -> None:
     full = {"memory_capacity_bytes": 10 * GB, "memory_used_bytes": 10 * GB, "timings": MEASURED, "slots": 1}
     placer = Case("expected-wait", [worker("w1", "llama-7b", "phi-2", **full)]).placer
     for model in waited_for:
-        placer.demand.waits(model)
-    assert StarvationDeadlines(placer.fleet, placer.estimates).turn_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(
+        placer.demand.add_queued(model)
+    assert StarvationDeadlines(placer.fleet, placer.estimates).deadline_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(
         cycles * 2 * (1.5 * 2.0 + 0.1)
     )

@@ -32,33 +32,33 @@ def counts(statistics: PlacementStatistics) -> tuple[int, int, int, int]:
 )
 def test_what_one_decision_counts(action: Action, found: CacheResult | None, expected: tuple[int, int, int, int]) -> None:
     statistics = PlacementStatistics("d")
-    statistics.decided(1, action)
+    statistics.record_decision(1, action)
     for _ in range(2 if found else 0):  # told twice counts once
-        statistics.settled(DecisionOutcome("d1", found or CacheResult.HIT))
+        statistics.record_outcome(DecisionOutcome("d1", found or CacheResult.HIT))
     assert counts(statistics) == expected
 
 
 @pytest.mark.parametrize("name", ["e1", "1", "d", "d2", "d-1", "d+1", "d 1", "d²", "dd1", f"d{1 + RECENT_DECISIONS}", "d" + "1" * 50])
 def test_the_refusal_of_somebody_elses_decision_takes_nothing_back(name: str) -> None:
     statistics = PlacementStatistics("d")
-    statistics.decided(1, Action.SERVE)
-    statistics.settled(DecisionOutcome(name, CacheResult.REFUSED))
+    statistics.record_decision(1, Action.SERVE)
+    statistics.record_outcome(DecisionOutcome(name, CacheResult.REFUSED))
     assert counts(statistics) == (1, 1, 0, 0)
 
 
 def test_the_hit_rate_is_over_what_was_not_refused() -> None:
     statistics = PlacementStatistics("d")
     for number in range(4):
-        statistics.decided(number, Action.SERVE if number else Action.COLD_START)
+        statistics.record_decision(number, Action.SERVE if number else Action.COLD_START)
     for number in (2, 3):
-        statistics.settled(DecisionOutcome(f"d{number}", CacheResult.REFUSED))
+        statistics.record_outcome(DecisionOutcome(f"d{number}", CacheResult.REFUSED))
     assert statistics.cache_hit_rate == 0.5
 
 
 def test_what_a_worker_has_counted_stands_in_place_of_what_was_counted_here() -> None:
     statistics = PlacementStatistics("d")
     for hits in (1, 5):
-        statistics.told(CacheCounters(hits=hits, cold_starts=2, joins=3, loads=9, evictions=9))
+        statistics.set_counters(CacheCounters(hits=hits, cold_starts=2, joins=3, loads=9, evictions=9))
         assert counts(statistics) == (hits + 5, hits, 2, 3)
 
 
@@ -72,12 +72,12 @@ def test_refused_decisions_leave_no_trace(actions: list[Action], outcomes: list[
     statistics, without = PlacementStatistics("d"), PlacementStatistics("d")
     first = dict(reversed(outcomes))
     for number, action in enumerate(actions):
-        statistics.decided(number, action)
+        statistics.record_decision(number, action)
         if first.get(number) is not CacheResult.REFUSED:
-            without.decided(number, action)
+            without.record_decision(number, action)
     for number, found in outcomes:
-        statistics.settled(DecisionOutcome(f"d{number}", found))
-        without.settled(DecisionOutcome(f"d{number}", found))
+        statistics.record_outcome(DecisionOutcome(f"d{number}", found))
+        without.record_outcome(DecisionOutcome(f"d{number}", found))
         assert statistics.hits + statistics.cold_starts + statistics.joins == statistics.total_requests
         assert min(counts(statistics)) >= 0
     assert counts(statistics) == counts(without)

@@ -43,7 +43,7 @@ class Room:
         request = PlacementRequest("r", model, priority, may_queue=True, tenant=tenant)
         decision = self.dispatcher.place(request, now)
         if decision is None:
-            self.dispatcher.wait(request, now)
+            self.dispatcher.enqueue(request, now)
         else:
             self._sent.append(decision.decision_id)
         return decision is not None
@@ -101,7 +101,7 @@ def test_who_goes_on_from_a_snapshot_knows_when_a_line_had_its_turn() -> None:
     room.bound(1, began_at=0.7)
     (line,) = lines = room.dispatcher.snapshot()
     assert line.served_at >= 0.7
-    room.dispatcher.go_on(lines, room.dispatcher.given)
+    room.dispatcher.restore(lines, room.dispatcher.last_ticket)
     assert room.dispatcher.snapshot() == lines
 
 
@@ -129,7 +129,7 @@ def test_whoever_caused_a_load_pays_for_it() -> None:
     shares.charge(RESEARCH, 0.1, now=0.0)
     shares.charge(SHOP, 0.1 + 5.0, now=0.0)  # a request and a load
     turns = 0
-    while shares.turn("research", 0, 0.0, 0.0, aging_s=10.0) < shares.turn("shop", 0, 0.0, 0.0, aging_s=10.0):
+    while shares.sort_key("research", 0, 0.0, 0.0, aging_s=10.0) < shares.sort_key("shop", 0, 0.0, 0.0, aging_s=10.0):
         shares.charge(RESEARCH, 0.1, now=0.0)
         turns += 1
     assert turns == pytest.approx(3 * 51, abs=3)
@@ -140,11 +140,11 @@ def test_whoever_was_away_has_saved_up_nothing() -> None:
     for _ in range(1000):
         shares.charge(RESEARCH, 1.0, now=0.0)
     shares.charge(SHOP, 1.0, now=0.0)
-    assert shares.turn("research", 0, 0.0, 0.0, aging_s=10.0) < shares.turn("shop", 0, 0.0, 0.0, aging_s=10.0)
+    assert shares.sort_key("research", 0, 0.0, 0.0, aging_s=10.0) < shares.sort_key("shop", 0, 0.0, 0.0, aging_s=10.0)
 
 
 def test_a_tenant_has_as_many_waiting_as_it_may_and_no_more() -> None:
-    room, few = Room(), Tenant("shop", 1.0, most_waiting=2)
+    room, few = Room(), Tenant("shop", 1.0, max_queued=2)
     room.ask(few)
     room.ask(few, "phi-2")
     with pytest.raises(TenantLimit, match=r"tenant shop may have 2 requests that wait for a worker, .* have its waiting raised"):
@@ -190,8 +190,8 @@ def test_a_tenants_request_whose_turn_has_not_come_is_told_to_wait_again(
     decider = Decider(ClusterView(catalogue=MODELS), SchedulerConfig("d", longest_wait_s=5.0), rng=random.Random(1))
     if is_served:
         busy = worker("w", "llama-7b", slots=1, busy_slots=1, queue_depth=1, timings=timings(llama_7b=(5.0, 100.0)))
-        decider.hear(Reported(busy, is_streamed=True), 0.0)
-    assert isinstance(decider.ask(PlacementRequest("r", "llama-7b", may_queue=True, tenant=tenant), 0.0), Ticket)
+        decider.handle_event(Reported(busy, is_streamed=True), 0.0)
+    assert isinstance(decider.schedule(PlacementRequest("r", "llama-7b", may_queue=True, tenant=tenant), 0.0), Ticket)
     decider.handle_timer(0.1)
     decider.handle_timer(5.0)
     assert [type(effect.result) for effect in decider.effects() if isinstance(effect, AnswerEffect)] == [refusal]

@@ -10,7 +10,7 @@ import pytest
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.placer import Placer
-from roost.placement.policies.expected_wait.two_choices import FEW
+from roost.placement.policies.expected_wait.two_choices import SMALL_CLUSTER
 from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.request import PlacementRequest
 
@@ -18,7 +18,7 @@ from roost.placement.request import PlacementRequest
 def chosen(view: ClusterView, count: int) -> Counter[str]:
     """What `count` deciders with this view and no memory choose for one request each."""
     rng = random.Random(5)
-    placers = [Placer(view, rng=rng, decider=str(number), is_view_shared=True) for number in range(count)]
+    placers = [Placer(view, rng=rng, scheduler_id=str(number), is_view_shared=True) for number in range(count)]
     return Counter(placer.decide(PlacementRequest("r", "a"), 0.0).worker_id for placer in placers)
 
 
@@ -63,7 +63,7 @@ def loaded_on(models: int, *, load_s: float, memory_bytes: int = 20, is_measured
         state = WorkerState(f"w{number}", epoch=1, memory_capacity_bytes=memory_bytes, timings=timings, catalogue=catalogue)
         view.apply(state, 0.0, is_streamed=True)
     rng = random.Random(5)
-    placers = [Placer(view, rng=rng, decider=str(number), is_view_shared=True) for number in range(20)]
+    placers = [Placer(view, rng=rng, scheduler_id=str(number), is_view_shared=True) for number in range(20)]
     return [{placer.decide(PlacementRequest("r", name), 0.0).worker_id for placer in placers} for name in names]
 
 
@@ -80,7 +80,7 @@ def test_a_clusters_first_loads_are_shared_however_short_for_nobody_knows_yet_wh
 
 
 def test_in_a_large_cluster_short_first_loads_are_not_heaped_on_one_worker() -> None:
-    assert all(len(workers) > 1 for workers in loaded_on(4, load_s=0.5, is_measured=False, workers=FEW + 1))
+    assert all(len(workers) > 1 for workers in loaded_on(4, load_s=0.5, is_measured=False, workers=SMALL_CLUSTER + 1))
 
 
 def test_where_memory_is_too_small_for_all_models_they_share_the_free_places_and_not_those_of_others() -> None:
@@ -115,5 +115,5 @@ def test_of_deciders_that_all_hear_of_one_place_in_memory_a_few_take_it_at_once(
     view, models, rng = ClusterView(catalogue=catalogue), {"b": ModelStatus("b", ModelPhase.READY, 10)}, random.Random(5)
     state = WorkerState("w0", models, epoch=1, memory_capacity_bytes=10, memory_used_bytes=10, catalogue=catalogue)
     view.apply(state, 0.0, is_streamed=True)
-    placers = [Placer(view, rng=rng, decider=str(number), is_view_shared=True, beside=beside) for number in range(200)]
+    placers = [Placer(view, rng=rng, scheduler_id=str(number), is_view_shared=True, local_worker=beside) for number in range(200)]
     assert fewest <= sum(isinstance(placer.choose(PlacementRequest("r", "a"), waiting), Choice) for placer in placers) <= most

@@ -19,11 +19,19 @@ from prometheus_client import CollectorRegistry
 import roost.v1
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth.bearer_token import BearerToken
-from roost.service.auth.callers import Caller, authorization_in, caller, check_speaks_for, is_from_here, of_certificate, token_in
+from roost.service.auth.callers import (
+    Caller,
+    authorization_header,
+    caller,
+    caller_from_certificate,
+    check_worker_identity,
+    is_local_peer,
+    parse_bearer_token,
+)
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import OPEN_TO_ALL, ROLES, Role, roles_for
 from roost.service.auth.tokens import KnownTokens, line_for, new_token
-from roost.service.config_reload import LOOK_AGAIN_S
+from roost.service.config_reload import RELOAD_INTERVAL_S
 from roost.service.errors import from_rpc_error
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
@@ -78,7 +86,7 @@ def test_only_operators_change_keys_and_only_those_who_command_change_workers() 
     ],
 )
 def test_a_certificate_says_who_its_holder_is(names: tuple[bytes, ...], expected: Caller | None) -> None:
-    assert of_certificate(names, "roost") == expected
+    assert caller_from_certificate(names, "roost") == expected
 
 
 @pytest.mark.parametrize(
@@ -98,25 +106,25 @@ def test_a_certificate_says_who_its_holder_is(names: tuple[bytes, ...], expected
     ],
 )
 def test_calls_of_this_machine_are_told_from_others(peer: str, *, expected: bool) -> None:
-    assert is_from_here(peer) is expected
+    assert is_local_peer(peer) is expected
 
 
 def test_a_bearer_token_is_read_from_its_header() -> None:
-    assert authorization_in((("x", "y"), ("authorization", "Bearer abc"))) == "Bearer abc"
-    assert not authorization_in(())
-    assert token_in("bearer  abc") == "abc"
-    assert not token_in("Basic abc")
+    assert authorization_header((("x", "y"), ("authorization", "Bearer abc"))) == "Bearer abc"
+    assert not authorization_header(())
+    assert parse_bearer_token("bearer  abc") == "abc"
+    assert not parse_bearer_token("Basic abc")
 
 
 def test_a_worker_speaks_for_itself_alone() -> None:
     mark = caller.set(Caller(Role.WORKER, "w1"))
     try:
-        check_speaks_for("w1")
+        check_worker_identity("w1")
         with pytest.raises(NotAllowed, match="may not report as w2"):
-            check_speaks_for("w2")
+            check_worker_identity("w2")
     finally:
         caller.reset(mark)
-    check_speaks_for("w2")  # nobody asked who calls
+    check_worker_identity("w2")  # nobody asked who calls
 
 
 def test_tokens_are_read_again_when_their_file_changes(tmp_path: Path) -> None:
@@ -127,7 +135,7 @@ def test_tokens_are_read_again_when_their_file_changes(tmp_path: Path) -> None:
     assert tokens.caller(f"Bearer {one}") == Caller(Role.OPERATOR, "ada")
     assert tokens.caller(f"bearer {two}") is None
     file.write_text(line_for(two, Role.CLIENT, "shop"))
-    now += LOOK_AGAIN_S
+    now += RELOAD_INTERVAL_S
     assert tokens.caller(f"Bearer {one}") is None
     assert tokens.caller(f"bearer {two}") == Caller(Role.CLIENT, "shop")
 
@@ -184,7 +192,7 @@ class Coordinator(coordinator_pb2_grpc.CoordinatorServicer):
         return coordinator_pb2.LoadModelResponse()
 
     async def ReportLoad(self, request: coordinator_pb2.ReportLoadRequest, context: Context) -> coordinator_pb2.ReportLoadResponse:
-        check_speaks_for(request.report.node_id)
+        check_worker_identity(request.report.node_id)
         return coordinator_pb2.ReportLoadResponse(accepted=True)
 
 

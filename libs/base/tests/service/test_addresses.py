@@ -8,17 +8,17 @@ import pytest
 
 from roost.cluster.errors import InvalidField
 from roost.service.codec.workers import check_address
-from roost.service.process.addresses import is_every_address, plain_host, reachable_host
+from roost.service.process.addresses import is_wildcard_address, plain_host, reachable_host
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "0", "::", "[::]", "0:0:0:0:0:0:0:0", "::0", "0x0", "::ffff:0.0.0.0"])
 def test_every_way_to_write_all_addresses_is_known(host: str) -> None:
-    assert is_every_address(host)
+    assert is_wildcard_address(host)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "10.0.0.0", "::1", "[fd00::]", "x", "0.example", "", "localhost"])
 def test_an_address_that_can_be_dialled_is_none_of_them(host: str) -> None:
-    assert not is_every_address(host)
+    assert not is_wildcard_address(host)
     assert reachable_host(host) == host
 
 

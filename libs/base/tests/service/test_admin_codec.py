@@ -13,9 +13,9 @@ from roost.service.admin.codec import (
     MAX_RESULT_TEXT,
     command_from_wire,
     command_to_wire,
+    load_request_from_wire,
     result_from_wire,
     result_to_wire,
-    wish_from_wire,
 )
 from roost.service.admin.commands import Cancel, Command, CommandResult, Drain, LoadModel, UnloadModel, UnpinModel
 from roost.v1 import coordinator_pb2
@@ -76,4 +76,4 @@ def test_a_model_without_a_name_is_refused_before_anything_is_done() -> None:
 
 def test_replicas_and_a_worker_exclude_each_other() -> None:
     with pytest.raises(InvalidField, match="replicas"):
-        wish_from_wire(coordinator_pb2.LoadModelRequest(model="m", replicas=2, worker_id="w"))
+        load_request_from_wire(coordinator_pb2.LoadModelRequest(model="m", replicas=2, worker_id="w"))

@@ -22,12 +22,12 @@ from roost.service.auth.tokens import line_for, new_token
         (Browser("203.0.113.7", "203.0.113.1:9100"), Role.CLIENT),
         # A stranger's page whose name was made to lead to this machine, and what a proxy here hands on.
         (Browser("127.0.0.1", "stranger.example:9100"), Role.CLIENT),
-        (Browser("127.0.0.1", "localhost:9100", is_handed_on=True), Role.CLIENT),
+        (Browser("127.0.0.1", "localhost:9100", is_proxied=True), Role.CLIENT),
     ],
 )
 def test_where_nobody_is_asked_who_they_are_this_machine_is_the_operators(browser: Browser, role: Role) -> None:
-    assert BrowserGuard(AccessConfig()).who(browser).role is role
-    assert BrowserGuard(AccessConfig(is_insecure=True)).who(browser).role is Role.OPERATOR
+    assert BrowserGuard(AccessConfig()).identify(browser).role is role
+    assert BrowserGuard(AccessConfig(is_insecure=True)).identify(browser).role is Role.OPERATOR
 
 
 def test_where_tokens_are_asked_for_one_must_be_shown_from_this_machine(tmp_path: Path) -> None:
@@ -37,17 +37,17 @@ def test_where_tokens_are_asked_for_one_must_be_shown_from_this_machine(tmp_path
     tokens.chmod(0o600)
     guard = BrowserGuard(AccessConfig(tokens=tokens))
     here = Browser("127.0.0.1", "localhost:9100", f"Bearer {token}")
-    assert guard.who(here)[:2] == (Role.CLIENT, "ann")
+    assert guard.identify(here)[:2] == (Role.CLIENT, "ann")
     for wrong in ("", "Bearer roost-nobody's"):
         with pytest.raises(NotIdentified):
-            guard.who(here._replace(authorization=wrong))
+            guard.identify(here._replace(authorization=wrong))
     with pytest.raises(NotAllowed, match="ssh -L"):
-        guard.who(here._replace(address="203.0.113.7"))
+        guard.identify(here._replace(address="203.0.113.7"))
 
 
 def test_where_only_certificates_tell_who_calls_no_browser_is_anybody() -> None:
     with pytest.raises(NotAllowed, match="--tokens"):
-        BrowserGuard(AccessConfig(has_certificates=True)).who(Browser("127.0.0.1", "localhost"))
+        BrowserGuard(AccessConfig(has_certificates=True)).identify(Browser("127.0.0.1", "localhost"))
 
 
 def test_over_tls_a_browser_is_who_its_token_or_certificate_says_wherever_it_is(tmp_path: Path) -> None:
@@ -56,9 +56,9 @@ def test_over_tls_a_browser_is_who_its_token_or_certificate_says_wherever_it_is(
     tokens.chmod(0o600)
     guard = BrowserGuard(AccessConfig(has_certificates=True, tokens=tokens))
     elsewhere = Browser("203.0.113.7", "gpu-1:9100", is_secure=True)
-    assert guard.who(elsewhere._replace(authorization=f"Bearer {token}"))[:2] == (Role.OPERATOR, "ada")
-    assert guard.who(elsewhere._replace(names=(b"gpu-2", b"spiffe://roost/worker/w2")))[:2] == (Role.WORKER, "w2")
-    assert guard.who(elsewhere._replace(names=(b"gpu-2",))).role is Role.CLIENT
+    assert guard.identify(elsewhere._replace(authorization=f"Bearer {token}"))[:2] == (Role.OPERATOR, "ada")
+    assert guard.identify(elsewhere._replace(names=(b"gpu-2", b"spiffe://roost/worker/w2")))[:2] == (Role.WORKER, "w2")
+    assert guard.identify(elsewhere._replace(names=(b"gpu-2",))).role is Role.CLIENT
     for nobody in (elsewhere, elsewhere._replace(authorization="Bearer roost-nobodys", names=(b"spiffe://roost/operator/me",))):
         with pytest.raises(NotIdentified):
-            guard.who(nobody)
+            guard.identify(nobody)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from roost.placement.inputs import CatalogueChanged
-from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueChanges, CatalogueFile, read_catalogue, shown
+from roost.service.catalogue_file import MAX_CATALOGUE_BYTES, CatalogueChanges, CatalogueFile, read_catalogue, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.scheduler.catalogue import SchedulerCatalogue
 from roost.service.telemetry.logs import get_logger
@@ -87,7 +87,7 @@ def test_a_changed_file_is_compared_by_name(tmp_path: Path) -> None:
     found, changes = file.read()
     assert changes == CatalogueChanges(added=("d",), removed=("a",), changed=("b",))
     assert len(file.catalogue) == 3
-    file.take_over(found, keep=["a", "never-there"])
+    file.apply(found, keep=["a", "never-there"])
     assert list(file.catalogue.names) == ["a", "b", "c", "d"]
     assert file.catalogue.get("b").size_bytes == 41_000_000
     assert file.read()[1] == CatalogueChanges(removed=("a",))
@@ -108,13 +108,13 @@ def test_a_file_that_is_still_being_written_is_left_alone(tmp_path: Path) -> Non
     path.write_text(entry("a") + entry("b"))
     file = CatalogueFile(path, "X")
     path.write_text("")
-    assert not file.is_changed()
+    assert not file.has_changed()
     path.write_text(entry("a"))
-    assert not file.is_changed()
+    assert not file.has_changed()
     path.write_text(entry("a") + entry("b", "50MB"))
-    assert [file.is_changed(), file.is_changed()] == [False, True]
+    assert [file.has_changed(), file.has_changed()] == [False, True]
     assert file.read()[1] == CatalogueChanges(changed=("b",))
-    assert not file.is_changed()
+    assert not file.has_changed()
 
 
 @pytest.mark.parametrize(("written", "why"), [("[models.a\n", "line 1"), ("", "is empty, as a full disk leaves a file")])
@@ -135,7 +135,7 @@ def test_a_catalogue_that_came_by_a_pipe_is_kept() -> None:
         with os.fdopen(write_end, "w") as written:
             written.write(entry("a"))
         file = CatalogueFile(Path(f"/dev/fd/{read_end}"), "X")
-        assert not file.is_changed()
+        assert not file.has_changed()
         with pytest.raises(CannotStart, match="can be read only once"):
             file.read()
     finally:
@@ -144,8 +144,8 @@ def test_a_catalogue_that_came_by_a_pipe_is_kept() -> None:
 
 
 def test_many_names_are_shown_in_part() -> None:
-    assert shown(["a", "b"]) == ["a", "b"]
-    assert shown(map(str, range(9)), limit=2) == ["0", "1", "and 7 more"]
+    assert truncate_names(["a", "b"]) == ["a", "b"]
+    assert truncate_names(map(str, range(9)), limit=2) == ["0", "1", "and 7 more"]
 
 
 async def test_a_decider_is_told_when_the_hours_begin_at_which_a_model_is_kept(tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ async def test_a_decider_is_told_when_the_hours_begin_at_which_a_model_is_kept(t
     heard: list[CatalogueChanged] = []
     path.write_text(entry("a") + 'min_copies = 2\nkeep_warm = ["* 1-2 * * *"]\n')
     catalogue = SchedulerCatalogue(path, "X", log=get_logger(), wall=lambda: now[0])
-    catalogue.hear = heard.append
+    catalogue.on_change = heard.append
     for hour in (0, 1, 2, 3):
         now[0] = hour * 3600.0
         if catalogue.is_due():

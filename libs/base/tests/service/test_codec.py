@@ -14,8 +14,8 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.prefix import MAX_BLOCKS
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import (
-    LONGEST_S,
-    MAX_WHY,
+    MAX_DURATION_S,
+    MAX_FAILURE_TEXT,
     CacheCounters,
     CacheResult,
     CatalogueModel,
@@ -39,7 +39,7 @@ from roost.v1 import scheduler_pb2, state_pb2
 
 UINT32, UINT64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
 TOKENS = st.integers(0, 2**31 - 1)
-SECONDS = st.floats(0, LONGEST_S)
+SECONDS = st.floats(0, MAX_DURATION_S)
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 MODEL_NAMES = st.text(st.characters(exclude_categories=["Cs"]).filter(str.isprintable), min_size=1, max_size=128)
 WORKER_NAMES = st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True)
@@ -49,7 +49,7 @@ CATALOGUES = st.lists(
     max_size=4,
     unique_by=lambda model: model.name,
 ).map(lambda models: tuple(sorted(models, key=lambda model: model.name)))
-FAILING = st.builds(ModelFailure, UINT32, UINT32, st.text(max_size=MAX_WHY))
+FAILING = st.builds(ModelFailure, UINT32, UINT32, st.text(max_size=MAX_FAILURE_TEXT))
 OUTCOMES = st.builds(DecisionOutcome, st.text("abc-1", min_size=1, max_size=128), st.sampled_from(CacheResult))
 
 
@@ -244,7 +244,7 @@ def test_a_bad_request_names_its_field(fields: dict[str, object], field: str) ->
 
 def cluster(order: list[str]) -> tuple[ClusterView, Placer]:
     view = ClusterView(catalogue=[CatalogueModel("absent", "simulated", 7)])
-    placer = Placer(view, "weighted-score", rng=random.Random(1), decider="c")
+    placer = Placer(view, "weighted-score", rng=random.Random(1), scheduler_id="c")
     for name in order:
         models = {model: ModelStatus(model, ModelPhase.READY, 5) for model in ("warm", f"only-on-{name}")}
         view.apply(WorkerState(name, models=models, queue_depth=2, gpu_utilization=0.5, slots=4), 10.0, is_streamed=True)
@@ -253,7 +253,7 @@ def cluster(order: list[str]) -> tuple[ClusterView, Placer]:
 
 def test_the_cluster_is_told_in_order_whatever_order_it_came_in() -> None:
     answers = [
-        cluster_state_to_wire(SchedulerState(*cluster(order), 11.5, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
+        cluster_state_to_wire(SchedulerState(*cluster(order), 11.5, is_only_scheduler=True), scheduler_pb2.PLANE_CENTRAL)
         for order in (["b", "a"], ["a", "b"])
     ]
     assert answers[0].SerializeToString(deterministic=True) == answers[1].SerializeToString(deterministic=True)
@@ -270,7 +270,7 @@ def test_the_cluster_counts_what_was_decided() -> None:
     view, placer = cluster(["a"])
     placer.decide(PlacementRequest("r1", "warm"), 10.0)
     placer.decide(PlacementRequest("r2", "absent"), 10.0)
-    state = cluster_state_to_wire(SchedulerState(view, placer, 10.0, is_alone=True), scheduler_pb2.PLANE_CENTRAL)
+    state = cluster_state_to_wire(SchedulerState(view, placer, 10.0, is_only_scheduler=True), scheduler_pb2.PLANE_CENTRAL)
     assert (state.total_requests, state.cache_hits, state.cold_starts, state.cache_hit_rate) == (2, 1, 1, 0.5)
     assert state.workers[0].reservations == 2
 
@@ -279,12 +279,12 @@ def test_where_sidecars_decide_too_the_cluster_counts_what_workers_took() -> Non
     view, placer = cluster(["a", "b"])
     for name, hits in (("a", 3), ("b", 4)):
         view.apply(replace(view.entry(name).state, sequence=1, epoch=1, cache=CacheCounters(hits, cold_starts=1)), 11.0, is_streamed=True)
-    state = cluster_state_to_wire(SchedulerState(view, placer, 11.0, is_alone=False), scheduler_pb2.PLANE_CENTRAL)
+    state = cluster_state_to_wire(SchedulerState(view, placer, 11.0, is_only_scheduler=False), scheduler_pb2.PLANE_CENTRAL)
     assert (state.total_requests, state.cache_hits, state.cold_starts) == (9, 7, 2)
 
 
 def test_an_empty_cluster_is_told_as_such() -> None:
     view = ClusterView()
-    known = SchedulerState(view, Placer(view, rng=random.Random(1), decider="c"), 0.0, is_alone=True)
+    known = SchedulerState(view, Placer(view, rng=random.Random(1), scheduler_id="c"), 0.0, is_only_scheduler=True)
     state = cluster_state_to_wire(known, scheduler_pb2.PLANE_CENTRAL)
     assert (len(state.workers), len(state.models), state.cache_hit_rate, state.active_workers) == (0, 0, 0.0, 0)

@@ -12,7 +12,7 @@ from roost.cluster.errors import NoCapacity, RoostError, WorkerUnreachable
 from roost.cluster.victims import Victims
 from roost.placement.effects import LoadEffect
 from roost.service.admin.commands import Action, CommandResult, LoadModel
-from roost.service.admin.dispatch import MAX_ERRANDS, CommandDispatcher
+from roost.service.admin.dispatch import MAX_PENDING_COMMANDS, CommandDispatcher
 from roost.service.telemetry.logs import get_logger
 
 DEADLINE_S = 5.0
@@ -56,7 +56,7 @@ async def test_a_copy_is_sent_to_its_worker_and_what_came_of_it_is_logged() -> N
     errands, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
         async with making(errands, workers):
-            errands.begin(LoadEffect("worker-1", "m"))
+            errands.submit(LoadEffect("worker-1", "m"))
             worker_id, action, timeout_s = await workers.asked.get()
             assert (worker_id, action.kind, timeout_s) == ("worker-1", "load_model", 7.0)
             workers.answers.put_nowait(CommandResult("c", elapsed_s=0.5))
@@ -70,11 +70,11 @@ async def test_a_load_that_is_under_way_is_not_asked_for_twice_and_one_that_fail
     with capture_logs() as logs:
         async with making(errands, workers):
             for worker_id in ("worker-1", "worker-1", "worker-2"):
-                errands.begin(LoadEffect(worker_id, "m"))
+                errands.submit(LoadEffect(worker_id, "m"))
             workers.answers.put_nowait(WorkerUnreachable("worker-1", "it is gone"))
             workers.answers.put_nowait(CommandResult("c", code=8, message="no room"))
             await settled(errands)
-            errands.begin(LoadEffect("worker-1", "m"))
+            errands.submit(LoadEffect("worker-1", "m"))
     assert told(logs) == [True, False, True, True]
     assert [log["event"] for log in logs].count("load_refused") == 2
 
@@ -83,8 +83,8 @@ async def test_room_that_another_decider_took_first_is_no_warning() -> None:
     errands, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
         async with making(errands, workers):
-            errands.begin(LoadEffect("worker-1", "m", leaving=Victims(evicts_no_other=True)))
-            assert (await workers.asked.get())[1] == LoadModel("m", leaving=Victims(evicts_no_other=True))
+            errands.submit(LoadEffect("worker-1", "m", victims=Victims(evicts_no_other=True)))
+            assert (await workers.asked.get())[1] == LoadModel("m", victims=Victims(evicts_no_other=True))
             workers.answers.put_nowait(CommandResult("c", code=8, message="it was taken", reason=NoCapacity.reason))
             await settled(errands)
     assert [(log["event"], log["log_level"]) for log in logs] == [("load_wanted", "info"), ("load_refused", "info")]
@@ -93,6 +93,6 @@ async def test_room_that_another_decider_took_first_is_no_warning() -> None:
 async def test_loads_on_their_way_are_bounded() -> None:
     errands = CommandDispatcher(timeout_s=7.0, log=get_logger())
     with capture_logs() as logs:
-        for number in range(MAX_ERRANDS + 5):
-            errands.begin(LoadEffect("worker-1", f"m{number}"))
-    assert told(logs).count(True) == MAX_ERRANDS
+        for number in range(MAX_PENDING_COMMANDS + 5):
+            errands.submit(LoadEffect("worker-1", f"m{number}"))
+    assert told(logs).count(True) == MAX_PENDING_COMMANDS

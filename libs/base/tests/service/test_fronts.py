@@ -20,13 +20,13 @@ from prometheus_client import CollectorRegistry
 
 from roost.cluster.errors import InvalidField
 from roost.service.auth.guard import AccessConfig
-from roost.service.process.open_files import allow_many
+from roost.service.process.open_files import raise_open_file_limit
 from roost.service.rpc.channels import open_channel
-from roost.service.rpc.eager import prompt
+from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.listeners import Front
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
-from roost.service.rpc.streams import Rest, open_poster
+from roost.service.rpc.streams import Continuation, open_poster
 from roost.service.telemetry.metrics import GrpcMetrics
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -72,7 +72,7 @@ class Subject:
         return b"all"
 
     async def post_pages(self, requests: AsyncIterator[bytes], context: Context) -> None:
-        def take(request: bytes) -> Rest | None:
+        def take(request: bytes) -> Continuation | None:
             self.written += 1
             return post(request + b"p" * LARGE)
 
@@ -101,7 +101,7 @@ class Subject:
             self.ended.set()
         return request
 
-    @prompt
+    @eager
     async def soon(self, request: bytes, context: Context) -> bytes:
         """Answers at once, when others had their turn, never, or not."""
         token = said.set(request)
@@ -142,7 +142,7 @@ def subject() -> Subject:
 def run(front: Front, subject: Subject) -> Run:
     @asynccontextmanager
     async def running() -> AsyncIterator[tuple[grpc.aio.Channel, RpcServer]]:
-        binding, metrics = ServiceBinding(NAME, subject.add, bulky=("ModelReady",)), GrpcMetrics(CollectorRegistry())
+        binding, metrics = ServiceBinding(NAME, subject.add, large_methods=("ModelReady",)), GrpcMetrics(CollectorRegistry())
         access = AccessConfig()
         async with (
             rpc_server(host="127.0.0.1", port=0, services=[binding], metrics=metrics, access=access, front=front) as server,
@@ -429,7 +429,7 @@ async def test_ten_thousand_connections_are_open_at_once_and_each_is_answered(ru
     count = 10_000
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < count + 1_000:
         pytest.skip("this system allows a process fewer open files (ulimit -Hn)")
-    allow_many()
+    raise_open_file_limit()
     async with run() as (channel, server):
         told = (Path(__file__).with_name("crowd_of_callers.py"), str(server.port), f"/{NAME}/ModelInfer", str(count))
         crowd = await asyncio.create_subprocess_exec(sys.executable, *told, stdout=asyncio.subprocess.PIPE)

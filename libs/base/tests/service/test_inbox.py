@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
-from roost.service.rpc.h2.inbox import IN_A_ROW, Inbox
+from roost.service.rpc.h2.inbox import MAX_CONSECUTIVE_READS, Inbox
 from roost.service.rpc.h2.messages import MessageReader, framed
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 
 async def test_who_has_many_messages_at_hand_lets_others_have_their_turn() -> None:
     inbox, read, seen = Inbox(MessageReader(100), ReceiveLimiter(), lambda _: None), list[bytes](), list[int]()
-    sent = [b"%d" % number for number in range(3 * IN_A_ROW)]
+    sent = [b"%d" % number for number in range(3 * MAX_CONSECUTIVE_READS)]
     inbox.feed(b"".join(map(framed, sent)))
     inbox.complete()
     asyncio.get_running_loop().call_soon(lambda: seen.append(len(read)))
     while (message := await inbox.next()) is not None:
         read.append(message)
-    assert (read, seen) == (sent, [IN_A_ROW])
+    assert (read, seen) == (sent, [MAX_CONSECUTIVE_READS])

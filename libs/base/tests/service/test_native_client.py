@@ -7,7 +7,6 @@ import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import cast
 
 import grpc
 import pytest
@@ -88,7 +87,7 @@ def run(front: Front, subject: Subject) -> Run:
     @asynccontextmanager
     async def running(tls: TlsFiles | None = None, shown: TlsFiles | None = None) -> AsyncIterator[tuple[grpc.aio.Channel, RpcServer]]:
         binding, metrics, access = (
-            ServiceBinding(NAME, subject.add, bulky=("ModelInfer",)),
+            ServiceBinding(NAME, subject.add, large_methods=("ModelInfer",)),
             GrpcMetrics(CollectorRegistry()),
             AccessConfig(),
         )
@@ -182,7 +181,7 @@ async def test_a_connection_that_breaks_ends_its_calls_and_the_channel_knows(run
 @pytest.mark.parametrize("front", ["native"])
 async def test_no_call_fails_when_a_server_parts_with_connections_under_load(run: Run) -> None:
     async with run() as (channel, server):
-        door, parted = cast("NativeListener", server._door), set[object]()
+        door, parted = server._listener, set[object]()
 
         async def caller() -> None:
             while len(parted) < 20:

@@ -55,7 +55,7 @@ async def test_no_call_fails_when_connections_are_parted_with_under_load() -> No
         open_channel(f"127.0.0.1:{server.port}", has_retries=False) as channel,
     ):
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/roost.v1.Scheduler/Schedule")
-        door, parted = cast("NativeListener", server._door), set[NativeConnection]()
+        door, parted = cast("NativeListener", server._listener), set[NativeConnection]()
 
         async def caller() -> None:
             nonlocal calls
@@ -69,7 +69,7 @@ async def test_no_call_fails_when_connections_are_parted_with_under_load() -> No
             while len(parted) < 20:
                 await call(b"x", timeout=60)
                 for connection in door.connections - parted:
-                    connection.leave()
+                    connection.drain()
                     parted.add(connection)
     assert calls > 20
 
@@ -152,10 +152,10 @@ async def test_whatever_comes_is_answered_or_ends_its_own_connection(mutated: Ca
     print(f"seed {seed}, {MUTATED_STREAMS} streams")
     rng, escaped = random.Random(seed), list[dict[str, object]]()
     asyncio.get_running_loop().set_exception_handler(lambda _, what: escaped.append(what))
-    door = NativeListener((), longest=1024, shares_port=False)
+    door = NativeListener((), max_message_bytes=1024, shares_port=False)
     add(door.registry)
     for stream in mutated(rng, MUTATED_STREAMS):
-        connection, wire = NativeConnection(door, lives_s=600), Wire()
+        connection, wire = NativeConnection(door, max_age_s=600), Wire()
         connection.connection_made(wire)
         at = 0
         while at < len(stream) and not wire.is_closed:
@@ -172,8 +172,8 @@ async def test_whatever_comes_is_answered_or_ends_its_own_connection(mutated: Ca
 
 
 async def test_a_connection_whose_handshake_outlasts_the_server_is_closed() -> None:
-    door = NativeListener([], longest=1000, shares_port=False)
-    late, wire = NativeConnection(door, lives_s=600), Wire()
+    door = NativeListener([], max_message_bytes=1000, shares_port=False)
+    late, wire = NativeConnection(door, max_age_s=600), Wire()
     await door.stop(0)
     late.connection_made(wire)
     assert wire.is_closed

@@ -16,57 +16,57 @@ async def entered(*waits: asyncio.Task[None]) -> list[bool]:
 
 
 async def test_no_more_than_so_many_are_received_at_once_and_the_first_to_wait_is_the_next() -> None:
-    gate = ReceiveLimiter(at_once=2, longest_s=60)
-    waits = [asyncio.create_task(gate.enter()) for _ in range(4)]
+    gate = ReceiveLimiter(max_concurrency=2, timeout_s=60)
+    waits = [asyncio.create_task(gate.acquire()) for _ in range(4)]
     assert await entered(*waits) == [True, True, False, False]
-    gate.leave()
+    gate.release()
     assert await entered(*waits) == [True, True, True, False]
-    gate.leave()
-    gate.leave()
+    gate.release()
+    gate.release()
     assert await entered(*waits) == [True] * 4
     assert repr(gate) == "<ReceptionGate 1/2 being received, 0 waiting>"
 
 
 async def test_large_ones_are_received_two_at_a_time_until_small_ones_come() -> None:
-    gate = ReceiveLimiter(at_once=4, longest_s=60)
-    waits = [asyncio.create_task(gate.enter()) for _ in range(9)]
+    gate = ReceiveLimiter(max_concurrency=4, timeout_s=60)
+    waits = [asyncio.create_task(gate.acquire()) for _ in range(9)]
     assert (await entered(*waits)).count(True) == 4
     for size_bytes, received in ((LARGE_BYTES, 4), (LARGE_BYTES, 4), (LARGE_BYTES, 5), (10, 7), (10, 9)):
-        gate.leave(size_bytes)
+        gate.release(size_bytes)
         assert (await entered(*waits)).count(True) == received
 
 
 async def test_a_request_that_does_not_come_holds_its_place_only_for_a_time() -> None:
-    gate = ReceiveLimiter(at_once=1, longest_s=0.05)
-    await gate.enter()
+    gate = ReceiveLimiter(max_concurrency=1, timeout_s=0.05)
+    await gate.acquire()
     async with asyncio.timeout(5):
-        await gate.enter()
+        await gate.acquire()
 
 
 async def test_who_gives_up_waiting_takes_no_place() -> None:
-    gate = ReceiveLimiter(at_once=1, longest_s=60)
-    await gate.enter()
-    first, second = asyncio.create_task(gate.enter()), asyncio.create_task(gate.enter())
+    gate = ReceiveLimiter(max_concurrency=1, timeout_s=60)
+    await gate.acquire()
+    first, second = asyncio.create_task(gate.acquire()), asyncio.create_task(gate.acquire())
     await entered(first, second)
     first.cancel()
-    gate.leave()
+    gate.release()
     assert await entered(first, second) == [True, True]
     with pytest.raises(asyncio.CancelledError):
         await first
 
 
 async def test_who_gives_up_as_its_turn_comes_hands_it_on() -> None:
-    gate = ReceiveLimiter(at_once=1, longest_s=60)
-    await gate.enter()
-    first, second = asyncio.create_task(gate.enter()), asyncio.create_task(gate.enter())
+    gate = ReceiveLimiter(max_concurrency=1, timeout_s=60)
+    await gate.acquire()
+    first, second = asyncio.create_task(gate.acquire()), asyncio.create_task(gate.acquire())
     await entered(first, second)
-    gate.leave()
+    gate.release()
     first.cancel()
     assert await entered(second) == [True]
 
 
 async def test_leaving_without_having_entered_changes_nothing() -> None:
-    gate = ReceiveLimiter(at_once=1, longest_s=60)
-    gate.leave()
-    await gate.enter()
+    gate = ReceiveLimiter(max_concurrency=1, timeout_s=60)
+    gate.release()
+    await gate.acquire()
     assert repr(gate) == "<ReceptionGate 1/1 being received, 0 waiting>"

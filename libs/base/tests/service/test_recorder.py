@@ -53,7 +53,7 @@ class Cluster:
         self.decider = Decider(ClusterView(catalogue=CATALOGUE), SchedulerConfig("d"), rng=random.Random())
         tap.begin(self.decider)
         self._now = 0.0
-        self._shell = DeciderShell(self.decider, clock=lambda: self._now, taps=[tap])
+        self._shell = DeciderShell(self.decider, clock=lambda: self._now, observers=[tap])
         self._sequences = itertools.count(1)
 
     def go_on(self, steps: int) -> None:
@@ -62,8 +62,8 @@ class Cluster:
             models = {"sim-0": ModelStatus("sim-0", ModelPhase.READY, 1, in_flight=number % 3)}
             state = WorkerState(f"worker-{number % 3}", models, epoch=1, sequence=number, address="127.0.0.1:8001")
             self._now = number / 100
-            self._shell.hear(Reported(state, is_streamed=True))
-            self._shell.ask(PlacementRequest(f"r{number}", f"sim-{number % 5}"))
+            self._shell.handle_event(Reported(state, is_streamed=True))
+            self._shell.schedule(PlacementRequest(f"r{number}", f"sim-{number % 5}"))
 
 
 def verified(path: Path) -> Verified:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
-from roost.service.codec.report_deltas import CatalogueParts, ReportReader, changes_to_wire
+from roost.service.codec.report_deltas import CatalogueParts, ReportReader, delta_to_wire
 from roost.service.codec.workers import state_from_wire, state_to_wire
 from roost.v1 import messages_pb2
 
@@ -29,10 +29,10 @@ CHANGED = replace(FIRST, sequence=2, models={"a": ModelStatus("a", ModelPhase.RE
 
 def test_a_catalogue_that_is_too_large_for_one_message_comes_with_several_reports() -> None:
     catalogue = tuple(CatalogueModel(f"{number:03}-{'x' * 100}", "simulated", 1) for number in range(100))
-    parts, reader, told = CatalogueParts(most_bytes=4_000), ReportReader(), []
+    parts, reader, told = CatalogueParts(max_bytes=4_000), ReportReader(), []
     state = replace(FIRST, catalogue=catalogue)
     while True:
-        wire = changes_to_wire(state)
+        wire = delta_to_wire(state)
         parts.fit(wire)
         assert wire.ByteSize() <= 4_000
         told.append(reader.read(sent(wire)).catalogue or ())
@@ -42,9 +42,9 @@ def test_a_catalogue_that_is_too_large_for_one_message_comes_with_several_report
     assert told == [catalogue[: len(each)] for each in told]
     assert 3 <= len(told) <= 4
     assert told[-1] == catalogue
-    small = changes_to_wire(FIRST)
+    small = delta_to_wire(FIRST)
     parts.fit(small)
-    assert small == changes_to_wire(FIRST)
+    assert small == delta_to_wire(FIRST)
 
 
 def following(before: WorkerState, models: dict[str, ModelStatus | None], timings: dict[str, ModelTiming | None], also: str) -> WorkerState:
@@ -73,11 +73,11 @@ def sent(wire: messages_pb2.WorkerLoadReport) -> messages_pb2.WorkerLoadReport:
 @settings(max_examples=100, deadline=None)
 def test_the_reader_of_a_stream_knows_what_a_full_report_would_tell(steps: list[tuple[dict, dict, str]], data: st.DataObject) -> None:  # type: ignore[type-arg]
     reader, before = ReportReader(), FIRST
-    known = reader.read(sent(changes_to_wire(FIRST)))
+    known = reader.read(sent(delta_to_wire(FIRST)))
     for step in steps:
         state = following(before, *step)
         is_full = data.draw(st.booleans(), "is_full")
-        was, known = known, reader.read(sent(state_to_wire(state) if is_full else changes_to_wire(state)))
+        was, known = known, reader.read(sent(state_to_wire(state) if is_full else delta_to_wire(state)))
         assert known == state
         assert known.pinned_bytes == state.pinned_bytes == replace(state, changes=None).pinned_bytes
         assert (known.changes_from(was) is None) is is_full
@@ -87,18 +87,16 @@ def test_the_reader_of_a_stream_knows_what_a_full_report_would_tell(steps: list[
 def test_a_report_of_changes_lists_what_changed_and_nothing_else() -> None:
     many = {f"m-{number}": ModelStatus(f"m-{number}", ModelPhase.READY, 1) for number in range(100)}
     before = replace(FIRST, models=many, timings=dict.fromkeys(many, ModelTiming(1.0, 2.0)))
-    wire = changes_to_wire(
-        following(before, {"m-7": None, "m-8": ModelStatus("?", ModelPhase.READY, 1, in_flight=1)}, {"m-9": None}, "m-10")
-    )
+    wire = delta_to_wire(following(before, {"m-7": None, "m-8": ModelStatus("?", ModelPhase.READY, 1, in_flight=1)}, {"m-9": None}, "m-10"))
     assert (wire.base_sequence, [model.name for model in wire.models], list(wire.removed_models)) == (1, ["m-10", "m-8"], ["m-7"])
     assert ([timing.name for timing in wire.timings], list(wire.removed_timings)) == (["m-10"], ["m-9"])
     assert not wire.loaded_models
 
 
 def test_what_follows_no_report_is_told_in_full() -> None:
-    assert changes_to_wire(CHANGED) == state_to_wire(CHANGED)
+    assert delta_to_wire(CHANGED) == state_to_wire(CHANGED)
     stale = replace(following(FIRST, {}, {}, "a"), models={"b": ModelStatus("b", ModelPhase.READY)})
-    assert changes_to_wire(stale) == state_to_wire(stale), "its changes are those of other models"
+    assert delta_to_wire(stale) == state_to_wire(stale), "its changes are those of other models"
 
 
 @pytest.mark.parametrize(
@@ -124,7 +122,7 @@ def test_changes_that_cannot_be_are_refused_naming_the_field(fields: dict[str, o
 
 def test_no_stream_begins_with_changes_and_a_report_without_a_stream_has_none() -> None:
     with pytest.raises(InvalidField, match="base_sequence"):
-        ReportReader().read(changes_to_wire(following(FIRST, {}, {}, "a")))
+        ReportReader().read(delta_to_wire(following(FIRST, {}, {}, "a")))
     with pytest.raises(InvalidField, match="removed_models"):
         state_from_wire(messages_pb2.WorkerLoadReport(node_id="w", removed_models=["a"]))
 

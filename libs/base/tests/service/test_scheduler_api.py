@@ -21,9 +21,9 @@ from roost.placement.explain.records import DecisionRecords
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import PlacementRequest
 from roost.service.codec.decisions import decision_to_wire
-from roost.service.rpc.streams import PeerGone, Rest, StopSignal
+from roost.service.rpc.streams import Continuation, PeerGone, StopSignal
 from roost.service.scheduler.api import SchedulerApi
-from roost.service.scheduler.codec import USES, ScheduleStreamCodec
+from roost.service.scheduler.codec import MAX_MESSAGE_REUSES, ScheduleStreamCodec
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.spans import ScheduleSpans
 from roost.service.scheduler.stream import StreamedRequest, StreamedResponse
@@ -36,21 +36,23 @@ async def test_a_stream_that_ends_as_a_question_begins_to_wait_leaves_nobody_wai
     decider, answers = Decider(view, SchedulerConfig("c1"), rng=random.Random(1)), list[StreamedResponse]()
     shell = DeciderShell(decider, clock=time.monotonic)
 
-    async def each(take: Callable[[StreamedRequest], Rest | None]) -> None:
+    async def each(take: Callable[[StreamedRequest], Continuation | None]) -> None:
         assert take(StreamedRequest("r1", PlacementRequest("r1", "sim-a", may_queue=True))) is None
-        assert decider.waiting.count == 1
+        assert decider.dispatcher.count == 1
         raise PeerGone
 
     await SchedulerApi(shell, stop=StopSignal("the test")).stream(each, answers.append)
     shell.close()
-    assert (decider.waiting.count, answers) == (0, [])
+    assert (decider.dispatcher.count, answers) == (0, [])
 
 
 async def test_without_a_file_of_tenants_nobody_is_told_apart() -> None:
     view, records = ClusterView(), DecisionRecords()
     shell = DeciderShell(Decider(view, SchedulerConfig("c1"), rng=random.Random(1), records=records), clock=time.monotonic)
     with pytest.raises(RoostError):
-        await SchedulerApi(shell, stop=StopSignal("the test")).ask(PlacementRequest("r1", "sim-a", tenant=Tenant("shop"), asked_priority=9))
+        await SchedulerApi(shell, stop=StopSignal("the test")).schedule(
+            PlacementRequest("r1", "sim-a", tenant=Tenant("shop"), requested_priority=9)
+        )
     assert [record.request for record in records.last()] == [PlacementRequest("r1", "sim-a")]
 
 
@@ -68,7 +70,9 @@ DECISIONS = st.sampled_from(
 
 
 @settings(derandomize=True, deadline=None)
-@given(st.lists(st.builds(StreamedResponse, st.sampled_from(["", "r1", "r2"]), DECISIONS, st.integers(0, 2)), max_size=2 * USES))
+@given(
+    st.lists(st.builds(StreamedResponse, st.sampled_from(["", "r1", "r2"]), DECISIONS, st.integers(0, 2)), max_size=2 * MAX_MESSAGE_REUSES)
+)
 def test_an_answer_on_a_stream_has_nothing_of_those_before(answers: list[StreamedResponse]) -> None:
     sent: list[bytes] = []
     stream = ScheduleStreamCodec(lambda wire: sent.append(wire.SerializeToString()), PLANE_CENTRAL, ScheduleSpans(Spans()))

@@ -14,8 +14,8 @@ from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, 
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import AnswerEffect, Effect, Errand
-from roost.placement.inputs import Fact, Reported, Stopping
+from roost.placement.effects import AnswerEffect, CommandEffect, Effect
+from roost.placement.inputs import Reported, SchedulerInput, Stopping
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
 from roost.service.scheduler.observers import Observer
@@ -35,16 +35,16 @@ class Told(Observer):
         self.all: list[str] = []
         self.rang_times = 0
 
-    def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
-        self.all += [type(fact).__name__, *(each.ticket.request.request_id for each in effects if isinstance(each, AnswerEffect))]
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
+        self.all += [type(event).__name__, *(each.ticket.request.request_id for each in effects if isinstance(each, AnswerEffect))]
 
-    def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
-        self.all.append(f"{request.request_id}: {type(answer).__name__}")
+    def record_request(self, request: PlacementRequest, now: float, outcome: Decision | Ticket | RoostError, elapsed_s: float) -> None:
+        self.all.append(f"{request.request_id}: {type(outcome).__name__}")
 
-    def rang(self, now: float, effects: Sequence[Effect]) -> None:
+    def record_timer(self, now: float, effects: Sequence[Effect]) -> None:
         self.rang_times += 1
 
-    def gave_up(self, ticket: Ticket, now: float) -> None:
+    def record_cancel(self, ticket: Ticket, now: float) -> None:
         self.all.append(f"{ticket.request.request_id} gave up")
 
 
@@ -52,12 +52,12 @@ class World:
     """A shell over a cluster of one worker, which drains until `open` is called."""
 
     def __init__(self, *, capacity: int = 10, policy: str = "weighted-score", longest_wait_s: float = 30.0) -> None:
-        terms = SchedulerConfig("d", policy, can_tell=True, capacity=capacity, longest_wait_s=longest_wait_s)
+        terms = SchedulerConfig("d", policy, can_send_commands=True, capacity=capacity, longest_wait_s=longest_wait_s)
         self.told = Told()
-        self.loads: list[Errand] = []
+        self.loads: list[CommandEffect] = []
         self.now = 100.0
         decider = Decider(ClusterView(catalogue=CATALOGUE), terms, rng=random.Random(1))
-        self.shell = DeciderShell(decider, clock=lambda: self.now, taps=[self.told], load=self.loads.append)
+        self.shell = DeciderShell(decider, clock=lambda: self.now, observers=[self.told], load=self.loads.append)
         self.report(is_draining=True)
 
     def report(self, node_id: str = "worker-1", *, can_load: tuple[str, ...] = ("sim-a", "sim-b"), **fields: object) -> None:
@@ -66,19 +66,19 @@ class World:
             node_id,
             **{"models": ready, "catalogue": tuple(model for model in CATALOGUE if model.name in can_load)} | fields,  # type: ignore[arg-type]
         )
-        self.shell.hear(Reported(state, is_streamed=False))
+        self.shell.handle_event(Reported(state, is_streamed=False))
 
     async def ask(self, *requests: PlacementRequest) -> list[asyncio.Task[Decision]]:
         """All of them wait."""
-        tickets = [self.shell.ask(one) for one in requests]
+        tickets = [self.shell.schedule(one) for one in requests]
         assert all(isinstance(ticket, Ticket) for ticket in tickets)
-        tasks = [asyncio.create_task(self.shell.answer(ticket)) for ticket in tickets if isinstance(ticket, Ticket)]
+        tasks = [asyncio.create_task(self.shell.wait_for_decision(ticket)) for ticket in tickets if isinstance(ticket, Ticket)]
         await asyncio.sleep(0)  # each task runs up to its wait
         return tasks
 
     @property
     def waiting(self) -> int:
-        return len(self.shell.decider.waiting)
+        return len(self.shell.decider.dispatcher)
 
 
 async def test_the_highest_priority_is_answered_first() -> None:
@@ -157,7 +157,7 @@ async def test_a_full_room_refuses() -> None:
     world = World(capacity=1)
     [task] = await world.ask(request("first"))
     with pytest.raises(NoCapacity):
-        world.shell.ask(request("second"))
+        world.shell.schedule(request("second"))
     assert world.told.all[-1] == "second: NoCapacity"
     task.cancel()
 
@@ -165,11 +165,11 @@ async def test_a_full_room_refuses() -> None:
 async def test_who_waits_when_the_process_stops_is_refused_and_so_is_who_would_have_to() -> None:
     world = World()
     [task] = await world.ask(request("r"))
-    world.shell.hear(Stopping("the coordinator"))
+    world.shell.handle_event(Stopping("the coordinator"))
     with pytest.raises(ServerStopping, match="the coordinator is stopping"):
         await task
     with pytest.raises(ServerStopping):
-        world.shell.ask(request("late"))
+        world.shell.schedule(request("late"))
 
 
 async def test_the_decider_is_woken_when_it_wants_to_be_though_nothing_is_heard() -> None:
@@ -209,5 +209,5 @@ async def test_a_copy_that_a_decision_has_paid_for_is_ordered_at_once_and_not_wi
     world = World(policy="expected-wait")
     world.report(slots=1, busy_slots=1, timings={"sim-a": ModelTiming(1.0, 2.0)})
     world.report("worker-2", models={})
-    assert isinstance(world.shell.ask(PlacementRequest("r", "sim-a")), Decision)
+    assert isinstance(world.shell.schedule(PlacementRequest("r", "sim-a")), Decision)
     assert [(load.node_id, load.model) for load in world.loads] == [("worker-2", "sim-a")]

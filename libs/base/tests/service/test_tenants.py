@@ -15,7 +15,7 @@ from roost.placement.request import PlacementRequest
 from roost.service.auth.callers import Caller, caller
 from roost.service.auth.roles import Role
 from roost.service.auth.tenants import TenantLimits, Tenants
-from roost.service.config_reload import LOOK_AGAIN_S
+from roost.service.config_reload import RELOAD_INTERVAL_S
 from roost.service.process.startup import CannotStart
 
 
@@ -49,33 +49,33 @@ def claiming(name: str) -> PlacementRequest:
 def test_only_gateways_and_operators_may_say_for_whom_they_call(tmp_path: Path, role: Role) -> None:
     known = tenants(tmp_path, "[shop]\nweight = 2.5\nwaiting = 7")
     with called_by(role, "own"):
-        assert known.admitted(PlacementRequest("r", "m")).tenant == Tenant("own")
-        assert known.admitted(claiming("own")).tenant == Tenant("own")
+        assert known.admit(PlacementRequest("r", "m")).tenant == Tenant("own")
+        assert known.admit(claiming("own")).tenant == Tenant("own")
         if role in (Role.GATEWAY, Role.OPERATOR):
-            assert known.admitted(claiming("shop")).tenant == Tenant("shop", 2.5, 7)
+            assert known.admit(claiming("shop")).tenant == Tenant("shop", 2.5, 7)
         else:
             with pytest.raises(NotAllowed, match=f"{role.value} ada may not speak for tenant shop"):
-                known.admitted(claiming("shop"))
+                known.admit(claiming("shop"))
 
 
 def test_a_tenant_may_ask_as_often_as_its_rate_and_a_seconds_worth_at_once(tmp_path: Path) -> None:
     clock = Clock()
     known = tenants(tmp_path, "[shop]\nrequests_per_s = 4", clock)
     for _ in range(4):
-        known.take("shop")
+        known.check_rate("shop")
     with pytest.raises(TenantLimit, match="tenant shop may have 4 requests a second") as refused:
-        known.take("shop")
+        known.check_rate("shop")
     assert refused.value.retry_after_s == pytest.approx(0.25)
-    known.take("another")
+    known.check_rate("another")
     clock.now += 0.25
-    known.take("shop")
+    known.check_rate("shop")
 
 
 def test_what_a_gateway_asks_for_a_tenant_it_has_counted_itself(tmp_path: Path) -> None:
     known = tenants(tmp_path, "[shop]\nrequests_per_s = 1")
     with called_by(Role.GATEWAY):
         for _ in range(5):
-            known.admitted(claiming("shop"))
+            known.admit(claiming("shop"))
 
 
 def test_a_tenant_has_as_many_requests_at_once_as_it_may(tmp_path: Path) -> None:
@@ -92,11 +92,11 @@ def test_a_tenant_has_as_many_requests_at_once_as_it_may(tmp_path: Path) -> None
 def test_a_file_that_changes_counts_and_one_with_a_mistake_does_not(tmp_path: Path) -> None:
     clock = Clock()
     known = tenants(tmp_path, "[shop]\nweight = 2\n[others]\npriority = 0", clock)
-    assert (known.terms("shop"), known.terms("ada")) == (TenantLimits(2), TenantLimits(priority=0))
+    assert (known.limits("shop"), known.limits("ada")) == (TenantLimits(2), TenantLimits(priority=0))
     for text in ("[shop]\nweight = 3", "[shop]\nweight = -1"):
         (tmp_path / "tenants.toml").write_text(text)
-        clock.now += LOOK_AGAIN_S
-        assert known.terms("shop") == TenantLimits(3)
+        clock.now += RELOAD_INTERVAL_S
+        assert known.limits("shop") == TenantLimits(3)
 
 
 @pytest.mark.parametrize("emptied", ["", "\n# nothing\n"])
@@ -105,7 +105,7 @@ def test_a_file_that_becomes_empty_keeps_the_limits(tmp_path, emptied):
     known = tenants(tmp_path, "[shop]\nat_once = 2", clock)
     for text, at_once in ((emptied, 2), ("[others]", 0)):
         (tmp_path / "tenants.toml").write_text(text)
-        clock.now += LOOK_AGAIN_S
+        clock.now += RELOAD_INTERVAL_S
         assert known.terms("shop").at_once == at_once
 
 
@@ -147,7 +147,7 @@ def test_priority_orders_a_tenants_own_requests_and_passes_other_tenants_only_if
     line = ModelQueue(10, 10.0, shares)
     for number, (name, priority) in enumerate([("flood", 3), ("flood", 9), ("quiet", 0), ("vip", 9)]):
         with called_by(Role.CLIENT, name):
-            line.add(Ticket(number, known.admitted(PlacementRequest("r", "m", priority)), 0.0, found_ready=True))
+            line.add(Ticket(number, known.admit(PlacementRequest("r", "m", priority)), 0.0, found_ready=True))
     served = []
     while (ticket := line.first(0.0)) is not None:
         line.remove(ticket)

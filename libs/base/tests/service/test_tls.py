@@ -22,7 +22,7 @@ from roost.service.rpc.h2.client.channel import client_context
 from roost.service.rpc.listeners import Front
 from roost.service.rpc.server import RpcServer, rpc_server
 from roost.service.telemetry.metrics import GrpcMetrics
-from roost.service.tls import TlsFiles, channel_credentials, checked, explained
+from roost.service.tls import TlsFiles, channel_credentials, explain_connection_error, read_validated
 
 pytestmark = NEEDS_OPENSSL
 
@@ -121,7 +121,7 @@ async def test_each_way_in_which_a_handshake_fails_is_told_in_words(certificates
         async with serve(server_files, front) as server:
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await check(server.port, client_files)
-            assert words in explained(failed.value.details() or "", has_tls=client_files is not None)
+            assert words in explain_connection_error(failed.value.details() or "", has_tls=client_files is not None)
 
 
 async def test_a_client_that_never_says_goodbye_is_dropped_when_the_server_stops(certificates: Path, front: Front) -> None:
@@ -141,12 +141,12 @@ async def test_what_answers_at_a_wrong_port_is_told_in_words() -> None:
     async with server:
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await check(server.sockets[0].getsockname()[1], None)
-    assert "give the gRPC port" in explained(failed.value.details() or "", has_tls=False)
-    assert "another service answers there" in explained("UNIMPLEMENTED: Method not found!", has_tls=False)
+    assert "give the gRPC port" in explain_connection_error(failed.value.details() or "", has_tls=False)
+    assert "another service answers there" in explain_connection_error("UNIMPLEMENTED: Method not found!", has_tls=False)
 
 
 def test_what_has_nothing_to_do_with_tls_stays_as_it_is() -> None:
-    assert explained("Connection refused", has_tls=True) == "Connection refused"
+    assert explain_connection_error("Connection refused", has_tls=True) == "Connection refused"
 
 
 async def test_a_server_with_an_authority_asks_clients_for_a_certificate(certificates: Path, front: Front) -> None:
@@ -183,7 +183,7 @@ def test_a_binary_certificate_is_told_with_what_makes_it_readable(certificates: 
     binary = tmp_path / "authority.crt"
     binary.write_bytes(ssl.PEM_cert_to_DER_cert((certificates / "authority.pem").read_text()))
     with pytest.raises(CannotStart, match=r"authority\.crt is binary .* openssl x509 -inform DER"):
-        checked(TlsFiles(authority=binary))
+        read_validated(TlsFiles(authority=binary))
 
 
 async def test_files_that_are_no_certificates_are_an_error_that_names_them(tmp_path: Path) -> None:

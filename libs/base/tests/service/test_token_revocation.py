@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import KnownTokens, line_for, new_token
-from roost.service.config_reload import LOOK_AGAIN_S
+from roost.service.config_reload import RELOAD_INTERVAL_S
 from roost.service.rpc.channels import open_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.metrics import GrpcMetrics
@@ -67,7 +67,7 @@ def test_only_tokens_that_the_file_lists_now_are_valid(tokens_file, edit, valid)
     tokens = KnownTokens(tokens_file, clock=lambda: now)
     assert tokens.caller(f"Bearer {REVOKED}")
     edit(tokens_file)
-    now += LOOK_AGAIN_S
+    now += RELOAD_INTERVAL_S
     assert {token for token in (KEPT, REVOKED, ADDED) if tokens.caller(f"Bearer {token}")} == valid
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.service.telemetry.tracing import Spans, enter_trace, exporting, trace_id, traceparent
+from roost.service.telemetry.tracing import Spans, enter_trace, export_spans, trace_id, traceparent
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 HEADER = f"00-{TRACE}-00f067aa0ba902b7-01"
@@ -24,17 +24,17 @@ def test_what_is_no_trace_names_none(header: str) -> None:
 
 def test_nothing_is_exported_where_nobody_says_where_to(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OTEL_EXPORTER_OTLP_ENDPOINT", raising=False)
-    with exporting("test") as spans:
-        assert not spans.wants(HEADER)
+    with export_spans("test") as spans:
+        assert not spans.is_sampled(HEADER)
         assert spans.begin("request", "") is None
 
 
 def test_a_collector_that_is_away_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
-    with exporting("test") as spans:
-        assert spans.wants(HEADER)
-        assert not spans.wants(f"{HEADER[:-2]}00")
-        assert not spans.wants("nonsense")
+    with export_spans("test") as spans:
+        assert spans.is_sampled(HEADER)
+        assert not spans.is_sampled(f"{HEADER[:-2]}00")
+        assert not spans.is_sampled("nonsense")
         span = spans.begin("request", HEADER)
         assert span is not None
         assert trace_id(span.traceparent) == TRACE
@@ -42,4 +42,4 @@ def test_a_collector_that_is_away_does_not_hold_up_the_end(monkeypatch: pytest.M
 
 
 def test_spans_without_a_tracer_want_nothing() -> None:
-    assert not Spans().wants(HEADER)
+    assert not Spans().is_sampled(HEADER)

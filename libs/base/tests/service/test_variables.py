@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.service.environment import misspelt
+from roost.service.environment import find_misspelt
 
 KNOWN = {"ROOST_WORKER_HOST", "ROOST_WORKER_MEMORY", "ROOST_WORKER_PORT", "ROOST_WORKER_SLOTS", "ROOST_MODELS_DIR"}
 
@@ -20,7 +20,7 @@ KNOWN = {"ROOST_WORKER_HOST", "ROOST_WORKER_MEMORY", "ROOST_WORKER_PORT", "ROOST
     ],
 )
 def test_a_variable_that_sets_nothing_is_named_with_the_nearest_that_does(name: str, meant: str) -> None:
-    assert list(misspelt({name: "1", "ROOST_WORKER_HOST": "::1"}, "ROOST_WORKER_", KNOWN)) == [(name, meant)]
+    assert list(find_misspelt({name: "1", "ROOST_WORKER_HOST": "::1"}, "ROOST_WORKER_", KNOWN)) == [(name, meant)]
 
 
 @pytest.mark.parametrize(
@@ -39,4 +39,4 @@ def test_a_variable_that_sets_nothing_is_named_with_the_nearest_that_does(name: 
     ],
 )
 def test_what_others_are_told_is_passed_over(name: str, value: str) -> None:
-    assert list(misspelt({name: value}, "ROOST_WORKER_", KNOWN)) == []
+    assert list(find_misspelt({name: value}, "ROOST_WORKER_", KNOWN)) == []

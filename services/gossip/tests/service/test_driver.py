@@ -10,22 +10,22 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from roost.gossip.driver import Heard, NodeDriver, driving
+from roost.gossip.driver import NodeDriver, NodeEventListener, run_node
 from roost.gossip.protocol.config import SERVING, Config
 from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
 from roost.gossip.protocol.node import Node
-from roost.gossip.sockets import bound, split
+from roost.gossip.sockets import bind_sockets, parse_address
 from roost.gossip.wire.codec import BytesCodec
 
 DEADLINE_S = 15.0
 
 
 @asynccontextmanager
-async def driven(name: str, heard: Heard = lambda event, now: None) -> AsyncIterator[NodeDriver]:
-    with bound("127.0.0.1", 0) as sockets:
+async def driven(name: str, heard: NodeEventListener = lambda event, now: None) -> AsyncIterator[NodeDriver]:
+    with bind_sockets("127.0.0.1", 0) as sockets:
         config = Config(name=name, address=("127.0.0.1", sockets.port), epoch=time.time_ns(), swim=SERVING)
         node = Node(config, random.Random(1), codec=BytesCodec("test"), now=time.monotonic())
-        async with driving(node, sockets, clock=time.monotonic, heard=heard) as driver:
+        async with run_node(node, sockets, clock=time.monotonic, on_event=heard) as driver:
             yield driver
 
 
@@ -38,7 +38,7 @@ class Ears:
 
     def __call__(self, event: Event, now: float) -> None:
         if isinstance(event, MemberChanged):
-            self.happenings.append((event.member.name, event.happening))
+            self.happenings.append((event.member.name, event.transition))
             self._changed.set()
 
     async def until(self, name: str, happening: MemberTransition) -> None:
@@ -115,10 +115,10 @@ async def test_what_cannot_be_sent_is_counted() -> None:
     ],
 )
 def test_addresses_are_read_with_and_without_a_port(text: str, address: tuple[str, int]) -> None:
-    assert split(text, 7946) == address
+    assert parse_address(text, 7946) == address
 
 
 @pytest.mark.parametrize("text", ["", ":1", "a:0", "a:65536", "a:b", "a:b:c", "[x]:y:1"])
 def test_what_is_no_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - the words are Python's where the address is IPv6
-        split(text, 7946)
+        parse_address(text, 7946)

@@ -11,7 +11,7 @@ import pytest
 from roost.cluster.errors import NoWorkers
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ModelStatus, ModelTiming, WorkerState
-from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_terms
+from roost.gossip.core.local_view import ARRIVAL_S, LocalView, sidecar_scheduler_config
 from roost.gossip.core.records import DemandRecord, records_of
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.events import ColdChanged, HotChanged, MemberChanged, MemberTransition, Peer
@@ -35,8 +35,8 @@ class World:
 
     def __post_init__(self) -> None:
         view = ClusterView(dead_after_s=NEVER_S, catalogue=[CatalogueModel("a", "simulated", 100)])
-        self.decider = Decider(view, sidecar_terms("g", "expected-wait"), rng=random.Random(1))
-        self.local = LocalView(self.decider.hear, view.entries, self, self.counters, read=record_from_bytes, wall_offset_s=1000.0)
+        self.decider = Decider(view, sidecar_scheduler_config("g", "expected-wait"), rng=random.Random(1))
+        self.local = LocalView(self.decider.handle_event, view.entries, self, self.counters, read=record_from_bytes, wall_offset_s=1000.0)
 
     def peers(self) -> tuple[Peer, ...]:
         return ()
@@ -49,20 +49,20 @@ class World:
         return self.records.get(name, {})
 
     def member(self, happening: MemberTransition, status: Status, name: str = "worker-1") -> None:
-        self.local.happened(MemberChanged(happening, Peer(name, ("127.0.0.1", 1), 1, 0, status)))
+        self.local.handle_node_event(MemberChanged(happening, Peer(name, ("127.0.0.1", 1), 1, 0, status)))
 
     def tells(self, name: str = "worker-1", *, liveness: Liveness = Liveness.LIVE, **fields: object) -> None:
         state = WorkerState(name, **{"models": {"a": ModelStatus("a", ModelPhase.READY)}, "epoch": 1, **fields})  # type: ignore[arg-type]
         self.records[name] = {key: record_to_bytes(record) for key, record in records_of(state, liveness, None).items()}
-        self.local.happened(ColdChanged(name))
+        self.local.handle_node_event(ColdChanged(name))
 
     def is_asked(self, rate_per_s: float, name: str = "worker-1") -> None:
         self.records[name] = {**self.records[name], "d/a": record_to_bytes(DemandRecord(rate_per_s))}
-        self.local.happened(ColdChanged(name))
+        self.local.handle_node_event(ColdChanged(name))
 
     def load(self, load: Load, at: float, name: str = "worker-1") -> None:
         self.loads[name] = load, at
-        self.local.happened(HotChanged((name,)))
+        self.local.handle_node_event(HotChanged((name,)))
 
     def liveness(self, now: float, name: str = "worker-1") -> Liveness | None:
         self.local.refresh(now)
@@ -170,7 +170,7 @@ def test_reservations_end_with_a_load_that_was_written_after_the_request_arrived
 
 def test_who_waits_is_decided_when_a_member_that_has_a_worker_is_heard_of() -> None:
     world = World()
-    waits = world.decider.ask(PlacementRequest("r", "a", may_queue=True), 10.0)
+    waits = world.decider.schedule(PlacementRequest("r", "a", may_queue=True), 10.0)
     world.member(MemberTransition.JOINED, Status.ALIVE)
     world.tells()
     world.local.refresh(10.1)  # nothing is known of its load yet
@@ -186,7 +186,7 @@ def test_records_that_cannot_be_read_are_counted_and_their_worker_gets_nothing()
     world = world_with_worker()
     world.local.refresh(10.1)
     world.records["worker-1"] = {"w": b"\xff\xff"}
-    world.local.happened(ColdChanged("worker-1"))
+    world.local.handle_node_event(ColdChanged("worker-1"))
     assert world.liveness(10.2) is Liveness.SUSPECT
     assert world.counters["records_invalid"] == 1
 
@@ -230,7 +230,7 @@ def test_nobody_else_loads_a_model_where_it_would_wait_for_one_in_use() -> None:
         state = WorkerState(name, busy, epoch=1, slots=4, memory_capacity_bytes=100, memory_used_bytes=100)
         records = records_of(state, Liveness.LIVE, None, {"b"} if running else frozenset())
         world.records[name] = {key: record_to_bytes(record) for key, record in records.items()}
-        world.local.happened(ColdChanged(name))
+        world.local.handle_node_event(ColdChanged(name))
         world.load(Load(), 10.0, name)
     assert world.decide(10.1) == "worker-2"
 
@@ -244,9 +244,9 @@ def test_a_request_waits_in_a_sidecar_for_what_a_load_costs_others_and_not_for_a
     world.load(Load(busy_slots=1, queue_depth=3), 10.0)
     world.local.refresh(10.1)
     request = PlacementRequest("r", "a", may_queue=True)
-    assert isinstance(world.decider.ask(request, 10.1), Ticket)  # to put out b, for which many ask
+    assert isinstance(world.decider.schedule(request, 10.1), Ticket)  # to put out b, for which many ask
     world.tells(models={"a": ModelStatus("a", ModelPhase.READY, 100)}, timings=timings, memory_capacity_bytes=100, memory_used_bytes=100)
     world.local.refresh(10.2)
     [answered] = [effect for effect in world.decider.effects() if isinstance(effect, AnswerEffect)]
     assert isinstance(answered.result, Decision)
-    assert isinstance(world.decider.ask(request, 10.3), Decision)
+    assert isinstance(world.decider.schedule(request, 10.3), Decision)

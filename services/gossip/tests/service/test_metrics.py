@@ -68,7 +68,7 @@ def test_the_exposition_is_as_documented() -> None:
             interval_s=0.2,
             reservations=7,
             view_version=9,
-            is_worker_here=True,
+            is_worker_connected=True,
             counts={"datagrams_in": 5, "datagrams_out": 3, "bytes_in": 500, "bytes_out": 300, "rejected_wrong_key": 2, "probes_failed": 1},
         )
     )

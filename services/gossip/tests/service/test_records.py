@@ -23,7 +23,7 @@ from roost.cluster.worker_state import (
     WorkerState,
 )
 from roost.gossip.core.publishing import Publisher
-from roost.gossip.core.records import ASKED, MODEL, SIDECAR, Record, SidecarRecord, load_of, records_of
+from roost.gossip.core.records import DEMAND, MODEL, SIDECAR, Record, SidecarRecord, load_of, records_of
 from roost.gossip.core.remote_worker import RemoteReport, RemoteWorker
 from roost.gossip.protocol.counters import Counters
 from roost.gossip.protocol.state.cold_state import MAX_COLD_VALUE_BYTES, ColdLimit, ColdState
@@ -60,7 +60,7 @@ def written(records: Mapping[str, Record]) -> dict[str, bytes]:
 
 
 def told_by(keys: Mapping[str, bytes]) -> RemoteReport | None:
-    return RemoteWorker("worker-1", record_from_bytes).told(keys)
+    return RemoteWorker("worker-1", record_from_bytes).update(keys)
 
 
 @given(st.lists(st.tuples(states, catalogues, st.booleans()), min_size=2, max_size=4))
@@ -72,9 +72,9 @@ def test_who_hears_change_after_change_knows_what_a_newcomer_does_and_what_was_h
         keys = written(records_of(state, Liveness.LIVE, catalogue))
         if is_broken:
             with pytest.raises(InvalidField):
-                hearing.told({**keys, "w": b"\xff"})
+                hearing.update({**keys, "w": b"\xff"})
         else:
-            heard.append((hearing.told(keys), keys))
+            heard.append((hearing.update(keys), keys))
     assert [told for told, _ in heard] == [told_by(keys) for _, keys in heard]
 
 
@@ -148,14 +148,14 @@ class Replica:
 def test_only_what_changed_is_told_and_what_is_gone_is_deleted() -> None:
     replica, counters = Replica(), Counters()
     publishing = Publisher(replica.publish, counters, write=record_to_bytes)
-    publishing.introduce(SidecarRecord("127.0.0.1:7846"))
-    publishing.tell(state(), Liveness.LIVE, 0.0)
-    publishing.tell(state(queue_depth=7, sequence=2), Liveness.LIVE, 0.0)
-    publishing.tell(state(models={"sim-a": ModelStatus("sim-a", ModelPhase.LOADING, 100, ready_in_s=1.0)}), Liveness.LIVE, 0.0)
+    publishing.publish_addresses(SidecarRecord("127.0.0.1:7846"))
+    publishing.publish_worker(state(), Liveness.LIVE, 0.0)
+    publishing.publish_worker(state(queue_depth=7, sequence=2), Liveness.LIVE, 0.0)
+    publishing.publish_worker(state(models={"sim-a": ModelStatus("sim-a", ModelPhase.LOADING, 100, ready_in_s=1.0)}), Liveness.LIVE, 0.0)
     assert [sorted(write) for write in replica.writes] == [[SIDECAR], ["m/sim-a", "w"]]
-    publishing.tell(state(models={}), Liveness.LIVE, 0.0)
+    publishing.publish_worker(state(models={}), Liveness.LIVE, 0.0)
     assert replica.writes[-1] == {"m/sim-a": None}
-    publishing.tell(state(models={}), Liveness.SUSPECT, 0.0)
+    publishing.publish_worker(state(models={}), Liveness.SUSPECT, 0.0)
     assert list(replica.writes[-1]) == ["w"]
 
 
@@ -163,7 +163,7 @@ def test_a_measurement_is_told_anew_when_it_has_moved_by_a_tenth() -> None:
     replica = Replica()
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for number, service_time_s in enumerate((1.0, 1.05, 1.09, 1.2)):
-        publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s)}), Liveness.LIVE, 10.0 * number)
+        publishing.publish_worker(state(timings={"sim-a": ModelTiming(service_time_s)}), Liveness.LIVE, 10.0 * number)
     assert ["t/sim-a" in write for write in replica.writes] == [True, True]
 
 
@@ -172,7 +172,7 @@ def test_a_first_measurement_is_told_at_once_and_later_ones_every_two_seconds_al
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     heard: list[float] = []
     for now, service_time_s in ((0.0, 0.0), (0.1, 1.0), (0.5, 2.0), (1.0, 4.0), (2.0, 4.0)):
-        publishing.tell(state(timings={"sim-a": ModelTiming(service_time_s, 3.0)}), Liveness.LIVE, now)
+        publishing.publish_worker(state(timings={"sim-a": ModelTiming(service_time_s, 3.0)}), Liveness.LIVE, now)
         told = told_by(replica.cold.items())
         assert told is not None
         heard.append(told.state.timings["sim-a"].service_time_s)
@@ -183,7 +183,7 @@ def test_what_fails_is_told_when_it_is_enough_to_ask_elsewhere_and_with_each_str
     replica = Replica()
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for loads, calls in ((0, 1), (0, 2), (0, 2), (1, 2), (0, 0)):
-        publishing.tell(state(failing={"sim-a": ModelFailure(loads, calls)} if loads or calls else {}), Liveness.LIVE, 0.0)
+        publishing.publish_worker(state(failing={"sim-a": ModelFailure(loads, calls)} if loads or calls else {}), Liveness.LIVE, 0.0)
     assert ["f/sim-a" in write for write in replica.writes] == [False, True, True, True]
     assert replica.writes[-1] == {"f/sim-a": None}
 
@@ -191,7 +191,7 @@ def test_what_fails_is_told_when_it_is_enough_to_ask_elsewhere_and_with_each_str
 def test_only_so_much_is_told_of_failures_as_fits() -> None:
     failing = {f"model-{number:04}": ModelFailure(1, 0, "é" * 200) for number in range(256)}
     replica, counters = Replica(), Counters()
-    Publisher(replica.publish, counters, write=record_to_bytes).tell(state(failing=failing), Liveness.LIVE, 0.0)
+    Publisher(replica.publish, counters, write=record_to_bytes).publish_worker(state(failing=failing), Liveness.LIVE, 0.0)
     told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.failing), counters["publish_too_large"]) == (32, 0)
@@ -206,7 +206,7 @@ def test_what_is_too_much_to_tell_is_left_out_and_counted() -> None:
             raise ColdLimit
         told.append(changes)
 
-    Publisher(publish, counters, write=record_to_bytes).tell(state(timings={"sim-a": ModelTiming(1.0)}), Liveness.LIVE, 0.0)
+    Publisher(publish, counters, write=record_to_bytes).publish_worker(state(timings={"sim-a": ModelTiming(1.0)}), Liveness.LIVE, 0.0)
     assert (sorted(told[0]), counters["publish_too_large"]) == (["m/sim-a", "w"], 1)
 
 
@@ -214,7 +214,9 @@ def test_a_worker_with_thousands_of_models_is_told_as_far_as_it_fits() -> None:
     models = {f"model-{number:04}": ModelStatus(f"model-{number:04}", ModelPhase.READY, 1) for number in range(3000)}
     catalogue = tuple(CatalogueModel(name, "simulated", 1) for name in models)
     replica = Replica()
-    Publisher(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, catalogue=catalogue), Liveness.LIVE, 0.0)
+    Publisher(replica.publish, Counters(), write=record_to_bytes).publish_worker(
+        state(models=models, catalogue=catalogue), Liveness.LIVE, 0.0
+    )
     told = told_by(replica.cold.items())
     assert told is not None
     assert (len(told.state.models), told.state.catalogue) == (500, None)
@@ -231,7 +233,9 @@ def test_a_model_in_use_is_told_at_once_and_its_end_a_second_later() -> None:
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     told: list[bool] = []
     for now, running in ((0.0, 0), (1.0, 1), (5.0, 3), (6.0, 0), (6.5, 1), (7.0, 0), (7.9, 0), (8.0, 0)):
-        publishing.tell(state(models={"sim-a": ModelStatus("sim-a", ModelPhase.READY, 100, in_flight=running)}), Liveness.LIVE, now)
+        publishing.publish_worker(
+            state(models={"sim-a": ModelStatus("sim-a", ModelPhase.READY, 100, in_flight=running)}), Liveness.LIVE, now
+        )
         told.append(in_use(replica))
     assert told == [False, True, True, True, True, True, True, False]
     assert len(replica.writes) == 3  # not one for each request
@@ -242,7 +246,9 @@ def test_use_that_is_over_before_others_hear_of_it_is_not_told() -> None:
     told: list[bool] = []
     for service_time_s in (0.0, 0.05, 1.0):
         replica, timings = Replica(), {"sim-a": ModelTiming(service_time_s)}
-        Publisher(replica.publish, Counters(), write=record_to_bytes).tell(state(models=models, timings=timings), Liveness.LIVE, 0.0)
+        Publisher(replica.publish, Counters(), write=record_to_bytes).publish_worker(
+            state(models=models, timings=timings), Liveness.LIVE, 0.0
+        )
         told.append(in_use(replica))
     assert told == [True, False, True]
 
@@ -251,24 +257,24 @@ def test_counts_are_told_at_most_every_five_seconds() -> None:
     replica = Replica()
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
     for number, now in enumerate((0.0, 1.0, 4.9, 5.0, 6.0)):
-        publishing.tell(state(cache=CacheCounters(hits=number)), Liveness.LIVE, now)
-    publishing.tell(state(models={}, cache=CacheCounters(hits=5)), Liveness.LIVE, 7.0)
+        publishing.publish_worker(state(cache=CacheCounters(hits=number)), Liveness.LIVE, now)
+    publishing.publish_worker(state(models={}, cache=CacheCounters(hits=5)), Liveness.LIVE, 7.0)
     assert [sorted(write) for write in replica.writes] == [["m/sim-a", "n", "w"], ["n"], ["m/sim-a"]]
 
 
 def test_what_a_sidecar_is_asked_for_is_told_when_it_has_moved_by_half_and_deleted_when_it_has_faded() -> None:
     replica, demand = Replica(), Demand()
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
-    publishing.tell(state(), Liveness.LIVE, 0.0)
+    publishing.publish_worker(state(), Liveness.LIVE, 0.0)
     told: list[tuple[float, list[bytes | None]]] = []
     for second in range(400):
         if second < 100:
-            demand.arrived("sim-a", float(second))
+            demand.record_arrival("sim-a", float(second))
         before = len(replica.writes)
-        publishing.tell_asked(demand, float(second))
-        publishing.tell(state(queue_depth=second), Liveness.LIVE, float(second))
+        publishing.publish_demand(demand, float(second))
+        publishing.publish_worker(state(queue_depth=second), Liveness.LIVE, float(second))
         told += [(float(second), list(write.values())) for write in replica.writes[before:]]
-    assert {key for write in replica.writes[1:] for key in write} == {ASKED + "sim-a"}
+    assert {key for write in replica.writes[1:] for key in write} == {DEMAND + "sim-a"}
     assert len([at for at, _ in told if at < 100]) == 1
     assert len(told) < 15
     assert told[-1][1] == [None]
@@ -277,10 +283,10 @@ def test_what_a_sidecar_is_asked_for_is_told_when_it_has_moved_by_half_and_delet
 def test_what_others_are_asked_for_is_heard_with_their_workers_state() -> None:
     demand, replica = Demand(), Replica()
     for second in range(60):
-        demand.arrived("sim-a", second / 2)
+        demand.record_arrival("sim-a", second / 2)
     publishing = Publisher(replica.publish, Counters(), write=record_to_bytes)
-    publishing.tell(state(), Liveness.LIVE, 30.0)
-    publishing.tell_asked(demand, 30.0)
+    publishing.publish_worker(state(), Liveness.LIVE, 30.0)
+    publishing.publish_demand(demand, 30.0)
     told = told_by(replica.cold.items())
     assert told is not None
-    assert dict(told.asked) == {"sim-a": pytest.approx(2.0, rel=0.1)}
+    assert dict(told.demand) == {"sim-a": pytest.approx(2.0, rel=0.1)}

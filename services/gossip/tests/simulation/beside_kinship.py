@@ -19,12 +19,12 @@ from typing import Protocol
 
 import kinship
 
-from roost.gossip.driver import driving
+from roost.gossip.driver import run_node
 from roost.gossip.protocol.config import Config
 from roost.gossip.protocol.events import Event, MemberChanged, MemberTransition
 from roost.gossip.protocol.membership.suspicion import minimum_timeout_s
 from roost.gossip.protocol.node import Node
-from roost.gossip.sockets import bound
+from roost.gossip.sockets import bind_sockets
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import Keyring
 
@@ -57,16 +57,16 @@ class RoostLife:
     async def run(self, seed: int) -> None:
         rng = random.Random()
         ring = Keyring((KEY,), cluster="beside", boot=rng.randbytes(12), wall_offset_s=time.time() - time.monotonic(), name=self.name)
-        with bound("127.0.0.1", 0) as sockets:
+        with bind_sockets("127.0.0.1", 0) as sockets:
             config = Config(name=self.name, address=("127.0.0.1", sockets.port), epoch=time.time_ns() // 1_000_000)
             self._node = Node(config, rng, codec=BytesCodec("beside", keyring=ring), now=time.monotonic())
-            async with driving(self._node, sockets, clock=time.monotonic, heard=self._hear) as driver:
+            async with run_node(self._node, sockets, clock=time.monotonic, on_event=self._hear) as driver:
                 driver.join([("127.0.0.1", seed)] if seed else [])
                 self.port = sockets.port
                 await self.end.wait()
 
     def _hear(self, event: Event, _: float) -> None:
-        if isinstance(event, MemberChanged) and event.happening is MemberTransition.DIED:
+        if isinstance(event, MemberChanged) and event.transition is MemberTransition.DIED:
             self._notice(self.name, event.member.name)
 
 

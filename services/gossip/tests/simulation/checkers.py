@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.membership.members import Member
-from roost.gossip.protocol.membership.probing import FEW_PROBES
+from roost.gossip.protocol.membership.probing import MAX_EXTRA_PROBES
 from roost.gossip.protocol.messages import HotRecord, Status
 from roost.gossip.protocol.node import Node
 from roost.gossip.protocol.state.cold_state import ColdState
@@ -119,7 +119,7 @@ class Bounded:
             "members": (len(members), bounds.members),
             "tombstones": (members.tombstones(), bounds.tombstones),
             "rumours": (len(node.rumours), min(bounds.rumours, accusers * (len(members) + members.tombstones() + 1))),
-            "probes": (len(node.swim.probing.prober.probes), FEW_PROBES + 1),
+            "probes": (len(node.swim.probing.prober.probes), MAX_EXTRA_PROBES + 1),
             "relays": (len(node.swim.probing.prober.relays), bounds.relays),
             "outbox": (len(node.outbox), 0),  # settled
             "timers": (len(node.timers), 24 + bounds.relays + bounds.streams + len(members)),

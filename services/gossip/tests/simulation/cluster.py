@@ -162,7 +162,7 @@ class Cluster(Generic[D]):
     def _take_event(self, host: Host[D], event: Event) -> None:
         self.counts[type(event).__name__] += 1
         if isinstance(event, MemberChanged):
-            self.counts[event.happening.value] += 1
+            self.counts[event.transition.value] += 1
         if self.is_keeping_events:
             self.events.append((self.now, host.name, event))
             self.note(f"event {host.name} {event}")

@@ -213,7 +213,7 @@ def _count(cluster: Cluster[D], seconds: float, healthy: set[str] | None = None)
     cluster.is_keeping_events = True
     cluster.run_until(cluster.now + seconds)
     changes = [e for _, _, e in cluster.events if isinstance(e, MemberChanged) and (healthy is None or e.member.name in healthy)]
-    return {happening: sum(change.happening is happening for change in changes) for happening in MemberTransition}
+    return {happening: sum(change.transition is happening for change in changes) for happening in MemberTransition}
 
 
 def change(nodes: int, seconds: float, seed: int) -> Row:
@@ -264,7 +264,7 @@ def staleness(nodes: int, seconds: float, seed: int) -> Row:
     return {
         "nodes": nodes, "seconds": round(cluster.now - started, 1), "age_p50_s": quantile(ages, 0.5), "age_p99_s": quantile(ages, 0.99),
         "age_max_s": round(max(ages), 3), "lacking": lacking, "age_error_p99_s": quantile(errors, 0.99),
-        "bytes_per_s_a_node": round(spent / nodes / (cluster.now - started)), "pace": repr(any_node.pace),
+        "bytes_per_s_a_node": round(spent / nodes / (cluster.now - started)), "pace": repr(any_node.rate_limiter),
         "cpu_ms_per_node_second": round(1000 * (time.process_time() - cpu) / nodes / (cluster.now - started), 2),
     }  # fmt: skip
 

@@ -16,13 +16,13 @@ import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from roost.gossip.driver import NodeDriver, driving
+from roost.gossip.driver import NodeDriver, run_node
 from roost.gossip.protocol.config import Config
 from roost.gossip.protocol.events import Event
 from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.node import Node
 from roost.gossip.protocol.state.hot_state import TICK_S, Load
-from roost.gossip.sockets import bound
+from roost.gossip.sockets import bind_sockets
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import Keyring
 
@@ -45,11 +45,11 @@ def ignore(_: Event, __: float) -> None:
 async def start(stack: AsyncExitStack, number: int, seed: int) -> Member:
     rng, name = random.Random(), f"node-{number}"
     ring = Keyring((KEY,), cluster="sockets", boot=rng.randbytes(12), wall_offset_s=time.time() - time.monotonic(), name=name)
-    sockets = stack.enter_context(bound("127.0.0.1", 0))
+    sockets = stack.enter_context(bind_sockets("127.0.0.1", 0))
     config = Config(name=name, address=("127.0.0.1", sockets.port), epoch=time.time_ns() // 1_000_000)
     began_at = time.monotonic()
     node = Node(config, rng, codec=BytesCodec("sockets", keyring=ring), now=began_at)
-    driver = await stack.enter_async_context(driving(node, sockets, clock=time.monotonic, heard=ignore))
+    driver = await stack.enter_async_context(run_node(node, sockets, clock=time.monotonic, on_event=ignore))
     driver.join([("127.0.0.1", seed)] if seed else [])
     return Member(driver, began_at)
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NoCapacity
-from roost.cluster.worker_state import MAX_FAILING, MAX_WHY, NOTHING_FAILS, ModelFailure
+from roost.cluster.worker_state import MAX_FAILING, MAX_FAILURE_TEXT, NOTHING_FAILS, ModelFailure
 from roost.placement.state.failures import HALF_OPEN_AFTER
 from roost.worker.core.failures import ModelFailures
 
@@ -19,21 +19,21 @@ def after(*happened: str) -> ModelFailures:
             case "load failed":
                 failures.load_failed("a", ModelLoadFailed("a", "no file"))
             case "call lost":
-                failures.call_lost("a", f"r{number}", EngineFailed("a", "it broke"))
+                failures.request_failed("a", f"r{number}", EngineFailed("a", "it broke"))
             case "one call lost again and again":
-                failures.call_lost("a", "poison", EngineFailed("a", "it broke"))
+                failures.request_failed("a", "poison", EngineFailed("a", "it broke"))
             case "engine lost":
-                failures.call_lost("a", "poison", EngineFailed("a", "it died", is_model_lost=True))
+                failures.request_failed("a", "poison", EngineFailed("a", "it died", is_model_lost=True))
             case "turned away":
-                failures.call_lost("a", "poison", NoCapacity("it is busy", 1.0))
+                failures.request_failed("a", "poison", NoCapacity("it is busy", 1.0))
             case "fell silent":
-                failures.fell_silent("a", EngineFailed("a", "it says nothing"))
+                failures.stalled("a", EngineFailed("a", "it says nothing"))
             case "loaded":
                 failures.loaded("a")
             case "served":
                 failures.served("a")
             case "forget":
-                failures.forget()
+                failures.clear()
     return failures
 
 
@@ -46,44 +46,44 @@ def after(*happened: str) -> ModelFailures:
         (("load failed", "loaded"), None),
         (("call lost", "call lost", "load failed", "loaded"), ModelFailure(0, 2, "no file")),
         (("load failed", "loaded", "load failed"), ModelFailure(1, 0, "no file")),
-        (("call lost", "loaded"), ModelFailure(0, 1, "it broke", may_be_well=True)),
+        (("call lost", "loaded"), ModelFailure(0, 1, "it broke", may_be_healthy=True)),
         (("call lost", "served"), None),
-        (("call lost", "served", "call lost"), ModelFailure(0, 1, "it broke", may_be_well=True)),
-        (("one call lost again and again",) * 4, ModelFailure(0, 1, "it broke", may_be_well=True)),
-        (("one call lost again and again", "served", "one call lost again and again"), ModelFailure(0, 1, "it broke", may_be_well=True)),
+        (("call lost", "served", "call lost"), ModelFailure(0, 1, "it broke", may_be_healthy=True)),
+        (("one call lost again and again",) * 4, ModelFailure(0, 1, "it broke", may_be_healthy=True)),
+        (("one call lost again and again", "served", "one call lost again and again"), ModelFailure(0, 1, "it broke", may_be_healthy=True)),
         (("engine lost",) * 4, ModelFailure(0, 4, "it died")),
         (("turned away",) * 4, ModelFailure(0, 4, "it is busy; retry in 1.0 s")),
         (("load failed", "call lost", "forget"), None),
-        (("fell silent",), ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_well=True)),
-        (("call lost", "fell silent", "fell silent"), ModelFailure(0, HALF_OPEN_AFTER + 1, "it says nothing", may_be_well=True)),
+        (("fell silent",), ModelFailure(0, HALF_OPEN_AFTER, "it says nothing", may_be_healthy=True)),
+        (("call lost", "fell silent", "fell silent"), ModelFailure(0, HALF_OPEN_AFTER + 1, "it says nothing", may_be_healthy=True)),
         (("fell silent", "served"), None),
         (("loaded", "served"), None),
     ],
 )
 def test_what_went_wrong_in_a_row_is_told_until_it_goes_well(happened: tuple[str, ...], told: ModelFailure | None) -> None:
     failures = after(*happened)
-    assert failures.told.get("a") == told
-    assert (failures.told is NOTHING_FAILS) is (told is None)
+    assert failures.snapshot.get("a") == told
+    assert (failures.snapshot is NOTHING_FAILS) is (told is None)
 
 
 @given(st.lists(st.sampled_from(["load failed", "call lost", "loaded", "served", "forget"]), max_size=30))
 def test_what_is_told_changes_only_with_news(happened: list[str]) -> None:
     failures = ModelFailures()
     for each in happened:
-        before = failures.told
-        failures.is_news = False
+        before = failures.snapshot
+        failures.has_changed = False
         if each == "load failed":
             failures.load_failed("a", ModelLoadFailed("a", "no file"))
         elif each == "call lost":
-            failures.call_lost("a", "", EngineFailed("a", "it broke"))
+            failures.request_failed("a", "", EngineFailed("a", "it broke"))
         else:
-            {"loaded": lambda: failures.loaded("a"), "served": lambda: failures.served("a"), "forget": failures.forget}[each]()
-        assert failures.is_news or failures.told is before
+            {"loaded": lambda: failures.loaded("a"), "served": lambda: failures.served("a"), "forget": failures.clear}[each]()
+        assert failures.has_changed or failures.snapshot is before
 
 
 def test_of_too_many_the_one_that_failed_longest_ago_is_forgotten_and_long_reasons_are_cut() -> None:
     failures = ModelFailures()
     for number in range(MAX_FAILING + 1):
         failures.load_failed(f"m{number}", ModelLoadFailed(f"m{number}", "x" * 1000))
-    assert (len(failures.told), "m0" in failures.told) == (MAX_FAILING, False)
-    assert {len(each.why) for each in failures.told.values()} == {MAX_WHY}
+    assert (len(failures.snapshot), "m0" in failures.snapshot) == (MAX_FAILING, False)
+    assert {len(each.why) for each in failures.snapshot.values()} == {MAX_FAILURE_TEXT}

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.cluster.errors import StaleAttempt
-from roost.worker.core.fence import MAX_REMEMBERED, REMEMBERED_S, Fence
+from roost.worker.core.fence import MAX_RETAINED, RETENTION_S, Fence
 
 G, H = b"g" * 16, b"h" * 16
 
@@ -33,8 +33,8 @@ def test_an_ended_generation_is_remembered_for_a_minute() -> None:
     fence.enter(G, 1, "first", 0.0)
     fence.leave(G, "first", 10.0)
     with pytest.raises(StaleAttempt):
-        fence.enter(G, 1, "late", 10.0 + REMEMBERED_S)
-    assert fence.enter(G, 1, "much later", 10.1 + REMEMBERED_S) is None
+        fence.enter(G, 1, "late", 10.0 + RETENTION_S)
+    assert fence.enter(G, 1, "much later", 10.1 + RETENTION_S) is None
     fence.leave(G, "much later", 100.0)
     assert fence.enter(G, 2, "asked on", 101.0) is None, "a higher one goes on, and nothing of it runs any more"
 
@@ -58,10 +58,10 @@ def test_a_generation_that_runs_long_is_remembered_as_long() -> None:
 
 def test_no_more_are_remembered_than_there_is_room_for() -> None:
     fence: Fence[int] = Fence()
-    for number in range(MAX_REMEMBERED + 100):
+    for number in range(MAX_RETAINED + 100):
         fence.enter(number.to_bytes(16), 0, number, 0.0)
         fence.leave(number.to_bytes(16), number, 0.0)
-    assert len(fence) == MAX_REMEMBERED
+    assert len(fence) == MAX_RETAINED
 
 
 STEPS = st.lists(st.tuples(st.sampled_from([G, H]), st.integers(0, 3), st.booleans(), st.floats(0, 40)), max_size=40)
@@ -87,5 +87,5 @@ def test_whatever_comes_one_run_of_each_is_in_and_attempts_rise(steps: list[tupl
             continue
         assert older is running.get(generation)
         known = last.get(generation)
-        assert known is None or attempt > known[0] or (generation not in running and now - known[1] > REMEMBERED_S)
+        assert known is None or attempt > known[0] or (generation not in running and now - known[1] > RETENTION_S)
         running[generation], last[generation] = run, (attempt, now)

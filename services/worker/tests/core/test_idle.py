@@ -46,5 +46,5 @@ def test_who_uses_it_begins_its_time_anew() -> None:
     core = core_with("short")
     order = core.preload("short", 14.0)
     assert is_there_at(core, "short", 18.9), "it was used at 14"
-    core.leave(order, 19.0)
+    core.release(order, 19.0)
     assert not is_there_at(core, "short", 30.0)

@@ -10,32 +10,32 @@ G, H = b"g" * 16, b"h" * 16
 
 def test_a_state_is_found_until_its_lease_ends() -> None:
     kept: KvStore[str] = KvStore(100)
-    assert kept.keep(G, "state", 60, 5.0)
+    assert kept.put(G, "state", 60, 5.0)
     found = kept.find(G, 5.0 + LEASE_S * 0.99)
     assert found is not None
     assert (found.state, found.until) == ("state", 5.0 + LEASE_S)
     assert kept.find(G, 5.0 + LEASE_S) is None
     assert kept.find(H, 5.0) is None
-    kept.forget(5.0 + LEASE_S)
+    kept.expire(5.0 + LEASE_S)
     assert (len(kept), kept.bytes) == (0, 0)
 
 
 def test_what_is_kept_and_what_is_on_its_way_share_the_room() -> None:
     kept: KvStore[str] = KvStore(100)
-    assert kept.keep(G, "state", 60, 0.0)
-    assert not kept.keep(H, "too large", 41, 0.0)
+    assert kept.put(G, "state", 60, 0.0)
+    assert not kept.put(H, "too large", 41, 0.0)
     assert kept.reserve(40)
     assert not kept.reserve(1)
     kept.drop(G)
     kept.release(40)
     kept.drop(G)
-    assert (kept.room_bytes, kept.bytes) == (100, 0)
+    assert (kept.free_bytes, kept.bytes) == (100, 0)
 
 
 def test_a_later_state_of_a_generation_takes_the_place_of_the_one_before() -> None:
     kept: KvStore[str] = KvStore(100)
-    assert kept.keep(G, "first", 80, 0.0)
-    assert kept.keep(G, "second", 90, 1.0)
+    assert kept.put(G, "first", 80, 0.0)
+    assert kept.put(G, "second", 90, 1.0)
     found = kept.find(G, 1.0)
     assert found is not None
     assert found.state == "second"
@@ -43,4 +43,4 @@ def test_a_later_state_of_a_generation_takes_the_place_of_the_one_before() -> No
 
 
 def test_no_state_is_larger_than_a_worker_would_send() -> None:
-    assert KvStore[str](MAX_STATE_BYTES * 10).room_bytes == MAX_STATE_BYTES
+    assert KvStore[str](MAX_STATE_BYTES * 10).free_bytes == MAX_STATE_BYTES

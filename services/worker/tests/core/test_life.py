@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.worker.core.epoch import MAX_OUTBIDS, Epoch
+from roost.worker.core.epoch import MAX_EPOCH_RAISES, Epoch
 
 HOUR_NS = 3600 * 10**9
 
 
 def test_a_life_that_is_told_of_one_in_its_future_outbids_it() -> None:
     life = Epoch(epoch=9 * HOUR_NS)
-    assert life.outbid(10 * HOUR_NS, now_ns=9 * HOUR_NS + 5)
+    assert life.raise_above(10 * HOUR_NS, now_ns=9 * HOUR_NS + 5)
     assert life.epoch == 10 * HOUR_NS + 1
 
 
 def test_a_life_that_is_told_of_one_that_began_meanwhile_does_not_outbid_it() -> None:
     life = Epoch(epoch=9 * HOUR_NS)
-    assert not life.outbid(10 * HOUR_NS, now_ns=11 * HOUR_NS)
+    assert not life.raise_above(10 * HOUR_NS, now_ns=11 * HOUR_NS)
     assert life.epoch == 9 * HOUR_NS
 
 
@@ -32,11 +32,11 @@ def test_a_life_that_is_told_of_one_that_began_meanwhile_does_not_outbid_it() ->
 def test_an_epoch_never_decreases_and_is_raised_a_bounded_number_of_times(epoch: int, told: list[tuple[int, int]]) -> None:
     life, known = Epoch(epoch), epoch
     for told_epoch, now_ns in told:
-        has_outbid = life.outbid(told_epoch, now_ns)
+        has_outbid = life.raise_above(told_epoch, now_ns)
         assert life.epoch == (told_epoch + 1 if has_outbid else known)
         assert life.epoch >= known
         known = life.epoch
-    assert life.outbids <= MAX_OUTBIDS
+    assert life.raises <= MAX_EPOCH_RAISES
 
 
 @dataclass
@@ -89,7 +89,7 @@ class World:
         machine.stream = 0
         machine.refused += 1
         told = self.view.entry("w").state.epoch
-        return not machine.life.outbid(told, 1000 * HOUR_NS + round(self.now * 1e9) + machine.offset_ns)
+        return not machine.life.raise_above(told, 1000 * HOUR_NS + round(self.now * 1e9) + machine.offset_ns)
 
     def kill(self, machine: Machine) -> None:
         """As a process is: its stream breaks."""
@@ -105,7 +105,7 @@ def test_a_worker_whose_clock_went_back_an_hour_is_taken_as_soon_as_its_earlier_
     after = world.machine(offset_h=-1)
     world.tick(before, after)
     assert world.holders == [before, after]
-    assert after.life.outbids == 0
+    assert after.life.raises == 0
 
 
 def test_a_worker_whose_clock_went_back_is_taken_at_once_where_nobody_saw_its_earlier_life_end() -> None:
@@ -116,7 +116,7 @@ def test_a_worker_whose_clock_went_back_is_taken_at_once_where_nobody_saw_its_ea
     after = world.machine(offset_h=-1)
     world.tick(before, after)
     assert world.holders == [before, after]
-    assert after.life.outbids == 1
+    assert after.life.raises == 1
 
 
 def test_a_worker_that_moved_to_a_machine_with_a_slow_clock_is_taken_when_the_other_has_fallen_silent() -> None:
@@ -144,7 +144,7 @@ def test_two_living_workers_of_one_name_do_not_fight_for_ever_and_one_of_them_is
         world.tick(*pair)
         if rng.random() < 0.05:
             pair[0].offset_ns -= rng.choice((0, HOUR_NS))  # a clock is set back while both live
-    assert len(world.holders) <= 2 + 2 * MAX_OUTBIDS
+    assert len(world.holders) <= 2 + 2 * MAX_EPOCH_RAISES
     assert first.refused + second.refused > 20  # the loser comes back again and again: that is what the warning is made of
 
 

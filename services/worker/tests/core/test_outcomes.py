@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
-from roost.worker.core.outcomes import UNSURE_S, Outcomes
+from roost.worker.core.outcomes import UNCONFIRMED_S, Outcomes
 
 
 def arrived(outcomes: Outcomes, *names: str) -> None:
     for name in names:
-        outcomes.arrived(DecisionOutcome(name, CacheResult.HIT))
+        outcomes.add(DecisionOutcome(name, CacheResult.HIT))
 
 
 def names(outcomes: Outcomes) -> list[str]:
@@ -38,8 +38,8 @@ def test_what_was_sent_long_before_the_stream_broke_has_arrived() -> None:
     outcomes = Outcomes()
     arrived(outcomes, "old", "new")
     outcomes.sent(1, 0.0)
-    outcomes.sent(1, UNSURE_S)
-    outcomes.stream_lost(UNSURE_S + 1)
+    outcomes.sent(1, UNCONFIRMED_S)
+    outcomes.stream_lost(UNCONFIRMED_S + 1)
     assert names(outcomes) == ["new"]
 
 

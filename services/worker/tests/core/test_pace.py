@@ -8,12 +8,12 @@ import pytest
 
 from roost.cluster.worker_state import ModelFailure
 from roost.worker.core.report_schedule import (
+    EARLY_ATTEMPTS,
+    EARLY_BACKOFF_S,
     FIRST_BACKOFF_S,
     LONGEST_BACKOFF_S,
-    PRESSING_GAP_S,
     SMALLEST_GAP_S,
-    YOUNG_ATTEMPTS,
-    YOUNG_BACKOFF_S,
+    URGENT_GAP_S,
     ReconnectBackoff,
     ReportSchedule,
 )
@@ -44,7 +44,7 @@ def test_that_something_fails_is_told_at_once() -> None:
     assert pace.changed()
     assert pace.changed(failing)
     assert not pace.changed(failing)
-    assert pace.due_in(5.0) == pytest.approx(PRESSING_GAP_S)
+    assert pace.due_in(5.0) == pytest.approx(URGENT_GAP_S)
     pace.sent(5.01, failing)
     assert pace.changed(failing)
     assert pace.due_in(5.01) == pytest.approx(SMALLEST_GAP_S), "it is told already"
@@ -52,8 +52,8 @@ def test_that_something_fails_is_told_at_once() -> None:
 
 def test_waits_double_with_jitter_are_short_while_an_outage_is_young_and_start_anew_after_success() -> None:
     backoff = ReconnectBackoff(random.Random(1))
-    waits = [backoff.next_wait_s() for _ in range(YOUNG_ATTEMPTS + 4)]
-    ceilings = [min(YOUNG_BACKOFF_S, FIRST_BACKOFF_S * 2**number) for number in range(YOUNG_ATTEMPTS)] + 4 * [LONGEST_BACKOFF_S]
+    waits = [backoff.next_wait_s() for _ in range(EARLY_ATTEMPTS + 4)]
+    ceilings = [min(EARLY_BACKOFF_S, FIRST_BACKOFF_S * 2**number) for number in range(EARLY_ATTEMPTS)] + 4 * [LONGEST_BACKOFF_S]
     assert all(ceiling / 2 <= wait <= ceiling for wait, ceiling in zip(waits, ceilings, strict=True))
     backoff.succeeded()
     assert backoff.next_wait_s() <= FIRST_BACKOFF_S

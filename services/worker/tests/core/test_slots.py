@@ -75,7 +75,7 @@ def test_the_highest_priority_waits_for_what_runs_and_for_its_own_kind(places: i
         slots.admit(each, ran_s)
     served: list[Job | None] = []
     for _ in urgent:
-        slots.leave(running.pop(0))
+        slots.release(running.pop(0))
         served.append(slots.next(ran_s))
         running += [granted for granted in served[-1:] if granted is not None]
     assert [id(granted) for granted in served] == [id(each) for each in urgent]
@@ -93,7 +93,7 @@ def test_the_lowest_priority_runs_within_the_aging_bound_though_the_highest_keep
     while lowest.granted_at is None:  # each second every slot serves one, and as many come
         seconds += 1
         for granted in [granted for _ in range(places) if (granted := slots.next(float(seconds))) is not None]:
-            slots.leave(granted)
+            slots.release(granted)
         for _ in range(places):
             slots.admit(job(model, 9), float(seconds))
     assert seconds <= 9 * 1.0 + (rivals + 1) / places + 1
@@ -122,7 +122,7 @@ def test_a_full_queue_refuses_with_the_time_a_place_is_expected_to_take() -> Non
     slots = Slots(1, queue_capacity=1, aging_s=10.0)
     slots.admit(job(residency("a", is_ready=False)), 0.0)
     assert slots.is_full
-    refusal = slots.full(2.5)
+    refusal = slots.queue_full_error(2.5)
     assert "1 requests wait for 1 slots" in str(refusal)
     assert refusal.retry_after_s == 2.5
     with pytest.raises(NoCapacity):
@@ -136,8 +136,8 @@ def test_leaving_frees_the_place_wherever_the_job_was() -> None:
     slots.admit(waiting, 0.0)
     slots.next(0.0)
     assert (slots.running("a"), slots.queued("a")) == (1, 1)
-    slots.leave(waiting)
-    slots.leave(running)
+    slots.release(waiting)
+    slots.release(running)
     assert (slots.busy, slots.queue_depth, slots.running("a"), slots.queued("a")) == (0, 0, 0, 0)
 
 
@@ -151,7 +151,7 @@ def test_every_admitted_job_runs_once_or_leaves(arrivals: list[tuple[int, str, b
         slots.admit(each, float(index))
     gone = [each for each, (_, _, leaves) in zip(jobs, arrivals, strict=True) if leaves]
     for each in gone:
-        slots.leave(each)
+        slots.release(each)
     served: list[Job] = []
     running: list[Job] = []
     while len(served) < len(jobs) - len(gone):
@@ -160,7 +160,7 @@ def test_every_admitted_job_runs_once_or_leaves(arrivals: list[tuple[int, str, b
         assert running
         done = running.pop(0)
         done.lease.residency.running -= 1
-        slots.leave(done)
+        slots.release(done)
         served.append(done)
     assert {id(each) for each in served} == {id(each) for each in jobs} - {id(each) for each in gone}
     assert slots.unfinished == 0
@@ -169,11 +169,11 @@ def test_every_admitted_job_runs_once_or_leaves(arrivals: list[tuple[int, str, b
 def test_a_job_starts_at_once_only_where_it_would_be_the_next_anyway() -> None:
     slots = Slots(2, queue_capacity=8, aging_s=10.0)
     ready, loading = residency("a"), residency("b", is_ready=False)
-    assert not slots.start_at_once(job(loading), 0.0)
+    assert not slots.try_start(job(loading), 0.0)
     first = job(ready)
-    assert slots.start_at_once(first, 1.0)
+    assert slots.try_start(first, 1.0)
     assert (first.granted_at, slots.busy, slots.running("a"), slots.queued("a")) == (1.0, 1, 1, 0)
     slots.admit(job(loading), 1.0)
-    assert not slots.start_at_once(job(ready), 1.0)  # somebody waits, and is asked first
-    slots.leave(first)
+    assert not slots.try_start(job(ready), 1.0)  # somebody waits, and is asked first
+    slots.release(first)
     assert (slots.busy, slots.running("a")) == (0, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from steered_engine import catalogue_of
 
 from roost.worker.core.jobs import Job
-from roost.worker.core.request_status import ALMOST, GenerationPhase, RequestStatus, reading, waiting
+from roost.worker.core.request_status import MAX_FRACTION, GenerationPhase, RequestStatus, prefill_status, waiting_status
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.requests.generation import GenerationRequest
 
@@ -22,14 +22,14 @@ def arrive(core: WorkerCore, model: str = "a", now: float = 0.0, priority: int =
 def test_one_that_waits_for_its_model_sees_the_load_go_on() -> None:
     core = core_of()
     job = arrive(core, now=10.0)
-    assert waiting(core, job, 11.0) == RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)
-    assert waiting(core, job, 99.0) == RequestStatus(GenerationPhase.LOADING, fraction=ALMOST, eta_s=0.0)
+    assert waiting_status(core, job, 11.0) == RequestStatus(GenerationPhase.LOADING, fraction=0.25, eta_s=3.0)
+    assert waiting_status(core, job, 99.0) == RequestStatus(GenerationPhase.LOADING, fraction=MAX_FRACTION, eta_s=0.0)
 
 
 def test_one_whose_model_has_no_memory_yet_hears_how_long_its_load_will_take() -> None:
     core = core_of()
     arrive(core, "a")
-    assert waiting(core, arrive(core, "b"), 2.0) == RequestStatus(GenerationPhase.LOADING, eta_s=4.0)
+    assert waiting_status(core, arrive(core, "b"), 2.0) == RequestStatus(GenerationPhase.LOADING, eta_s=4.0)
 
 
 def test_one_that_waits_for_a_slot_hears_how_many_are_before_it() -> None:
@@ -37,10 +37,10 @@ def test_one_that_waits_for_a_slot_hears_how_many_are_before_it() -> None:
     first = arrive(core)
     core.loaded(first.lease.residency, 4, 1.0)
     second, third, urgent = arrive(core, now=2.0), arrive(core, now=3.0), arrive(core, now=4.0, priority=9)
-    assert [waiting(core, job, 5.0).ahead for job in (urgent, second, third)] == [0, 1, 2]
-    assert waiting(core, third, 5.0) == RequestStatus(GenerationPhase.QUEUED, ahead=2, eta_s=3.0 * core.times.mean_service_s())
+    assert [waiting_status(core, job, 5.0).ahead for job in (urgent, second, third)] == [0, 1, 2]
+    assert waiting_status(core, third, 5.0) == RequestStatus(GenerationPhase.QUEUED, ahead=2, eta_s=3.0 * core.times.mean_service_s())
 
 
 def test_one_that_reads_hears_how_far_it_has_come() -> None:
-    assert reading(0, 0, 5.0) == RequestStatus(GenerationPhase.PREFILL)
-    assert reading(100, 400, 5.0) == RequestStatus(GenerationPhase.PREFILL, fraction=0.25, eta_s=15.0)
+    assert prefill_status(0, 0, 5.0) == RequestStatus(GenerationPhase.PREFILL)
+    assert prefill_status(100, 400, 5.0) == RequestStatus(GenerationPhase.PREFILL, fraction=0.25, eta_s=15.0)

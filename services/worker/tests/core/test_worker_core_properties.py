@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order: each job ends once, slots are counted right, and what a report tells anew is followed by a `ReportChange`."""
+"""For any order of events: each job ends once, slots are counted right, and every change causes a report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, ModelTooLarge, NoCapacity, RoostError, WorkerDraining
-from roost.cluster.worker_state import SOONEST_READY_S, CacheResult, ModelPhase, ModelStatus, WorkerState
+from roost.cluster.worker_state import MIN_READY_IN_S, CacheResult, ModelPhase, ModelStatus, WorkerState
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Grant, Ready, Reject, ReportChange, StartLoad
 from roost.worker.core.jobs import Holder, Job
@@ -41,12 +41,12 @@ def one_pass(core: WorkerCore, now: float) -> Iterator[ModelStatus]:
         if residency.takes_new_requests:
             yield status(residency, ModelPhase.READY, 0.0)
         elif residency.stage is Stage.LOADING:
-            remaining_s = max(SOONEST_READY_S, residency.load_started_at + core.expected.load_s(residency.name) - now)
+            remaining_s = max(MIN_READY_IN_S, residency.load_started_at + core.expected.load_s(residency.name) - now)
             waiting_s = max(waiting_s, remaining_s)
             yield status(residency, ModelPhase.LOADING, remaining_s)
     waiting_s += max((core.expected.service_s(each.name) for each in core.cache.resident if each.is_retiring), default=0.0)
     for residency in core.cache.waiting:
-        waiting_s += max(SOONEST_READY_S, core.expected.load_s(residency.name))
+        waiting_s += max(MIN_READY_IN_S, core.expected.load_s(residency.name))
         yield status(residency, ModelPhase.LOADING, waiting_s)
 
 
@@ -138,8 +138,8 @@ class CoreWorld(RuleBasedStateMachine):
         self.holders.remove(holder)
         if isinstance(holder, Job):
             self.running.discard(holder)
-        self.core.leave(holder, self.now, is_ok=is_ok)
-        self.core.leave(holder, self.now, is_ok=is_ok)  # the second time is nothing
+        self.core.release(holder, self.now, is_ok=is_ok)
+        self.core.release(holder, self.now, is_ok=is_ok)  # the second time is nothing
         self.act()
 
     @precondition(lambda self: self.loading)
@@ -168,7 +168,7 @@ class CoreWorld(RuleBasedStateMachine):
             for job in [each for each in self.running if each.lease.residency is residency]:
                 self.running.discard(job)
                 self.holders.remove(job)
-                self.core.leave(job, self.now)
+                self.core.release(job, self.now)
         self.act()
 
     @rule(name=names)
@@ -178,7 +178,7 @@ class CoreWorld(RuleBasedStateMachine):
 
     @rule(name=names)
     def call_off(self, name: str) -> None:
-        self.core.call_off(name, self.now)
+        self.core.cancel_load(name, self.now)
         self.act()
 
     @rule(name=names)

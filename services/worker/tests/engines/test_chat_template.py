@@ -16,18 +16,18 @@ MESSAGES: list[dict[str, object]] = [{"role": "system", "content": " Be brief. "
 
 
 def test_a_conversation_is_written_as_the_template_says() -> None:
-    assert ChatTemplate(CHATML).write(MESSAGES) == (
+    assert ChatTemplate(CHATML).render(MESSAGES) == (
         "<|im_start|>system\nBe brief.<|im_end|>\n<|im_start|>user\nHi <b><|im_end|>\n<|im_start|>assistant\n"
     )
 
 
 def test_the_beginning_mark_is_left_to_the_tokeniser_and_the_end_mark_is_the_models_own() -> None:
-    assert ChatTemplate("{{ bos_token }}{{ messages[1].content }}{{ eos_token }}", end_mark="</s>").write(MESSAGES) == "Hi <b></s>"
+    assert ChatTemplate("{{ bos_token }}{{ messages[1].content }}{{ eos_token }}", end_mark="</s>").render(MESSAGES) == "Hi <b></s>"
 
 
 def test_what_a_template_refuses_is_told_in_its_own_words() -> None:
     with pytest.raises(TemplateFailed, match="Conversation roles must alternate"):
-        ChatTemplate("{{ raise_exception('Conversation roles must alternate') }}").write(MESSAGES)
+        ChatTemplate("{{ raise_exception('Conversation roles must alternate') }}").render(MESSAGES)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_what_a_template_refuses_is_told_in_its_own_words() -> None:
 )
 def test_a_template_reaches_nothing_and_ends(source: str) -> None:
     with pytest.raises(TemplateFailed):
-        ChatTemplate(source).write(MESSAGES)
+        ChatTemplate(source).render(MESSAGES)
 
 
 def test_a_source_that_is_no_template_is_refused() -> None:

@@ -17,7 +17,7 @@ async def test_the_processor_time_of_one_that_waits_is_told_and_of_one_that_woul
     child = await ChildProcess.spawn([sys.executable, "-c", does], lambda _: None, lambda _: None, environment={})
     try:
         async with asyncio.timeout(60):
-            while (child.processor_ticks() is not None) is not is_told:  # noqa: ASYNC110 - the system tells nobody
+            while (child.cpu_ticks() is not None) is not is_told:  # noqa: ASYNC110 - the system tells nobody
                 await asyncio.sleep(0)
     finally:
         await child.kill()

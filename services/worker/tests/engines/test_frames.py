@@ -15,9 +15,9 @@ from roost.worker.engines.process.frames import (
     FrameReader,
     Message,
     encode,
-    payload_of,
-    text_of,
-    whole_of,
+    get_int,
+    get_payload,
+    get_str,
 )
 
 VALUES = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.lists(st.text(), max_size=3)
@@ -27,7 +27,7 @@ MESSAGES = st.lists(st.builds(operator.or_, st.dictionaries(st.text(max_size=5),
 
 def joined(message: Message) -> tuple[Message, bytes]:
     """What it says, and the bytes with it, which arrive in other pieces."""
-    return {key: value for key, value in message.items() if key != PAYLOAD}, b"".join(payload_of(message))
+    return {key: value for key, value in message.items() if key != PAYLOAD}, b"".join(get_payload(message))
 
 
 @given(MESSAGES, st.integers(min_value=1, max_value=50))
@@ -48,6 +48,6 @@ def test_bytes_that_are_no_frame_are_refused(junk: bytes) -> None:
 
 def test_a_message_without_the_expected_value_is_refused() -> None:
     with pytest.raises(BadFrame):
-        text_of({"why": 3}, "why")
+        get_str({"why": 3}, "why")
     with pytest.raises(BadFrame):
-        whole_of({}, "id")
+        get_int({}, "id")

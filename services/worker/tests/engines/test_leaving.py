@@ -56,7 +56,7 @@ async def left_by(
         async for event in generation:
             events.append(event)
             if isinstance(event, PrefillDone):
-                leave = event.leave
+                leave = event.request_export
                 assert leave is not None
             if leave is not None and len(tokens_in(events)) == tokens:
                 leave(most_bytes)

@@ -29,7 +29,7 @@ LONG = Sampling(max_tokens=200)
 
 @pytest.fixture
 async def engine(tmp_path: Path) -> AsyncIterator[LlamaServerEngine]:
-    engine = LlamaServerEngine(ModelStore(Catalogue(), tmp_path), patience_s=1.0)
+    engine = LlamaServerEngine(ModelStore(Catalogue(), tmp_path), stall_timeout_s=1.0)
     yield engine
     await engine.close()
 

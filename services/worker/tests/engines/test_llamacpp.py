@@ -115,7 +115,7 @@ async def test_a_killed_child_is_told_and_ends_what_ran(engine: LlamaCppEngine, 
 
 
 async def test_a_child_that_stands_still_while_it_owes_an_answer_is_lost(tiny_model: Path, tmp_path: Path) -> None:
-    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), patience_s=1.0)
+    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), stall_timeout_s=1.0)
     model = await engine.load(llamacpp_spec(tiny_model))
     lost = asyncio.create_task(model.wait_lost())
     os.kill(model.pid, signal.SIGSTOP)
@@ -129,7 +129,7 @@ async def test_a_child_that_stands_still_while_it_owes_an_answer_is_lost(tiny_mo
 
 
 async def test_a_child_that_stands_still_while_it_loads_fails_the_load(tiny_model: Path, tmp_path: Path) -> None:
-    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), patience_s=0.5)  # ten times that for one that may wait for a disk
+    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), stall_timeout_s=0.5)  # ten times that for one that may wait for a disk
     before = children()
     loading = asyncio.create_task(engine.load(llamacpp_spec(tiny_model)))
     while children() == before:
@@ -142,7 +142,7 @@ async def test_a_child_that_stands_still_while_it_loads_fails_the_load(tiny_mode
 
 
 async def test_a_child_that_owes_nothing_may_stand_still(tiny_model: Path, tmp_path: Path) -> None:
-    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), patience_s=0.5)
+    engine = LlamaCppEngine(ModelStore(Catalogue(), tmp_path), stall_timeout_s=0.5)
     model = await engine.load(llamacpp_spec(tiny_model))
     await events_of(model, "the cat", Sampling(max_tokens=5))
     os.kill(model.pid, signal.SIGSTOP)
@@ -401,8 +401,8 @@ async def test_a_model_without_a_template_says_what_to_do_and_the_catalogue_can_
     path = write_tiny_gguf(tmp_path / "base.gguf", chat_template="")
     chat = Chat((ChatMessage("user", "the cat"),))
     base = await engine.load(llamacpp_spec(path))
-    assert not await engine.has_chats(llamacpp_spec(path))
-    assert await engine.has_chats(llamacpp_spec(path, options={"chat_template": "x"}))
+    assert not await engine.supports_chat(llamacpp_spec(path))
+    assert await engine.supports_chat(llamacpp_spec(path, options={"chat_template": "x"}))
     with pytest.raises(InvalidField, match=r"options\.chat_template in models\.toml") as refusal:
         await events_of(base, chat, Sampling(max_tokens=3))
     assert refusal.value.field == "messages"

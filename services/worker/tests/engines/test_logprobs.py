@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.worker.engines.interface import Sampling
-from roost.worker.engines.logprobs import delta_of, likelihood
+from roost.worker.engines.logprobs import logprobs_delta, top_logprobs
 from roost.worker.engines.openai.dialects import completion_body
 from roost.worker.engines.openai.sse import read_event
 from roost.worker.engines.openai.wire import request_body
@@ -21,15 +21,15 @@ LIKELY = {"token": " hi", "logprob": -0.5, "bytes": [32, 104, 105], "top_logprob
 
 @given(st.lists(st.floats(-50, 50), min_size=1, max_size=8), st.integers(0, 20))
 def test_probabilities_add_up_to_one_and_the_likeliest_come_first(logits: list[float], top: int) -> None:
-    own, likely = likelihood(logits, 0, top)
+    own, likely = top_logprobs(logits, 0, top)
     assert own == pytest.approx(logits[0] - math.log(sum(map(math.exp, logits))), abs=1e-6)
     assert [logprob for _, logprob in likely] == sorted([logprob for _, logprob in likely], reverse=True)
     assert len(likely) == min(top, len(logits))
-    assert sum(math.exp(likelihood(logits, token, 0)[0]) for token in range(len(logits))) == pytest.approx(1)
+    assert sum(math.exp(top_logprobs(logits, token, 0)[0]) for token in range(len(logits))) == pytest.approx(1)
 
 
 def test_a_token_is_told_with_those_that_were_likelier() -> None:
-    told = json.loads(delta_of([0.0, math.log(2), math.log(5)], 0, 2, LETTERS.__getitem__))["logprobs"]
+    told = json.loads(logprobs_delta([0.0, math.log(2), math.log(5)], 0, 2, LETTERS.__getitem__))["logprobs"]
     assert [(one["token"], one["bytes"], round(math.exp(one["logprob"]), 3)) for one in (*told, *told[0]["top_logprobs"])] == [
         ("a", [97], 0.125),
         ("c", [99], 0.625),

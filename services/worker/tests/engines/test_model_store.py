@@ -93,7 +93,7 @@ def test_a_download_that_took_its_length_first_and_never_filled_it_is_not_whole(
         file.write(GGUF)
         file.truncate(3 * SMALLEST_HOLE_BYTES)
     with pytest.raises(ModelLoadFailed, match="nothing was written from byte"):
-        ModelStore(Catalogue(), tmp_path).look(brought(path))
+        ModelStore(Catalogue(), tmp_path).check_blocking(brought(path))
 
 
 def test_zeros_that_a_copy_left_out_are_no_harm(tmp_path: Path) -> None:
@@ -102,16 +102,16 @@ def test_zeros_that_a_copy_left_out_are_no_harm(tmp_path: Path) -> None:
         file.write(GGUF)
         file.seek(SMALLEST_HOLE_BYTES // 2)
         file.write(b"more")
-    ModelStore(Catalogue(), tmp_path).look(brought(path))
+    ModelStore(Catalogue(), tmp_path).check_blocking(brought(path))
 
 
 def test_a_further_part_of_a_model_is_told(tmp_path: Path) -> None:
     for part in (1, 2):
         (tmp_path / f"x-0000{part}-of-00002.gguf").write_bytes(GGUF)
     store = ModelStore(Catalogue(), tmp_path)
-    store.look(brought(Path("x-00001-of-00002.gguf")))
+    store.check_blocking(brought(Path("x-00001-of-00002.gguf")))
     with pytest.raises(ModelLoadFailed, match="is part 2 of a model; name its first part"):
-        store.look(brought(Path("x-00002-of-00002.gguf")))
+        store.check_blocking(brought(Path("x-00002-of-00002.gguf")))
 
 
 def gguf(*entries: tuple[bytes, int, bytes]) -> bytes:
@@ -129,17 +129,17 @@ def test_an_architecture_that_the_installed_llama_cpp_does_not_know_is_told_befo
     path, store = tmp_path / "x.gguf", ModelStore(Catalogue(), tmp_path)
     vocabulary = (b"tokenizer.ggml.tokens", 9, (8).to_bytes(4, "little") + (1).to_bytes(8, "little") + _text(b"a"))
     path.write_bytes(gguf((b"general.architecture", 8, _text(b"llama")), vocabulary))
-    store.look(brought(path))
+    store.check_blocking(brought(path))
     path.write_bytes(gguf((b"general.architecture", 8, _text(b"llama-of-tomorrow")), vocabulary))
     with pytest.raises(ModelLoadFailed, match="'llama-of-tomorrow', which the llama"):
-        store.look(brought(path))
+        store.check_blocking(brought(path))
 
 
 def test_what_belongs_to_a_model_is_none(tmp_path: Path) -> None:
     path = tmp_path / "adapter.gguf"
     path.write_bytes(gguf((b"general.architecture", 8, _text(b"clip"))))
     with pytest.raises(ModelLoadFailed, match="has no vocabulary"):
-        ModelStore(Catalogue(), tmp_path).look(brought(path))
+        ModelStore(Catalogue(), tmp_path).check_blocking(brought(path))
 
 
 def test_a_folder_is_no_model(tmp_path: Path) -> None:
@@ -206,12 +206,12 @@ def test_a_package_that_nobody_has_named_runs_no_code(tmp_path: Path, package: P
     store = ModelStore(Catalogue(), tmp_path / "models", packages=AllowedPackages(allowed))
     spec = packaged("tiny-test-weights", DIGEST)
     if why:
-        for use in (store.look, lambda spec: store.prepare(spec, ignore)):
+        for use in (store.check_blocking, lambda spec: store.prepare(spec, ignore)):
             with pytest.raises(ModelLoadFailed, match=why):
                 use(spec)
         assert not package.exists()
     else:
-        store.look(spec)
+        store.check_blocking(spec)
         assert store.prepare(spec, ignore).read_bytes() == GGUF
 
 

@@ -8,7 +8,7 @@ import pytest
 from engine_subjects import openai_spec
 
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity
-from roost.flow.config import WHOLE_S
+from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
 from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, Tidy, error_text, read_event
 from roost.worker.engines.openai.wire import ResponseParser, Server, listed_models, refusal, request_body, retry_after_s
@@ -300,7 +300,7 @@ def test_only_what_was_asked_for_is_sent() -> None:
     }
     sampled = request_body("m", "p", Sampling(max_tokens=1, temperature=0.5, top_p=0.9, top_k=4, seed=1))
     assert (sampled["top_p"], sampled["top_k"], sampled["seed"]) == (0.9, 4, 1)
-    assert "max_tokens" not in request_body("m", "p", Sampling(max_tokens=1024, is_bound_asked_for=False))
+    assert "max_tokens" not in request_body("m", "p", Sampling(max_tokens=1024, max_tokens_is_explicit=False))
 
 
 def test_the_models_of_a_server_are_listed_if_it_lists_them() -> None:
@@ -311,7 +311,7 @@ def test_the_models_of_a_server_are_listed_if_it_lists_them() -> None:
 
 def test_a_server_may_be_silent_for_as_long_as_clients_wait_for_an_answer() -> None:
     """One that takes a model in first, and begins anew where who asked hung up, would never answer."""
-    assert Server.of(SPEC).timeout_s >= WHOLE_S
+    assert Server.of(SPEC).timeout_s >= DEFAULT_TIMEOUT_S
 
 
 def test_residency_follows_the_documented_calls() -> None:

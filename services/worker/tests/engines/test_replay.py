@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import difference
 from roost.worker.engines.interface import Resume, ResumePolicy
-from roost.worker.engines.replay import FAST_REPLAY_S, PrefillPlan, TokenReplay, replay_of
+from roost.worker.engines.replay import FAST_REPLAY_S, PrefillPlan, TokenReplay, plan_replay
 
 HERE = "engine=llamacpp;model=aa;batch=64"
 
@@ -19,32 +19,32 @@ HERE = "engine=llamacpp;model=aa;batch=64"
 def pieces(plan: PrefillPlan, seconds_per_piece: float = 0.0) -> list[list[int]]:
     read, now = [], 0.0
     while not plan.is_done:
-        read.append(list(plan.next_piece(now)))
+        read.append(list(plan.next_batch(now)))
         now += seconds_per_piece
     return read
 
 
 def test_nothing_is_replayed_where_nothing_was_told() -> None:
-    assert replay_of(None, HERE) == TokenReplay()
+    assert plan_replay(None, HERE) == TokenReplay()
 
 
 def test_the_same_engine_replays_ids_exactly() -> None:
-    replay = replay_of(Resume(2, (5, 6), " a b", HERE, ResumePolicy.EXACT), HERE)
+    replay = plan_replay(Resume(2, (5, 6), " a b", HERE, ResumePolicy.EXACT), HERE)
     assert replay == TokenReplay(ids=(5, 6), exactly_within_s=math.inf)
-    assert replay_of(Resume(2, (5, 6), fingerprint=HERE), HERE).exactly_within_s == FAST_REPLAY_S
+    assert plan_replay(Resume(2, (5, 6), fingerprint=HERE), HERE).exactly_within_s == FAST_REPLAY_S
 
 
 def test_another_engine_with_the_same_weights_replays_ids_and_says_what_differs() -> None:
-    replay = replay_of(Resume(2, (5, 6), fingerprint=HERE, policy=ResumePolicy.EXACT), HERE.replace("64", "128"))
+    replay = plan_replay(Resume(2, (5, 6), fingerprint=HERE, policy=ResumePolicy.EXACT), HERE.replace("64", "128"))
     assert (replay.ids, replay.exactly_within_s) == ((5, 6), 0.0)
     assert replay.approximate_because == "another engine began: batch was 64 and is 128"
 
 
 def test_an_engine_with_other_weights_goes_on_from_the_text_and_needs_it() -> None:
     elsewhere = HERE.replace("aa", "bb")
-    assert replay_of(Resume(2, (5, 6), " a b", elsewhere), HERE).text == " a b"
+    assert plan_replay(Resume(2, (5, 6), " a b", elsewhere), HERE).text == " a b"
     with pytest.raises(InvalidField, match="of other weights") as refusal:
-        replay_of(Resume(2, (5, 6), "", elsewhere), HERE)
+        plan_replay(Resume(2, (5, 6), "", elsewhere), HERE)
     assert refusal.value.field == "generated.text"
 
 
@@ -56,7 +56,7 @@ def test_an_engine_with_other_weights_goes_on_from_the_text_and_needs_it() -> No
     ],
 )
 def test_what_is_not_known_makes_a_continuation_approximate(resume: Resume, because: str) -> None:
-    assert replay_of(resume, HERE).approximate_because == because
+    assert plan_replay(resume, HERE).approximate_because == because
 
 
 def test_fingerprints_differ_in_named_parts() -> None:
@@ -80,10 +80,10 @@ def test_a_replay_that_would_take_too_long_goes_on_in_chunks_and_says_so() -> No
 
 def test_a_replay_that_slows_down_is_given_up_on_the_way() -> None:
     plan = PrefillPlan([1], TokenReplay(ids=tuple(range(100)), exactly_within_s=2.0), batch_tokens=64)
-    plan.next_piece(0.0)
+    plan.next_batch(0.0)
     for at in range(50):
-        assert len(plan.next_piece(at * 0.01)) == 1
-    assert len(plan.next_piece(1.5)) == 50
+        assert len(plan.next_batch(at * 0.01)) == 1
+    assert len(plan.next_batch(1.5)) == 50
 
 
 def test_a_replay_that_is_approximate_anyway_wastes_no_time() -> None:

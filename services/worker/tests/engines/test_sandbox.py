@@ -14,7 +14,7 @@ from engine_subjects import GREEDY, events_of, llama_server_spec, llamacpp_spec,
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llamacpp.engine import LlamaCppEngine
-from roost.worker.engines.process.sandbox import MOST_FILES, confined, harmless
+from roost.worker.engines.process.sandbox import MAX_OPEN_FILES, filter_environment, sandboxed_command
 from roost.worker.store.model_store import ModelStore
 
 OVER_FILES = 0b110
@@ -38,7 +38,7 @@ def check_rights(pid: int) -> None:
     limits = Path(f"/proc/{pid}/limits").read_text()
     core, files = (next(line for line in limits.splitlines() if line.startswith(name)).split() for name in ("Max core", "Max open"))
     assert core[4:6] == ["0", "0"]
-    assert int(files[4]) <= MOST_FILES
+    assert int(files[4]) <= MAX_OPEN_FILES
 
 
 @pytest.mark.parametrize(
@@ -77,12 +77,13 @@ def test_a_process_without_rights_cannot_look_into_its_worker() -> None:
 
 def test_what_gpus_and_libraries_go_by_is_told_and_nothing_else() -> None:
     told = {"PATH": "/bin", "LD_LIBRARY_PATH": "/opt", "GGML_VK_VISIBLE_DEVICES": "1", "LC_ALL": "C"}
-    assert harmless({**told, "ROOST_WORKER_TLS_KEY": "x", "HF_TOKEN": "x", "AWS_SECRET_ACCESS_KEY": "x", "whatever": "x"}) == told
+    assert filter_environment({**told, "ROOST_WORKER_TLS_KEY": "x", "HF_TOKEN": "x", "AWS_SECRET_ACCESS_KEY": "x", "whatever": "x"}) == told
 
 
 def test_what_a_worker_started_ends_with_it_whatever_it_does() -> None:
     """A server that nobody tells anything stands for a load of minutes: it does not look whether its worker lives."""
-    start = "import subprocess; from roost.worker.engines.process.sandbox import confined; subprocess.run(confined('http.server', '0', '--bind', '127.0.0.1'))"
+    start = "import subprocess; from roost.worker.engines.process.sandbox import sandboxed_command; "
+    start += "subprocess.run(sandboxed_command('http.server', '0', '--bind', '127.0.0.1'))"
     environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
     with subprocess.Popen([sys.executable, "-c", start], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment) as worker:
         assert worker.stdout is not None
@@ -92,6 +93,6 @@ def test_what_a_worker_started_ends_with_it_whatever_it_does() -> None:
 
 
 def test_what_begins_when_its_worker_is_gone_does_nothing() -> None:
-    command = confined("http.server", "0")
+    command = sandboxed_command("http.server", "0")
     command[command.index(str(os.getpid()))] = "0"
     assert "is gone" in subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stderr

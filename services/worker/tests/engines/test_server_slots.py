@@ -14,7 +14,7 @@ from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
-from roost.worker.engines.llama_server.slots import FOLDER, ServerSlots, SlotMemory, common
+from roost.worker.engines.llama_server.slots import FOLDER, ServerSlots, SlotMemory, common_prefix_length
 from roost.worker.store.model_store import ModelStore
 
 SYSTEM = "You are a helpful assistant. "
@@ -25,7 +25,7 @@ def test_a_text_gets_the_slot_that_has_read_most_of_it() -> None:
     texts = "what is a cat?", f"{SYSTEM} What is a dog?", "what is a cow, and where does it live?"
     taken = [slots.take(text) for text in texts]
     for slot, text in zip(taken, texts, strict=True):
-        slots.give_back(slot, text)
+        slots.release(slot, text)
     assert slots.take("what is a cow, and where does it live? In a stable. Who milks it?") == taken[2]
     assert slots.take(f"{SYSTEM} What is a dog? An animal. And a hen?") == taken[1]
 
@@ -33,19 +33,19 @@ def test_a_text_gets_the_slot_that_has_read_most_of_it() -> None:
 def test_a_text_that_nobody_has_read_gets_the_slot_that_was_not_used_for_longest() -> None:
     slots = ServerSlots(3)
     for slot in [slots.take(text) for text in ("a", "b", "c")][::-1]:
-        slots.give_back(slot, SYSTEM)
+        slots.release(slot, SYSTEM)
     assert [slots.take("a text of its own") for _ in range(4)] == [2, 1, 0, -1]
 
 
 def test_a_short_common_beginning_costs_no_other_text_its_memory() -> None:
     slots = ServerSlots(2)
-    slots.give_back(slots.take(SYSTEM), SYSTEM)
+    slots.release(slots.take(SYSTEM), SYSTEM)
     assert slots.take(SYSTEM + 20 * SYSTEM.upper()) == 1
 
 
 @given(st.text("ab"), st.text("ab"))
 def test_the_common_beginning_is_as_long_as_it_is(one: str, other: str) -> None:
-    at = common(one, other)
+    at = common_prefix_length(one, other)
     assert one[:at] == other[:at]
     assert one[at : at + 1] != other[at : at + 1] or at == len(one) == len(other)
 
@@ -72,8 +72,8 @@ async def test_a_conversation_goes_on_from_what_another_server_has_read_of_it(ti
         async for event in first.generate(chat, sampling):
             events.append(event)
             if isinstance(event, PrefillDone):
-                assert event.leave is not None
-                event.leave(10**8)
+                assert event.request_export is not None
+                event.request_export(10**8)
         assert isinstance(events[-1], Exported)
         told = text_in(events)
         resume = Resume(len(events) - 2, (), told, first.fingerprint, state=events[-1].state)

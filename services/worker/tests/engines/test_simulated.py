@@ -43,8 +43,8 @@ def test_token_times_grow_with_the_bytes_of_the_weights() -> None:
 
 
 def test_copying_a_state_takes_its_size_over_the_bandwidth_and_far_less_than_making_it_again() -> None:
-    assert speed(size_bytes=16_060_000_000).copy_s(1_000) == pytest.approx(131_072_000 / 1.25e9)
-    assert speed().copy_s(1_000) < speed().prefill_s(1_000, 1) / 2
+    assert speed(size_bytes=16_060_000_000).kv_transfer_s(1_000) == pytest.approx(131_072_000 / 1.25e9)
+    assert speed().kv_transfer_s(1_000) < speed().prefill_s(1_000, 1) / 2
 
 
 @pytest.mark.parametrize(("running", "factor"), [(1, 1.0), (3, 1.5), (5, 2.0), (9, 2.0)])

@@ -10,7 +10,7 @@ PATIENCE_S = 4 * CHECK_S
 def looks(*seen: tuple[bool, int, int | None]) -> list[bool]:
     """Whether it had stood still for the patience, at each."""
     stillness = StallDetector()
-    return [stillness.look(owes=owes, messages=messages, processor_ticks=ticks) >= PATIENCE_S for owes, messages, ticks in seen]
+    return [stillness.check(has_pending=owes, messages=messages, cpu_ticks=ticks) >= PATIENCE_S for owes, messages, ticks in seen]
 
 
 def test_one_that_owes_an_answer_and_does_nothing_is_still_after_the_patience() -> None:

@@ -66,7 +66,7 @@ def test_a_text_that_was_told_in_part_goes_on_where_it_was_and_tells_nothing_twi
     cut = min(cut, len(whole))
     resumed = TokenEmitter(stops)
     for token in tokens[:cut]:
-        resumed.was_told(token)
+        resumed.push_replayed(token)
     assert told_by(resumed, tokens[cut:]) == whole[cut:]
 
 
@@ -81,6 +81,6 @@ def told_by(telling: TokenEmitter, tokens: list[GeneratedToken]) -> list[Generat
 
 def test_a_stop_string_may_begin_in_text_that_is_known_as_a_whole() -> None:
     telling = TokenEmitter(["END"])
-    telling.was_told(GeneratedToken(-1, "some text, E"))
+    telling.push_replayed(GeneratedToken(-1, "some text, E"))
     assert telling.push(GeneratedToken(1, "ND and more")) == []
     assert telling.is_stopped

@@ -20,7 +20,7 @@ def taken(turns: TimeSlicer[Taker], count: int, *, piece_s: float = 1.0, token_s
     names = ""
     for _ in range(count):
         taker = turns.next()
-        turns.took(piece_s if taker.is_reading else token_s, was_reading=taker.is_reading)
+        turns.charge(piece_s if taker.is_reading else token_s, was_prefill=taker.is_reading)
         turns.add(taker)
         names += taker.name
     return names
@@ -56,7 +56,7 @@ def test_who_has_read_its_prompt_writes() -> None:
     turns = turns_of(reader, Taker("a"))
     assert turns.next() is reader
     reader.is_reading = False
-    turns.took(1.0, was_reading=True)
+    turns.charge(1.0, was_prefill=True)
     turns.add(reader)
     assert taken(turns, 4) == "aPaP"
 

@@ -38,7 +38,7 @@ class Request:
     priority: int = 0
     decision_id: str = ""
     waited_for_load: bool = False
-    may_be_handed_on: bool = True
+    can_reroute: bool = True
     spare_copies: tuple[str, ...] = ()
 
 
@@ -85,13 +85,13 @@ class CorePlayer:
                 self._hold(name, job)
                 yield job.cache_result.value
             case "hand-on", model, requests:
-                yield f"{core.hand_on(model, int(requests), now)} go"
+                yield f"{core.reroute(model, int(requests), now)} go"
             case "preload", name, model, *marks:
                 order = core.preload(model, now, is_pinned="pin" in marks)
                 self._hold(name, order)
                 yield order.cache_result.value
             case (("leave" | "done"), name):
-                core.leave(self._holders[name], now, is_ok=fact == "done")
+                core.release(self._holders[name], now, is_ok=fact == "done")
             case "unload", model:
                 closing = core.unload(model, now)
                 yield "was not resident" if closing is None else "closes"
@@ -106,7 +106,7 @@ class CorePlayer:
             case (("drain" | "resume"), *_):
                 yield f"{core.drain(resume=fact == 'resume')} unfinished"
             case "turn-away", decision_id:
-                core.turn_away(decision_id)
+                core.reject_decision(decision_id)
             case "report", *_:
                 yield from self._report(now)
             case "told", *_:

@@ -24,7 +24,7 @@ from roost.worker.engines.interface import (
     Sampling,
     Stalled,
 )
-from roost.worker.engines.replay import replay_of
+from roost.worker.engines.replay import plan_replay
 
 MB = 1_000_000
 STATE = b"all that is known"
@@ -63,7 +63,7 @@ class SteeredModel:
         engine.most_running = max(engine.most_running, self.running)
         engine.asked.append(sampling)
         try:
-            replay = replay_of(resume, self.fingerprint)
+            replay = plan_replay(resume, self.fingerprint)
             has_state = resume is not None and resume.state is not None and b"".join(resume.state.take(self.fingerprint)) == STATE
             engine.states_used += has_state
             leaving = asyncio.Event()
@@ -142,10 +142,10 @@ class SteeredEngine:
     def expected_load_s(self, spec: ModelSpec) -> float:
         return spec.size_bytes / MB / 250
 
-    def least_tokens(self, prompt: str) -> int:
+    def min_tokens(self, prompt: str) -> int:
         return len(prompt) // 1000
 
-    async def has_chats(self, spec: ModelSpec) -> bool:
+    async def supports_chat(self, spec: ModelSpec) -> bool:
         return spec.name not in self.without_chats
 
     async def check(self, spec: ModelSpec) -> None:

@@ -21,61 +21,61 @@ from roost.worker.core.cache.eviction import EVICTIONS
 PLANES: Final = ("central", "gossip", "hybrid")
 
 
-def whole(name: str, value: object, *, least: int, most: int | None = None) -> None:
+def check_integer(name: str, value: object, *, least: int, most: int | None = None) -> None:
     """Raise ValueError unless `value` is an integer from `least` to `most`."""
     if isinstance(value, bool) or not isinstance(value, Integral) or value < least or (most is not None and int(value) > most):
         wanted = f"{least} or more" if most is None else f"{least}-{most}"
         raise ValueError(f"{name} must be a whole number, {wanted} (got {value!r})")
 
 
-def between(name: str, value: object, low: float, high: float = math.inf, *, is_open: bool = False) -> None:
+def check_range(name: str, value: object, low: float, high: float = math.inf, *, is_open: bool = False) -> None:
     """Raise ValueError unless `value` is a finite number from `low` to `high`. `is_open` excludes `low` itself."""
     if not isinstance(value, Real) or not math.isfinite(value) or not low <= float(value) <= high or (is_open and value == low):
         wanted = f"{low:g}-{high:g}" if math.isfinite(high) else f"more than {low:g}" if is_open else f"{low:g} or more"
         raise ValueError(f"{name} must be {wanted} (got {value!r})")
 
 
-def one_of(name: str, value: str, allowed: tuple[str, ...]) -> None:
+def check_choice(name: str, value: str, allowed: tuple[str, ...]) -> None:
     """Raise ValueError unless `value` is in `allowed`."""
     if value not in allowed:
         raise ValueError(f"{name} must be one of {', '.join(allowed)} (got {value!r})")
 
 
-def made_by(name: str, value: object, kind: type) -> None:
+def check_type(name: str, value: object, kind: type) -> None:
     """Raise ValueError unless `value` is an instance of `kind`."""
     if not isinstance(value, kind):
         raise ValueError(f"{name} must be {kind.__name__}(...) (got {value!r})")  # noqa: TRY004  # every invalid argument raises ValueError
 
 
-_AT_LEAST_ONE: Final = partial(whole, least=1)
-_NOT_NEGATIVE: Final = partial(between, low=0.0)
+_AT_LEAST_ONE: Final = partial(check_integer, least=1)
+_NOT_NEGATIVE: Final = partial(check_range, low=0.0)
 _RULES: Final[Mapping[str, Callable[..., None]]] = MappingProxyType({
-    "workers": partial(whole, least=1, most=MAX_WORKERS),  # the size limit of a scheduler's view
+    "workers": partial(check_integer, least=1, most=MAX_WORKERS),  # the size limit of a scheduler's view
     "slots": _AT_LEAST_ONE,
     "queue_capacity": _AT_LEAST_ONE,
     "max_attempts": _AT_LEAST_ONE,
     "requests": _AT_LEAST_ONE,
-    "entries": partial(whole, least=0),
+    "entries": partial(check_integer, least=0),
     "staleness_s": _NOT_NEGATIVE,
     "sample_s": _NOT_NEGATIVE,
     "gossip_interval_s": _NOT_NEGATIVE,
     "time_scale": _NOT_NEGATIVE,
-    "timeout_s": partial(between, low=0.0, is_open=True),
-    "duration_s": partial(between, low=0.0, is_open=True),
-    "first_token_share": partial(between, low=0.0, high=1.0),
-    "reports": partial(made_by, kind=Reports),
-    "delays": partial(made_by, kind=Delays),
-    "tokens": partial(made_by, kind=Tokens),
-    "popularity": partial(made_by, kind=Popularity),
-    "plane": partial(one_of, allowed=PLANES),
-    "eviction": partial(one_of, allowed=tuple(EVICTIONS)),
-    "gossip_model": partial(one_of, allowed=("auto", "protocol", "drawn")),
+    "timeout_s": partial(check_range, low=0.0, is_open=True),
+    "duration_s": partial(check_range, low=0.0, is_open=True),
+    "first_token_share": partial(check_range, low=0.0, high=1.0),
+    "reports": partial(check_type, kind=Reports),
+    "delays": partial(check_type, kind=Delays),
+    "tokens": partial(check_type, kind=Tokens),
+    "popularity": partial(check_type, kind=Popularity),
+    "plane": partial(check_choice, allowed=PLANES),
+    "eviction": partial(check_choice, allowed=tuple(EVICTIONS)),
+    "gossip_model": partial(check_choice, allowed=("auto", "protocol", "drawn")),
 })  # fmt: skip
 
 
-def check(**said: object) -> None:
+def check(**arguments: object) -> None:
     """Validate each keyword argument by the rule for its name, skipping None. Raises ValueError."""
-    for name, value in said.items():
+    for name, value in arguments.items():
         if value is not None:
             _RULES[name](name, value)
 
@@ -88,18 +88,18 @@ def check_arrivals(arrivals: Arrivals | ClosedLoop | Distribution | None, trace:
         raise ValueError(f"arrivals must be poisson(rate), gamma(rate, cv), a distribution of gaps, ... (got {arrivals!r})")
 
 
-def seconds(name: str, value: object) -> Distribution:
+def as_duration(name: str, value: object) -> Distribution:
     """Return a distribution of durations; a plain number means a constant. Raises ValueError."""
     if isinstance(value, Distribution):
         return value
     if not isinstance(value, Real):
         # every invalid argument raises ValueError
         raise ValueError(f"{name} must be a distribution or a number of seconds (got {value!r})")  # noqa: TRY004
-    between(name, value, 0.0)
+    check_range(name, value, 0.0)
     return as_distribution(float(value))
 
 
-def in_order(asks: Iterable[Ask], models: int) -> Iterator[Ask]:
+def checked_trace(asks: Iterable[Ask], models: int) -> Iterator[Ask]:
     """Yield a trace's requests. Raises ValueError at the first one that is out of order or names an unknown model."""
     last_s = 0.0
     for number, ask in enumerate(asks):

@@ -10,12 +10,12 @@ from heapq import heappop, heappush
 from typing import TypeVar
 
 T = TypeVar("T")
-Act = Callable[[T], None]
+EventCallback = Callable[[T], None]
 
 SOON_S = 0.01  # most events are messages due within this time; a separate heap keeps them from sifting past all long-running requests
 _LAST = 1 << 60  # larger than any sequence number, so that arrivals run after other events with the same time
 
-_Due = tuple[float, int, Callable[..., None], object]
+_ScheduledEvent = tuple[float, int, Callable[..., None], object]
 
 
 class EventQueue:
@@ -26,26 +26,26 @@ class EventQueue:
     def __init__(self, begins_at: float = 0.0) -> None:
         self.now = begins_at
         self.handled = 0  # events run so far
-        self._soon: list[_Due] = []
-        self._later: list[_Due] = []
+        self._soon: list[_ScheduledEvent] = []
+        self._later: list[_ScheduledEvent] = []
         self._tickets = 0
 
-    def at(self, when: float, act: Act[T], what: T) -> None:
+    def at(self, when: float, callback: EventCallback[T], argument: T) -> None:
         """Schedule `callback(argument)` at `when`, or now if that time has passed."""
         self._tickets += 1
         now = self.now
         # `max` would double this method's time
-        heappush(self._soon if when < now + SOON_S else self._later, (when if when > now else now, self._tickets, act, what))  # noqa: FURB136
+        heappush(self._soon if when < now + SOON_S else self._later, (when if when > now else now, self._tickets, callback, argument))  # noqa: FURB136
 
-    def arrival(self, when: float, act: Act[T], what: T) -> None:
+    def arrival(self, when: float, callback: EventCallback[T], argument: T) -> None:
         """Schedule a request arrival, which runs after all other events due at the same time."""
         self._tickets += 1
-        heappush(self._soon, (max(self.now, when), _LAST + self._tickets, act, what))
+        heappush(self._soon, (max(self.now, when), _LAST + self._tickets, callback, argument))
 
-    def run_until(self, end: float, is_over: Callable[[], bool] | None = None, *, look_every: int = 1) -> None:
+    def run_until(self, end: float, is_over: Callable[[], bool] | None = None, *, check_every: int = 1) -> None:
         """Run events until time `end`, or until `is_over()` returns True. That is checked every `check_every` events."""
         soon, later, pop, handled = self._soon, self._later, heappop, self.handled
-        next_look = handled + look_every
+        next_check = handled + check_every
         while True:
             due = soon or later
             if soon and later:
@@ -54,12 +54,12 @@ class EventQueue:
                     due = later
             if not due or due[0][0] > end:
                 break
-            self.now, _, act, what = pop(due)
-            act(what)
+            self.now, _, callback, argument = pop(due)
+            callback(argument)
             handled += 1
-            if handled >= next_look:
+            if handled >= next_check:
                 self.handled = handled
-                next_look = handled + look_every
+                next_check = handled + check_every
                 if is_over is not None and is_over():
                     return
         self.handled = handled

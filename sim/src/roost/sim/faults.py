@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 
 
-class Kind(enum.Enum):
+class SimFaultKind(enum.Enum):
     """The type of a fault. Its value is the text that appears in the run's events."""
 
     KILL_COORDINATOR = "coordinator killed"
@@ -23,7 +23,7 @@ class Fault:
     """One fault at time `at_s`. `workers` are indexes from 0. A fault on a worker also affects its sidecar."""
 
     at_s: float
-    kind: Kind
+    kind: SimFaultKind
     workers: tuple[int, ...] = ()
 
 
@@ -50,24 +50,24 @@ class FailingLoads:
 
 def kill_coordinator(at_s: float) -> tuple[Fault, ...]:
     """Crash the coordinator at time `at_s`."""
-    return (Fault(at_s, Kind.KILL_COORDINATOR),)
+    return (Fault(at_s, SimFaultKind.KILL_COORDINATOR),)
 
 
 def restart_coordinator(at_s: float) -> tuple[Fault, ...]:
     """Restart the coordinator with empty state at time `at_s`."""
-    return (Fault(at_s, Kind.RESTART_COORDINATOR),)
+    return (Fault(at_s, SimFaultKind.RESTART_COORDINATOR),)
 
 
 def kill_worker(at_s: float, worker: int) -> tuple[Fault, ...]:
     """Crash a worker and its sidecar at time `at_s`."""
-    return (Fault(at_s, Kind.KILL_WORKER, (worker,)),)
+    return (Fault(at_s, SimFaultKind.KILL_WORKER, (worker,)),)
 
 
 def restart_worker(at_s: float, worker: int) -> tuple[Fault, ...]:
     """Restart a worker and its sidecar with empty memory at time `at_s`."""
-    return (Fault(at_s, Kind.RESTART_WORKER, (worker,)),)
+    return (Fault(at_s, SimFaultKind.RESTART_WORKER, (worker,)),)
 
 
 def partition(at_s: float, until_s: float, workers: tuple[int, ...]) -> tuple[Fault, ...]:
     """Cut these workers and their sidecars off from the rest of the cluster and from clients, from `at_s` to `until_s`."""
-    return (Fault(at_s, Kind.PART, workers), Fault(until_s, Kind.HEAL, workers))
+    return (Fault(at_s, SimFaultKind.PART, workers), Fault(until_s, SimFaultKind.HEAL, workers))

@@ -14,7 +14,7 @@ from roost.sim.records import RESULTS, RequestRecord
 ACTIONS = ("", *(action.name for action in Action))
 BLOCK = 1_024  # rows allocated at a time
 OPEN = 255
-NOWHERE = 65_535
+NO_WORKER = 65_535
 _ACTION_CODES = {action: ACTIONS.index(action.name) for action in Action}
 RESULT_CODES = {result: code for code, result in enumerate(RESULTS)}
 
@@ -61,7 +61,7 @@ class RequestLog:
         return [
             *[(each, 0) for each in times],
             (self.model, 0),
-            (self.worker, NOWHERE),
+            (self.worker, NO_WORKER),
             (self.action, 0),
             (self.result, OPEN),
             (self.attempts, 0),
@@ -93,7 +93,7 @@ class RequestLog:
                 request_id=number,
                 arrival_s=self.arrival_s[number],
                 model=self.models[self.model[number]],
-                worker="" if worker == NOWHERE else self.workers[worker],
+                worker="" if worker == NO_WORKER else self.workers[worker],
                 action=ACTIONS[self.action[number]],
                 result=RESULTS[code],
                 wait_s=self.wait_s[number],

@@ -12,7 +12,7 @@ from typing import Literal
 from roost.cluster.catalogue import ModelSpec
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.registry import DEFAULT_POLICY
-from roost.sim.checks import check, check_arrivals, in_order, seconds
+from roost.sim.checks import as_duration, check, check_arrivals, checked_trace
 from roost.sim.event_queue import EventQueue
 from roost.sim.faults import FailingLoads, Fault
 from roost.sim.load.arrivals import Arrivals, ClosedLoop, Renewal
@@ -21,20 +21,20 @@ from roost.sim.load.distributions import Distribution
 from roost.sim.load.popularity import Popularity, uniform
 from roost.sim.load.traffic import ClosedSource, OpenSource, TrafficSource
 from roost.sim.planes import central, gossip
-from roost.sim.planes.factory import DeciderFactory, GossipSetting, PlaneParts, knowing
+from roost.sim.planes.factory import DeciderFactory, GossipSetting, PlaneParts, choose_view_config
 from roost.sim.planes.report_links import Reports
 from roost.sim.request_log import RequestLog
 from roost.sim.run import Run
 from roost.sim.seeds import rng_for
-from roost.sim.workers.durations import DrawnWork, TokenWork, Work
-from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, let_fail
-from roost.sim.workers.models import build_of, catalogue_of, equal_models, speeds_of
+from roost.sim.workers.durations import SampledTiming, TimingModel, TokenTiming
+from roost.sim.workers.fault_injection import FaultInjector, WorkerSampler, inject_load_failures
+from roost.sim.workers.models import catalogue_of, equal_models, speeds_of, worker_config_of
 from roost.sim.workers.worker import UNBOUNDED, SimWorker, Tier
-from roost.sim.workload import Ask, Drawn, Tokens, drawn_asks, with_service
+from roost.sim.workload import Ask, RequestSampler, Tokens, sampled_requests, with_service
 
 DRAIN_S = 600.0  # time allowed after a timed run's last arrival; requests still open by then are stuck
 LAST_REPORTS_S = 0.1  # lets the final reports reach the schedulers, so that their counters are complete
-LOOK_EVERY = 256  # events between checks for the end of the run
+CHECK_EVERY = 256  # events between checks for the end of the run
 
 Progress = Callable[[float, int], None]
 """A callback that periodically receives the virtual time and the number of requests so far."""
@@ -112,16 +112,16 @@ class Simulation:
             raise ValueError(f"faults name worker {unknown[0]} but there are {workers} workers, numbered from 0")
         self.plane_name, self.policy, self.seed, self.slots = plane, policy, seed, slots
         deciders = DeciderFactory(policy, seed, plans)
-        known = knowing(plane, faults, reports, staleness_s, counts_own=counts_own_decisions)
-        warm_s = gossip.WARM_S if plane != "central" else 0.0 if known.reports is None else central.WARM_S
+        view_settings = choose_view_config(plane, faults, reports, staleness_s, counts_own=counts_own_decisions)
+        warm_s = gossip.WARM_S if plane != "central" else 0.0 if view_settings.reports is None else central.WARM_S
         self.agenda = EventQueue(begins_at=-warm_s)
         specs = equal_models(models, slots) if isinstance(models, int) else tuple(models)
         self.models = specs
         self.is_served_by_tokens = service is None
         if service == "trace" and trace is None:
             raise ValueError("service='trace' takes each request's service_s from a trace; give one")
-        drawn_service = None if service is None or service == "trace" else seconds("service", service)
-        build = build_of(
+        drawn_service = None if service is None or service == "trace" else as_duration("service", service)
+        build = worker_config_of(
             specs,
             slots=slots,
             cache_models=cache_models,
@@ -131,23 +131,23 @@ class Simulation:
             queue_capacity=queue_capacity,
         )
         speeds = speeds_of(specs, time_scale)
-        loads, load_rng = None if load is None else seconds("load", load), rng_for(seed, "loads")
-        work: Work = (
-            TokenWork(self.agenda, loads, load_rng, speeds)
+        loads, load_rng = None if load is None else as_duration("load", load), rng_for(seed, "loads")
+        work: TimingModel = (
+            TokenTiming(self.agenda, loads, load_rng, speeds)
             if self.is_served_by_tokens
-            else DrawnWork(self.agenda, loads, load_rng, speeds, first_share=first_token_share)
+            else SampledTiming(self.agenda, loads, load_rng, speeds, first_share=first_token_share)
         )
         catalogue = catalogue_of(specs)
         width = len(str(workers - 1))
         self.machines = [
-            SimWorker(f"worker-{number:0{width}}", number, build.of(tier), catalogue, work, self.agenda)
+            SimWorker(f"worker-{number:0{width}}", number, build.for_tier(tier), catalogue, work, self.agenda)
             for number, tier in zip(range(workers), tiers or (Tier(),) * workers, strict=True)
         ]
-        let_fail(self.machines, failing_loads, [spec.name for spec in specs])
+        inject_load_failures(self.machines, failing_loads, [spec.name for spec in specs])
         self.ledger = RequestLog([spec.name for spec in specs], [machine.node_id for machine in self.machines])
         self.events: list[tuple[float, str]] = []
         setting = GossipSetting(entries, gossip_model, gossip_interval_s, tuple(granted))
-        self.plane = PlaneParts(self.agenda, self.machines, known, deciders, self.note).plane(plane, setting)
+        self.plane = PlaneParts(self.agenda, self.machines, view_settings, deciders, self.note).plane(plane, setting)
         self._clients = Clients(
             self.agenda,
             self.plane,
@@ -156,25 +156,25 @@ class Simulation:
             rng_for(seed, "clients"),
             rng_for(seed, "delays"),
             delays=delays,
-            manners=ClientConfig(max_attempts, timeout_s, may_queue),
+            config=ClientConfig(max_attempts, timeout_s, may_queue),
         )
-        self._mishaps = FaultInjector(self.agenda, self.machines, self.plane, self._clients, faults, self.note)
+        self._fault_injector = FaultInjector(self.agenda, self.machines, self.plane, self._clients, faults, self.note)
         self._sampler = WorkerSampler(self.agenda, self.machines, slots=slots, every_s=sample_s)
         popularity = popularity or uniform(len(specs))
         if len(popularity.shares) != len(specs):
             raise ValueError(f"popularity covers {len(popularity.shares)} models but there are {len(specs)}")
         lengths = (tokens or Tokens()) if self.is_served_by_tokens else tokens
-        drawn = Drawn(seed, popularity, lengths, drawn_service)
+        drawn = RequestSampler(seed, popularity, lengths, drawn_service)
         parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
         self._traffic: TrafficSource
         if arrivals is None:
-            self._traffic = OpenSource(*parts, with_service(in_order(trace or (), len(specs)), drawn_service, seed))
+            self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(specs)), drawn_service, seed))
         elif isinstance(arrivals, ClosedLoop):
-            self._traffic = ClosedSource(*parts, loop=arrivals, drawn=drawn, rng=rng_for(seed, "think"))
+            self._traffic = ClosedSource(*parts, loop=arrivals, sampler=drawn, rng=rng_for(seed, "think"))
         else:
             stream = Renewal(arrivals) if isinstance(arrivals, Distribution) else arrivals
-            self._traffic = OpenSource(*parts, drawn_asks(stream, rng_for(seed, "arrivals"), drawn))
-        self._has_run, self._is_of_trace = False, trace is not None
+            self._traffic = OpenSource(*parts, sampled_requests(stream, rng_for(seed, "arrivals"), drawn))
+        self._has_run, self._has_trace = False, trace is not None
 
     # --- running ----------------------------------------------------------------------------------
 
@@ -184,21 +184,21 @@ class Simulation:
         Raises ValueError for invalid arguments or trace requests, and if called twice.
         """
         check(requests=requests, duration_s=duration_s)
-        if requests is None and duration_s is None and not self._is_of_trace:
+        if requests is None and duration_s is None and not self._has_trace:
             raise ValueError("pass requests or duration_s: only a trace ends by itself")
         if self._has_run:
             raise ValueError("a simulation runs only once; create a new one")
         self._has_run = True
         last_s = math.inf if duration_s is None else duration_s
         self.plane.start()
-        self._mishaps.start()
+        self._fault_injector.start()
         self._sampler.start(last_s, self._traffic.has_ended)
         self._traffic.begin(requests, duration_s)
         is_over = partial(self._is_over, progress)
-        with _rare_collections():
-            self.agenda.run_until(last_s, is_over, look_every=LOOK_EVERY)
-            self._traffic.is_asking = False
-            self.agenda.run_until(last_s + DRAIN_S, is_over, look_every=LOOK_EVERY)
+        with _infrequent_gc():
+            self.agenda.run_until(last_s, is_over, check_every=CHECK_EVERY)
+            self._traffic.is_generating = False
+            self.agenda.run_until(last_s + DRAIN_S, is_over, check_every=CHECK_EVERY)
         self.ledger.trim()
         ran_s = duration_s if duration_s is not None else self.agenda.now
         totals = {
@@ -229,7 +229,7 @@ class Simulation:
 
 
 @contextmanager
-def _rare_collections() -> Iterator[None]:
+def _infrequent_gc() -> Iterator[None]:
     """Make garbage collection rare. A run creates no reference cycles, and searching for them takes 10% of its time."""
     before = gc.get_threshold()
     gc.set_threshold(100_000, 20, 100)

@@ -39,7 +39,7 @@ class Tokens:
     output: Distribution = field(default_factory=lambda: lognormal(100.0, 1.0))
 
 
-class Drawn:
+class RequestSampler:
     """Samples each request's model, token counts and service time.
 
     The generators are independent, so runs with one seed but different arrivals get the same sequence of these values.
@@ -53,7 +53,7 @@ class Drawn:
         self._token_rng = rng_for(seed, "tokens")
         self._service_rng = rng_for(seed, "service")
 
-    def ask(self, at_s: float, model: int | None = None) -> Ask:
+    def sample(self, at_s: float, model: int | None = None) -> Ask:
         """Sample the next request, which arrives at `at_s`."""
         chosen = self._popularity.at(self._pick(), at_s) if model is None else model
         service_s = 0.0 if self._service is None else self._service.sample(self._service_rng)
@@ -64,10 +64,10 @@ class Drawn:
         return Ask(at_s, chosen, prompt, output, service_s)
 
 
-def drawn_asks(arrivals: Arrivals, rng: Random, drawn: Drawn) -> Iterator[Ask]:
+def sampled_requests(arrivals: Arrivals, rng: Random, sampler: RequestSampler) -> Iterator[Ask]:
     """Yield an endless sequence of sampled requests."""
     for arrival in arrivals.times(rng):
-        yield drawn.ask(arrival.at_s, arrival.model)
+        yield sampler.sample(arrival.at_s, arrival.model)
 
 
 def with_service(asks: Iterable[Ask], service: Distribution | None, seed: int) -> Iterator[Ask]:
@@ -79,6 +79,6 @@ def with_service(asks: Iterable[Ask], service: Distribution | None, seed: int) -
 
 def trace_asks(rows: Iterable[TraceRow], models: Sequence[str]) -> Iterator[Ask]:
     """Convert trace rows to requests. `models` lists the model names in the run's order."""
-    places = {name: place for place, name in enumerate(models)}
+    indexes = {name: index for index, name in enumerate(models)}
     for row in rows:
-        yield Ask(row.arrival_s, places[row.model or "model"], row.prompt_tokens, row.output_tokens, row.service_s)
+        yield Ask(row.arrival_s, indexes[row.model or "model"], row.prompt_tokens, row.output_tokens, row.service_s)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from roost.cli.doctor.findings import Finding, Weight
+from roost.cli.doctor.findings import Finding, FindingSeverity
 from roost.service.auth.tenants import read_tenants
 from roost.service.auth.tokens import check_tokens_file
 from roost.service.config_health import HEALTH_SERVICES
@@ -26,7 +26,7 @@ def check_local_files(*, tokens: Path | None, tenants: Path | None) -> Iterator[
             try:
                 check(path)
             except CannotStart as error:
-                yield Finding(Weight.BROKEN, str(error), "fix the file; servers reload it within 1 s")
+                yield Finding(FindingSeverity.BROKEN, str(error), "fix the file; servers reload it within 1 s")
 
 
 async def check_servers(addresses: Sequence[str], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
@@ -39,7 +39,7 @@ async def check_servers(addresses: Sequence[str], tls: TlsFiles | None, timeout_
         if health.status != "NOT_SERVING":
             return None
         return Finding(
-            Weight.BROKEN,
+            FindingSeverity.BROKEN,
             f"{address}: its {kind} file is missing or has an error; {_CONSEQUENCES[kind]}",
             f"fix the file: `{kind}_not_reloaded` in the server's log names the error, and so does `roost doctor --{kind} FILE`",
         )
@@ -57,5 +57,5 @@ async def check_gateways(addresses: Sequence[str], tls: TlsFiles | None, timeout
             findings += await check_servers([address], tls, timeout_s)
         else:
             fix = "check that it runs, that this is its gRPC port (--port), and that the TLS options match"
-            findings.append(Finding(Weight.BROKEN, f"the gateway at {address} is not serving: {health.status}", fix))
+            findings.append(Finding(FindingSeverity.BROKEN, f"the gateway at {address} is not serving: {health.status}", fix))
     return findings

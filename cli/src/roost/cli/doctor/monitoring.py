@@ -10,11 +10,11 @@ from urllib.error import HTTPError
 from urllib.parse import quote, urlencode
 from urllib.request import Request, urlopen
 
-from roost.cli.doctor.findings import Finding, Weight, of_heard, of_metrics
+from roost.cli.doctor.findings import Finding, FindingSeverity, check_metrics, check_scraped
 
-LOGIN: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use
-UNREADABLE: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
-RUNNING: Final = "roost_build_info"
+GRAFANA_TOKEN_VARIABLE: Final = "GRAFANA_SERVICE_ACCOUNT_TOKEN"  # the variable that Grafana's own tools use  # noqa: S105  # a variable name
+QUERY_ERRORS: Final = (OSError, ValueError, KeyError, TypeError, AttributeError, HTTPException)  # no response, or a malformed one
+BUILD_INFO_METRIC: Final = "roost_build_info"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,34 +26,34 @@ class Monitor:
     token: str = ""
 
     def read(self, path: str) -> Any:
-        asked = Request(self.url.rstrip("/") + path)  # noqa: S310  # the URL comes from the operator
+        request = Request(self.url.rstrip("/") + path)  # noqa: S310  # the URL comes from the operator
         if self.token:
-            asked.add_unredirected_header("Authorization", f"Bearer {self.token}")
+            request.add_unredirected_header("Authorization", f"Bearer {self.token}")
         try:
-            with urlopen(asked, timeout=self.timeout_s) as answer:  # noqa: S310
-                return json.loads(answer.read())
-        except HTTPError as refusal:
-            refusal.close()  # an HTTPError holds its connection open
+            with urlopen(request, timeout=self.timeout_s) as response:  # noqa: S310
+                return json.loads(response.read())
+        except HTTPError as error:
+            error.close()  # an HTTPError holds its connection open
             raise
 
-    def series(self, expression: str, below: str = "") -> list[dict[str, str]]:
+    def series(self, expression: str, prefix: str = "") -> list[dict[str, str]]:
         """Run an instant query and return each series' labels. `prefix` is the path before /api/v1."""
-        return [each["metric"] for each in self.read(f"{below}/api/v1/query?{urlencode({'query': expression})}")["data"]["result"]]
+        return [each["metric"] for each in self.read(f"{prefix}/api/v1/query?{urlencode({'query': expression})}")["data"]["result"]]
 
 
-def of_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Finding]:
+def check_prometheus(url: str, live_workers: int, timeout_s: float) -> list[Finding]:
     """Check Prometheus for unscraped workers, mixed versions and firing alerts. Skipped if `url` is empty."""
     if not url:
         return []
     prometheus = Monitor(url, timeout_s)
     try:
         firing = prometheus.series('ALERTS{alertstate="firing", alertname=~"Roost.+"}')
-        return list(of_metrics(prometheus.series(RUNNING), [each["alertname"] for each in firing], live_workers))
-    except UNREADABLE as error:
-        return [Finding(Weight.BROKEN, f"cannot query Prometheus at {url}: {error}", "give its address as http://HOST:PORT")]
+        return list(check_metrics(prometheus.series(BUILD_INFO_METRIC), [each["alertname"] for each in firing], live_workers))
+    except QUERY_ERRORS as error:
+        return [Finding(FindingSeverity.BROKEN, f"cannot query Prometheus at {url}: {error}", "give its address as http://HOST:PORT")]
 
 
-def of_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -> list[Finding]:
+def check_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -> list[Finding]:
     """Check that Grafana's default Prometheus data source has the cluster's metrics. Skipped if `url` is empty."""
     if not url:
         return []
@@ -61,18 +61,18 @@ def of_grafana(url: str, live_workers: int, timeout_s: float, token: str = "") -
     try:
         sources = [each for each in grafana.read("/api/frontend/settings")["datasources"].values() if each["type"] == "prometheus"]
         first = min(sources, key=lambda source: (not source["isDefault"], source["name"].lower()), default=None)
-    except UNREADABLE as error:
-        do = "give its address as http://HOST:PORT"
+    except QUERY_ERRORS as error:
+        fix = "give its address as http://HOST:PORT"
         if isinstance(error, HTTPError) and error.code in {401, 403}:
-            do = f"it requires a login: put the token of a service account with Viewer access in {LOGIN}"
-        return [Finding(Weight.BROKEN, f"cannot query Grafana at {url}: {error}", do)]
+            fix = f"it requires a login: put the token of a service account with Viewer access in {GRAFANA_TOKEN_VARIABLE}"
+        return [Finding(FindingSeverity.BROKEN, f"cannot query Grafana at {url}: {error}", fix)]
     if first is None:
-        do = "add the one that scrapes the cluster; deploy/grafana/provisioning/datasources has an example"
-        return [Finding(Weight.BROKEN, f"Grafana at {url} has no Prometheus data source", do)]
-    who = f"Grafana's data source {first['name']}"
+        fix = "add the one that scrapes the cluster; deploy/grafana/provisioning/datasources has an example"
+        return [Finding(FindingSeverity.BROKEN, f"Grafana at {url} has no Prometheus data source", fix)]
+    source_name = f"Grafana's data source {first['name']}"
     try:
-        running = grafana.series(RUNNING, f"/api/datasources/proxy/uid/{quote(first['uid'], safe='')}")
-    except UNREADABLE as error:
-        do = "give it the address at which Grafana itself reaches Prometheus: from a container, localhost is the container"
-        return [Finding(Weight.BROKEN, f"{who} does not respond: {error}", do)]
-    return list(of_heard(who, running, live_workers))
+        running = grafana.series(BUILD_INFO_METRIC, f"/api/datasources/proxy/uid/{quote(first['uid'], safe='')}")
+    except QUERY_ERRORS as error:
+        fix = "give it the address at which Grafana itself reaches Prometheus: from a container, localhost is the container"
+        return [Finding(FindingSeverity.BROKEN, f"{source_name} does not respond: {error}", fix)]
+    return list(check_scraped(source_name, running, live_workers))

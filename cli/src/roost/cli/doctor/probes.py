@@ -19,10 +19,10 @@ from cryptography import x509
 
 from roost.cli.connection import Connection
 from roost.cli.doctor.config_files import check_gateways, check_servers
-from roost.cli.doctor.findings import Finding, Weight, of_disagreement, of_engines, of_keys, of_promised_memory, of_state
-from roost.cli.doctor.monitoring import LOGIN, of_grafana, of_prometheus
+from roost.cli.doctor.findings import Finding, FindingSeverity, check_agreement, check_engines, check_keys, check_overcommit, check_state
+from roost.cli.doctor.monitoring import GRAFANA_TOKEN_VARIABLE, check_grafana, check_prometheus
 from roost.client.results import ClusterState, WorkerSnapshot
-from roost.client.transport.targets import parse_deciders, parse_target
+from roost.client.transport.targets import parse_schedulers, parse_target
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.worker_state import Liveness
 from roost.service.catalogue_file import read_catalogue
@@ -34,19 +34,19 @@ from roost.service.tls import TlsFiles
 from roost.v1 import worker_pb2
 from roost.v1.worker_pb2_grpc import WorkerStub
 
-SOON: Final = timedelta(days=14)  # warn about certificates that expire sooner
-AT_ONCE: Final = 32
+EXPIRY_WARNING: Final = timedelta(days=14)  # warn about certificates that expire sooner
+MAX_CONCURRENT_CALLS: Final = 32
 LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
-async def examined(
+async def run_checks(
     connection: Connection, catalogue: Path | None, *, prometheus: str, grafana: str, timeout_s: float, gateways: Sequence[str] = ()
 ) -> AsyncGenerator[Finding]:
     """Run all checks and yield the findings. `prometheus` and `grafana` are URLs; empty skips that check.
 
     `gateways` are gRPC addresses. They must be given because the cluster does not track its gateways.
     """
-    for finding in (*_of_certificates(connection.tls), *_of_catalogue(catalogue)):
+    for finding in (*_check_certificates(connection.tls), *_check_catalogue(catalogue)):
         yield finding
     views: dict[str, ClusterState] = {}
     for target in connection.targets:
@@ -56,70 +56,72 @@ async def examined(
         except InvalidField:  # invalid address or TLS options
             raise
         except RoostError as error:
-            yield Finding(Weight.BROKEN, f"{target}: {error}", "check that it is running, and that this address is its gRPC port")
-    for finding in await _of_config_files(connection, views, gateways, timeout_s):
+            yield Finding(FindingSeverity.BROKEN, f"{target}: {error}", "check that it is running, and that this address is its gRPC port")
+    for finding in await _check_config_files(connection, views, gateways, timeout_s):
         yield finding
     if not views:
         return
     fullest = max(views.values(), key=lambda view: view.active_workers)
-    overcommitted = of_promised_memory(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes())
-    for finding in (*of_state(fullest, time.time()), *of_disagreement(views), *overcommitted):
+    overcommitted = check_overcommit(fullest, LOOPBACK | {socket.gethostname()}, machine_memory_bytes())
+    for finding in (*check_state(fullest, time.time()), *check_agreement(views), *overcommitted):
         yield finding
     live = sum(worker.liveness is Liveness.LIVE for worker in fullest.workers)
-    called = await of_calls(fullest.workers, connection.tls, timeout_s)
-    scraped = await asyncio.to_thread(of_prometheus, prometheus, live, timeout_s)
-    shown = await asyncio.to_thread(of_grafana, grafana, live, timeout_s, os.environ.get(LOGIN, ""))
-    for finding in chain(called, scraped, shown, of_engines(await fingerprints_of(fullest.workers, connection.tls, timeout_s))):
+    called = await check_reachability(fullest.workers, connection.tls, timeout_s)
+    scraped = await asyncio.to_thread(check_prometheus, prometheus, live, timeout_s)
+    grafana_findings = await asyncio.to_thread(check_grafana, grafana, live, timeout_s, os.environ.get(GRAFANA_TOKEN_VARIABLE, ""))
+    for finding in chain(
+        called, scraped, grafana_findings, check_engines(await fetch_fingerprints(fullest.workers, connection.tls, timeout_s))
+    ):
         yield finding
-    async for finding in _of_keys(connection, timeout_s):
+    async for finding in _check_gossip_keys(connection, timeout_s):
         yield finding
 
 
-async def _of_config_files(
+async def _check_config_files(
     connection: Connection, views: Mapping[str, ClusterState], gateways: Sequence[str], timeout_s: float
 ) -> list[Finding]:
     """Check the schedulers, even those that rejected our token, their live workers, and the gateways."""
-    schedulers = [str(target) for target in parse_deciders(connection.targets).order()]
+    schedulers = [str(target) for target in parse_schedulers(connection.targets).order()]
     workers = [worker.state.address for view in views.values() for worker in view.workers if worker.liveness is Liveness.LIVE]
     servers = [address for address in dict.fromkeys([*schedulers, *workers]) if address]
     addresses = [str(parse_target(gateway, "gateway")) for gateway in gateways]
     return [*await check_servers(servers, connection.tls, timeout_s), *await check_gateways(addresses, connection.tls, timeout_s)]
 
 
-async def of_calls(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
+async def check_reachability(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> list[Finding]:
     """Check that each live worker is reachable from this machine at its advertised address."""
-    room = asyncio.Semaphore(AT_ONCE)
+    limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
     async def call(worker: WorkerSnapshot) -> Finding | None:
         name, address = worker.state.node_id, worker.state.address
-        async with room:
+        async with limit:
             health = await asyncio.to_thread(check_health, address, tls=tls, deadline_s=timeout_s)
         if health.is_serving or (health.status == "NOT_SERVING" and worker.state.is_draining):
             return None
-        do = "clients call workers directly: start it with an --advertise HOST:PORT they can reach, or use a gateway"
-        return Finding(Weight.BROKEN, f"{name} is unreachable from this machine at {address}: {health.status}", do)
+        fix = "clients call workers directly: start it with an --advertise HOST:PORT they can reach, or use a gateway"
+        return Finding(FindingSeverity.BROKEN, f"{name} is unreachable from this machine at {address}: {health.status}", fix)
 
     live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
     return [finding for finding in await asyncio.gather(*map(call, live)) if finding is not None]
 
 
-async def fingerprints_of(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> dict[str, Mapping[str, str]]:
+async def fetch_fingerprints(workers: Sequence[WorkerSnapshot], tls: TlsFiles | None, timeout_s: float) -> dict[str, Mapping[str, str]]:
     """Fetch engine fingerprints from each live worker that shares a model with another. An unreachable worker gets an empty map."""
     live = [worker for worker in workers if worker.liveness is Liveness.LIVE and worker.state.address]
     holders = Counter(model for worker in live for model in worker.state.ready_models)
-    room = asyncio.Semaphore(AT_ONCE)
+    limit = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
-    async def ask(worker: WorkerSnapshot) -> tuple[str, Mapping[str, str]]:
-        told = worker_pb2.GetStateResponse()
-        async with room, open_channel(worker.state.address, tls=tls, has_retries=False) as channel:
+    async def fetch(worker: WorkerSnapshot) -> tuple[str, Mapping[str, str]]:
+        response = worker_pb2.GetStateResponse()
+        async with limit, open_channel(worker.state.address, tls=tls, has_retries=False) as channel:
             with suppress(grpc.aio.AioRpcError):
-                told = await WorkerStub(channel).GetState(worker_pb2.GetStateRequest(), timeout=timeout_s)
-        return worker.state.node_id, told.fingerprints
+                response = await WorkerStub(channel).GetState(worker_pb2.GetStateRequest(), timeout=timeout_s)
+        return worker.state.node_id, response.fingerprints
 
-    return dict(await asyncio.gather(*(ask(worker) for worker in live if any(holders[name] > 1 for name in worker.state.ready_models))))
+    return dict(await asyncio.gather(*(fetch(worker) for worker in live if any(holders[name] > 1 for name in worker.state.ready_models))))
 
 
-async def _of_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[Finding]:
+async def _check_gossip_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[Finding]:
     """Check that all sidecars encrypt with the same key. Yields nothing without sidecars."""
     in_use: dict[str, str] = {}
     try:
@@ -130,41 +132,43 @@ async def _of_keys(connection: Connection, timeout_s: float) -> AsyncGenerator[F
                 in_use[member.node_id] = next((key.key_id for key in await client.keys() if key.is_in_use), "none")
     except RoostError:  # no sidecar, an unreachable one, or the caller is not an operator
         return
-    for finding in of_keys(in_use):
+    for finding in check_keys(in_use):
         yield finding
 
 
-def _of_certificates(tls: TlsFiles | None) -> Iterator[Finding]:
+def _check_certificates(tls: TlsFiles | None) -> Iterator[Finding]:
     for path in () if tls is None else (tls.authority, tls.certificate):
         if path is None:
             continue
         try:
             ends = min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(path.read_bytes()))
         except (OSError, ValueError) as error:
-            yield Finding(Weight.BROKEN, f"{path} cannot be read as a certificate: {error}", "give a PEM file")
+            yield Finding(FindingSeverity.BROKEN, f"{path} cannot be read as a certificate: {error}", "give a PEM file")
             continue
         left = ends - datetime.now(UTC)
-        if left < SOON:
+        if left < EXPIRY_WARNING:
             when = "has expired" if left < timedelta() else f"expires in {left.days} days"
-            weight = Weight.BROKEN if left < timedelta() else Weight.WARNING
+            weight = FindingSeverity.BROKEN if left < timedelta() else FindingSeverity.WARNING
             yield Finding(
                 weight, f"{path} {when} ({ends:%Y-%m-%d})", "renew it with `roost certs add`; servers reload it without a restart"
             )
 
 
-def _of_catalogue(path: Path | None) -> Iterator[Finding]:
+def _check_catalogue(path: Path | None) -> Iterator[Finding]:
     """Check that a catalogue parses and that its absolute `path:` sources exist."""
     if path is None:
         return
     try:
         catalogue = read_catalogue(path, "--models")
     except (CannotStart, RoostError) as error:
-        yield Finding(Weight.BROKEN, f"{path}: {error}", "fix the reported line")
+        yield Finding(FindingSeverity.BROKEN, f"{path}: {error}", "fix the reported line")
         return
     for spec in catalogue:
         kind, _, where = spec.source.partition(":")
         file = Path(where).expanduser()
         if kind == "path" and file.is_absolute() and not file.exists():
             yield Finding(
-                Weight.BROKEN, f"{path}: {spec.name} refers to {file}, which does not exist", "provide the file, or correct the source"
+                FindingSeverity.BROKEN,
+                f"{path}: {spec.name} refers to {file}, which does not exist",
+                "provide the file, or correct the source",
             )

@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from roost.cli.local.plan import ETCD_MODULE, ProcessPlan
-from roost.cli.local.processes import Child, Processes, unusable_port
+from roost.cli.local.processes import Child, Processes, find_port_error
 from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState
 from roost.cluster.errors import RoostError
 from roost.cluster.worker_state import Liveness
 from roost.service.files import write_file
-from roost.service.process.addresses import is_here_only, join
+from roost.service.process.addresses import is_loopback_host, join
 
 POLL_S = 0.1  # poll interval during startup
 
@@ -38,28 +38,30 @@ async def start(processes: Processes, plans: Sequence[ProcessPlan], host: str) -
 
     Raises StartFailed, before starting anything, if a port is unavailable.
     """
-    problem = unusable_port(host, plans)
+    problem = find_port_error(host, plans)
     if problem:
         raise StartFailed(problem)
     key_file = processes.log_dir / "gossip.key"
-    if not is_here_only(host):
+    if not is_loopback_host(host):
         write_file(key_file, base64.b64encode(secrets.token_bytes(32)).decode(), 0o600)
     for plan in plans:
         if plan.module == ETCD_MODULE:  # discard the election state of any previous run
             await asyncio.to_thread(shutil.rmtree, processes.log_dir / plan.name, ignore_errors=True)
-        is_reached = plan.module == "roost.gossip" and not is_here_only(host)
-        await processes.start(replace(plan, arguments=(*plan.arguments, "--key-file", str(key_file))) if is_reached else plan)
+        is_exposed = plan.module == "roost.gossip" and not is_loopback_host(host)
+        await processes.start(replace(plan, arguments=(*plan.arguments, "--key-file", str(key_file))) if is_exposed else plan)
 
 
-async def wait_registered(processes: Processes, client: RoostClient, *, bound_s: float, on_progress: Callable[[int], None]) -> ClusterState:
+async def wait_registered(
+    processes: Processes, client: RoostClient, *, timeout_s: float, on_progress: Callable[[int], None]
+) -> ClusterState:
     """Wait until all workers are live and return that state. Raises StartFailed on timeout or if a process exits."""
     names = {child.plan.name for child in processes.children if child.plan.is_worker}
     live: set[str] = set()
     try:
-        async with asyncio.timeout(bound_s):
+        async with asyncio.timeout(timeout_s):
             while True:
-                for child in processes.sweep():
-                    raise _died(child)
+                for child in processes.reap():
+                    raise _exit_error(child)
                 state = await state_or_none(client)
                 if state is not None:
                     live = names & {worker.state.node_id for worker in state.workers if worker.liveness is Liveness.LIVE}
@@ -69,24 +71,24 @@ async def wait_registered(processes: Processes, client: RoostClient, *, bound_s:
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
         late = next((child for child in processes.children if child.plan.name in names - live), processes.children[0])
-        message = f"{', '.join(sorted(names - live))} did not register within {bound_s:g} s; the log is {late.log}"
+        message = f"{', '.join(sorted(names - live))} did not register within {timeout_s:g} s; the log is {late.log}"
         raise StartFailed(message, late.tail()) from error
 
 
-async def wait_listening(processes: Processes, address: tuple[str, int], *, bound_s: float) -> None:
+async def wait_listening(processes: Processes, address: tuple[str, int], *, timeout_s: float) -> None:
     """Wait until `address` accepts TCP connections. Raises StartFailed on timeout or if a process exits."""
     try:
-        async with asyncio.timeout(bound_s):
+        async with asyncio.timeout(timeout_s):
             while True:
-                for child in processes.sweep():
-                    raise _died(child)
+                for child in processes.reap():
+                    raise _exit_error(child)
                 with contextlib.suppress(OSError):
                     _, writer = await asyncio.open_connection(*address)
                     writer.close()
                     return
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
-        raise StartFailed(f"nothing is listening on {join(*address)} after {bound_s:g} s; the logs are in {processes.log_dir}") from error
+        raise StartFailed(f"nothing is listening on {join(*address)} after {timeout_s:g} s; the logs are in {processes.log_dir}") from error
 
 
 async def state_or_none(client: RoostClient) -> ClusterState | None:
@@ -97,5 +99,5 @@ async def state_or_none(client: RoostClient) -> ClusterState | None:
         return None
 
 
-def _died(child: Child) -> StartFailed:
-    return StartFailed(f"{child.plan.name} {child.ending()} while the cluster was starting; the log is {child.log}", child.tail())
+def _exit_error(child: Child) -> StartFailed:
+    return StartFailed(f"{child.plan.name} {child.status_text()} while the cluster was starting; the log is {child.log}", child.tail())

@@ -8,9 +8,7 @@ import sys
 from typing import Final
 
 PROGRAM: Final = "etcd"
-HOW_TO_GET_IT: Final = (
-    "etcd is not installed; several coordinators need it for leader election (Debian and Ubuntu: apt install etcd-server)"
-)
+INSTALL_HINT: Final = "etcd is not installed; several coordinators need it for leader election (Debian and Ubuntu: apt install etcd-server)"
 
 
 def is_installed() -> bool:

@@ -5,6 +5,6 @@ from __future__ import annotations
 from roost.service.process.addresses import reachable_host
 
 
-def advertised_host(host: str, wanted: str = "") -> str:
+def advertised_host(host: str, override: str = "") -> str:
     """Return the host that workers advertise: `override` if set, else `host`, or this machine's address if `host` is a wildcard."""
-    return wanted or reachable_host(host)
+    return override or reachable_host(host)

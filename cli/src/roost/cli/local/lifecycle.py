@@ -23,7 +23,7 @@ from roost.cli.local.snippets import curl_line, openai_line
 from roost.cli.output.json_views import generation_json, state_json
 from roost.cli.output.screens import Screen, screen_for
 from roost.cli.output.tables import console_for, summary_table, totals_line
-from roost.cli.runner import Json, print_json, say
+from roost.cli.runner import Json, print_json, print_stderr
 from roost.cli.subcommands.generate import stream_text
 from roost.client.client import RoostClient
 from roost.client.results import ClusterState, Generation
@@ -31,10 +31,10 @@ from roost.client.transport.targets import DEFAULT_TARGET
 from roost.service.files import FOLDER, PRIVATE_FOLDER, make_folder
 from roost.service.process.addresses import join
 
-WATCH_S = 1.0  # poll interval while the cluster runs
-FIRST_MODEL = "smollm2-135m"  # in the built-in catalogue
-ANSWER_S = 1.0  # a slower local scheduler is shown as unreachable
-LAST_ANSWER_S = 0.5  # final state query on shutdown; on timeout, the summary uses the last polled state
+POLL_INTERVAL_S = 1.0  # poll interval while the cluster runs
+DEFAULT_EXAMPLE_MODEL = "smollm2-135m"  # in the built-in catalogue
+STATE_TIMEOUT_S = 1.0  # a slower local scheduler is shown as unreachable
+FINAL_STATE_TIMEOUT_S = 0.5  # final state query on shutdown; on timeout, the summary uses the last polled state
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,17 +51,17 @@ class UpOptions:
 
 
 @dataclass(slots=True)
-class Narrator:
+class UpSummary:
     """Data collected during a run of `roost up` for its final summary."""
 
     started_at: float = 0.0
     ended_at: float = 0.0
     state: ClusterState | None = None
-    first: Generation | None = None
+    first_generation: Generation | None = None
     ended_early: list[str] = field(default_factory=list)
 
 
-class Interruption:
+class StopSignalHandler:
     """Handle SIGINT, SIGTERM and SIGHUP. The first signal starts a graceful stop; any further one kills all processes."""
 
     def __init__(self, watching: asyncio.Task[None], processes: Processes) -> None:
@@ -79,18 +79,18 @@ class Interruption:
 
 def example_model(state: ClusterState) -> str:
     """Pick a model for the example command: the built-in default, else a real model, else a simulated one."""
-    by_worth = sorted(state.models, key=lambda snapshot: (snapshot.model.name != FIRST_MODEL, snapshot.model.is_simulated))
-    names = [snapshot.model.name for snapshot in by_worth]
+    ranked = sorted(state.models, key=lambda snapshot: (snapshot.model.name != DEFAULT_EXAMPLE_MODEL, snapshot.model.is_simulated))
+    names = [snapshot.model.name for snapshot in ranked]
     return names[0] if names else "MODEL"
 
 
 @contextmanager
-def handled_by(interruption: Interruption) -> Iterator[None]:
+def handle_signals(handler: StopSignalHandler) -> Iterator[None]:
     """Install a handler for SIGINT, SIGTERM and SIGHUP while the block runs."""
     loop = asyncio.get_running_loop()
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     for number in numbers:
-        loop.add_signal_handler(number, interruption)
+        loop.add_signal_handler(number, handler)
     try:
         yield
     finally:
@@ -98,18 +98,18 @@ def handled_by(interruption: Interruption) -> Iterator[None]:
             loop.remove_signal_handler(number)
 
 
-def make_log_dir(wanted: Path | None) -> Path:
+def make_log_dir(requested: Path | None) -> Path:
     """Create and return the log folder, a temporary one by default. Raises StartFailed."""
-    if wanted is not None:
-        return made_folder(wanted, "log-dir")
+    if requested is not None:
+        return ensure_folder(requested, "log-dir")
     try:
         place = Path(tempfile.gettempdir())
     except OSError as error:  # none of TMPDIR, /tmp and the working directory is writable
         raise StartFailed(f"log-dir: no writable temporary folder ({error.strerror or error}); choose one with --log-dir") from error
-    return made_folder(place / f"roost-up-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}", "log-dir", PRIVATE_FOLDER)
+    return ensure_folder(place / f"roost-up-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}", "log-dir", PRIVATE_FOLDER)
 
 
-def made_folder(folder: Path, option: str, mode: int = FOLDER) -> Path:
+def ensure_folder(folder: Path, option: str, mode: int = FOLDER) -> Path:
     """Create a folder if needed and return its resolved path. Raises StartFailed, naming `option`."""
     try:
         make_folder(folder, mode)
@@ -125,43 +125,43 @@ class ClusterLifecycle:
         self._cluster = cluster
         self._plans = plans
         self._options = options
-        self._story = Narrator()
+        self._run_summary = UpSummary()
         self._console = console_for(sys.stderr if options.as_json else sys.stdout)
 
     async def run(self) -> ExitCode:
         """Run the cluster and return the exit code. On StartFailed or a failed first request, stop all processes and re-raise."""
         log_dir = make_log_dir(self._options.log_dir)
         if self._cluster.record_dir:
-            made_folder(Path(self._cluster.record_dir), "record")
-        interruption: Interruption | None = None
+            ensure_folder(Path(self._cluster.record_dir), "record")
+        handler: StopSignalHandler | None = None
         try:
             async with local_processes(log_dir) as processes:
-                watching = asyncio.ensure_future(self._until_the_end(processes))
-                interruption = Interruption(watching, processes)
-                with handled_by(interruption):
+                watching = asyncio.ensure_future(self._start_and_watch(processes))
+                handler = StopSignalHandler(watching, processes)
+                with handle_signals(handler):
                     await asyncio.wait([watching])
                     if not watching.cancelled():
                         watching.result()
-                    if interruption.count < 2:
-                        self._line("Stopping …")
+                    if handler.count < 2:
+                        self._print_line("Stopping …")
                         await processes.stop()
         except StartFailed as failure:
             if failure.log_tail:
-                say(failure.log_tail)
+                print_stderr(failure.log_tail)
             raise
-        self._summary(log_dir)
-        if interruption is not None and interruption.count > 1:
+        self._print_summary(log_dir)
+        if handler is not None and handler.count > 1:
             return ExitCode.INTERRUPTED
-        return ExitCode.FAILED if self._is_deserted else ExitCode.OK
+        return ExitCode.FAILED if self._all_exited else ExitCode.OK
 
     @property
-    def _deciders(self) -> str:
+    def _schedulers_text(self) -> str:
         workers, mode = self._cluster.workers, self._cluster.mode
         sidecars = f"{workers} sidecar{'s' * (workers != 1)}"
         coordinators = f"{self._cluster.coordinators} coordinators" if self._cluster.has_etcd else "a coordinator"
         return ", ".join([coordinators] * mode.has_coordinator + [sidecars] * mode.has_sidecars)
 
-    def _where_metrics_are(self, first_port: int) -> str:
+    def _metrics_urls(self, first_port: int) -> str:
         host, workers = self._cluster.dialled_host, self._cluster.workers
         sidecars = f", http://{host}:{first_port + SIDECAR_METRICS_OFFSET + 1}/metrics (its sidecar) and up"
         if not self._cluster.mode.has_sidecars:
@@ -170,68 +170,68 @@ class ClusterLifecycle:
             return f"http://{host}:{first_port}/metrics (coordinator) to port {first_port + workers} (worker-{workers}){sidecars}"
         return f"http://{host}:{first_port + 1}/metrics (worker-1) and up{sidecars}"
 
-    def _where_the_console_is(self, first_port: int) -> str:
+    def _console_url(self, first_port: int) -> str:
         """Return the console URL of the coordinator, or of the first sidecar in gossip mode."""
         port = first_port if self._cluster.mode.has_coordinator else first_port + SIDECAR_METRICS_OFFSET + 1
         return f"http://{join(self._cluster.dialled_host, port)}/console/"
 
     @property
-    def _is_deserted(self) -> bool:
-        return len(self._story.ended_early) == len(self._plans)
+    def _all_exited(self) -> bool:
+        return len(self._run_summary.ended_early) == len(self._plans)
 
-    async def _until_the_end(self, processes: Processes) -> None:
-        async with RoostClient(self._cluster.targets, timeout_s=ANSWER_S) as client:
+    async def _start_and_watch(self, processes: Processes) -> None:
+        async with RoostClient(self._cluster.targets, timeout_s=STATE_TIMEOUT_S) as client:
             try:
                 if self._options.model:
-                    async with preparing(self._options.model, self._cluster.models) as said:
+                    async with preparing(self._options.model, self._cluster.models) as progress:
                         await self._start(processes, client)
-                        async for line in said:
-                            self._line(line)
+                        async for line in progress:
+                            self._print_line(line)
                     await self._first_request(client)
                 else:
                     await self._start(processes, client)
                 with screen_for(self._console) as screen:
                     await self._watch(processes, client, screen)
             finally:
-                if self._story.started_at:
-                    await self._note_the_end(client)
+                if self._run_summary.started_at:
+                    await self._record_final_state(client)
 
-    async def _note_the_end(self, client: RoostClient) -> None:
-        self._story.ended_at = time.monotonic()
+    async def _record_final_state(self, client: RoostClient) -> None:
+        self._run_summary.ended_at = time.monotonic()
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_ANSWER_S):
-                self._story.state = await state_or_none(client) or self._story.state
+            async with asyncio.timeout(FINAL_STATE_TIMEOUT_S):
+                self._run_summary.state = await state_or_none(client) or self._run_summary.state
 
     async def _start(self, processes: Processes, client: RoostClient) -> None:
         workers = self._cluster.workers
-        self._line(f"Starting {self._deciders} and {workers} worker{'s' * (workers != 1)}; logs in {processes.log_dir}")
+        self._print_line(f"Starting {self._schedulers_text} and {workers} worker{'s' * (workers != 1)}; logs in {processes.log_dir}")
         await start(processes, self._plans, self._cluster.host)
         with self._console.status(f"0 of {workers} workers have registered") as status:
-            state = self._story.state = await wait_registered(
+            state = self._run_summary.state = await wait_registered(
                 processes,
                 client,
-                bound_s=self._options.start_timeout_s,
+                timeout_s=self._options.start_timeout_s,
                 on_progress=lambda live: status.update(f"{live} of {workers} workers have registered"),
             )
         if self._cluster.gateway_port:
             address = (self._cluster.dialled_host, self._cluster.gateway_port)
-            await wait_listening(processes, address, bound_s=self._options.start_timeout_s)
-        self._story.started_at = time.monotonic()
-        self._line(f"Ready: {workers} of {workers} workers have registered. Cluster address: {self._cluster.coordinator_address}")
+            await wait_listening(processes, address, timeout_s=self._options.start_timeout_s)
+        self._run_summary.started_at = time.monotonic()
+        self._print_line(f"Ready: {workers} of {workers} workers have registered. Cluster address: {self._cluster.coordinator_address}")
         if self._cluster.host in WILDCARDS:
-            port = self._cluster.calling_port
-            self._line(f"Address for other machines: {join(self._cluster.advertised_host, port)}; authentication is off")
+            port = self._cluster.client_port
+            self._print_line(f"Address for other machines: {join(self._cluster.advertised_host, port)}; authentication is off")
         if self._cluster.gateway_port:
-            self._line(f"OpenAI API: http://{self._cluster.gateway_address}/v1")
+            self._print_line(f"OpenAI API: http://{self._cluster.gateway_address}/v1")
         if self._cluster.metrics_port is not None:
-            self._line(f"Web console: {self._where_the_console_is(self._cluster.metrics_port)}")
-            self._line(f"Metrics: {self._where_metrics_are(self._cluster.metrics_port)}")
+            self._print_line(f"Web console: {self._console_url(self._cluster.metrics_port)}")
+            self._print_line(f"Metrics: {self._metrics_urls(self._cluster.metrics_port)}")
         if not self._options.model:
-            self._line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")
+            self._print_line(f"Try: {self.command_line('generate', example_model(state), 'Once upon a time')}")
 
     async def _first_request(self, client: RoostClient) -> None:
-        self._line(f"First request, to {self._options.model}: {self._options.prompt!r}")
-        self._story.first = await stream_text(
+        self._print_line(f"First request, to {self._options.model}: {self._options.prompt!r}")
+        self._run_summary.first_generation = await stream_text(
             client,
             self._options.model,
             self._options.prompt,
@@ -239,38 +239,38 @@ class ClusterLifecycle:
             is_shown=not self._options.as_json,
             is_explained=True,
         )
-        self._tell_others(self._options.model, self._options.prompt, self._options.max_tokens)
-        self._line(f"Repeat it: {self.command_line('generate', self._options.model, self._options.prompt)}")
+        self._print_client_examples(self._options.model, self._options.prompt, self._options.max_tokens)
+        self._print_line(f"Repeat it: {self.command_line('generate', self._options.model, self._options.prompt)}")
 
-    def _tell_others(self, model: str, prompt: str, max_tokens: int) -> None:
+    def _print_client_examples(self, model: str, prompt: str, max_tokens: int) -> None:
         gateway = self._cluster.gateway_address
         if gateway:
-            python = from_here(sys.executable)
-            self._line(f"With curl: {curl_line(gateway, model, prompt, max_tokens)}")
-            self._line(f"With the OpenAI client: {openai_line(python, gateway, model, prompt, max_tokens)}")
+            python = relative_to_cwd(sys.executable)
+            self._print_line(f"With curl: {curl_line(gateway, model, prompt, max_tokens)}")
+            self._print_line(f"With the OpenAI client: {openai_line(python, gateway, model, prompt, max_tokens)}")
 
     async def _watch(self, processes: Processes, client: RoostClient, screen: Screen) -> None:
         """Display the cluster state until the duration ends or all processes have exited."""
-        ends_at = self._story.started_at + (self._options.duration_s or float("inf"))
+        ends_at = self._run_summary.started_at + (self._options.duration_s or float("inf"))
         while (now := time.monotonic()) < ends_at:
-            for child in processes.sweep():
-                self._note_end(child, screen)
-            if self._is_deserted:
+            for child in processes.reap():
+                self._report_exit(child, screen)
+            if self._all_exited:
                 screen.line("All processes have exited.")
                 return
             state = await state_or_none(client)
-            self._story.state = state or self._story.state
+            self._run_summary.state = state or self._run_summary.state
             screen.show(state, now)
-            await asyncio.sleep(min(WATCH_S, max(0.0, ends_at - time.monotonic())))
+            await asyncio.sleep(min(POLL_INTERVAL_S, max(0.0, ends_at - time.monotonic())))
 
-    def _note_end(self, child: Child, screen: Screen) -> None:
-        text = f"{child.plan.name} {child.ending()}; it will not be restarted; the log is {child.log}"
-        self._story.ended_early.append(text)
+    def _report_exit(self, child: Child, screen: Screen) -> None:
+        text = f"{child.plan.name} {child.status_text()}; it will not be restarted; the log is {child.log}"
+        self._run_summary.ended_early.append(text)
         screen.line(text)
 
     def command_line(self, *words: str) -> str:
         """Build a `roost` command line that reaches this cluster from the current directory."""
-        called = from_here(sys.argv[0])
+        called = relative_to_cwd(sys.argv[0])
         own = called if Path(called).name == "roost" and not Path(called).is_absolute() else "roost"
         address = self._cluster.coordinator_address
         is_found = address == DEFAULT_TARGET and not self._cluster.has_etcd
@@ -278,39 +278,39 @@ class ClusterLifecycle:
         place = [] if is_found else [word for target in targets for word in ("--coordinator", target)]
         return shlex.join([own, *words, *place])
 
-    def _line(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         self._console.print(text, markup=False, soft_wrap=True)
 
-    def _summary(self, log_dir: Path) -> None:
-        story = self._story
+    def _print_summary(self, log_dir: Path) -> None:
+        summary = self._run_summary
         if self._options.as_json:
             print_json(self._summary_json(log_dir))
             return
-        self._line("Stopped.")
-        if story.started_at:
-            self._line(f"Ran for {story.ended_at - story.started_at:.1f} s")
-        if story.state is not None:
-            self._line(totals_line(story.state))
-            self._console.print(summary_table(story.state.workers))
-        for text in story.ended_early:
-            self._line(text)
-        self._line(f"Logs: {log_dir}")
+        self._print_line("Stopped.")
+        if summary.started_at:
+            self._print_line(f"Ran for {summary.ended_at - summary.started_at:.1f} s")
+        if summary.state is not None:
+            self._print_line(totals_line(summary.state))
+            self._console.print(summary_table(summary.state.workers))
+        for text in summary.ended_early:
+            self._print_line(text)
+        self._print_line(f"Logs: {log_dir}")
 
     def _summary_json(self, log_dir: Path) -> dict[str, Json]:
-        story = self._story
+        summary = self._run_summary
         return {
             "coordinator": self._cluster.coordinator_address,
             "gateway": self._cluster.gateway_address or None,
             "targets": list(self._cluster.targets),
             "log_dir": str(log_dir),
-            "ran_s": story.ended_at - story.started_at,
-            "ended_early": list(story.ended_early),
-            "first_request": generation_json(story.first) if story.first is not None else None,
-            "state": state_json(story.state) if story.state is not None else None,
+            "ran_s": summary.ended_at - summary.started_at,
+            "ended_early": list(summary.ended_early),
+            "first_request": generation_json(summary.first_generation) if summary.first_generation is not None else None,
+            "state": state_json(summary.state) if summary.state is not None else None,
         }
 
 
-def from_here(program: str) -> str:
+def relative_to_cwd(program: str) -> str:
     """Return `program` relative to the working directory if it is inside it, otherwise unchanged."""
     called = Path(program)
     with suppress(OSError):

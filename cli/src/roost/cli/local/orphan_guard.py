@@ -11,7 +11,7 @@ import signal
 import sys
 import time
 
-TERM_BOUND_S = 3.0  # between SIGTERM and SIGKILL
+TERM_GRACE_S = 3.0  # between SIGTERM and SIGKILL
 POLL_S = 0.05
 
 
@@ -24,10 +24,10 @@ def signal_group(group: int, number: int) -> bool:
     return True
 
 
-def end_groups(groups: set[int]) -> None:
+def terminate_groups(groups: set[int]) -> None:
     """Send SIGTERM to all groups, then SIGKILL to those still alive after the grace period."""
     left = {group for group in groups if signal_group(group, signal.SIGTERM)}
-    deadline = time.monotonic() + TERM_BOUND_S
+    deadline = time.monotonic() + TERM_GRACE_S
     while left and time.monotonic() < deadline:
         time.sleep(POLL_S)
         left = {group for group in left if signal_group(group, 0)}
@@ -45,7 +45,7 @@ def main() -> None:
             groups.add(group)
         else:
             groups.discard(group)
-    end_groups(groups)
+    terminate_groups(groups)
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ SIDECAR_METRICS_OFFSET = 100  # beyond the workers' metrics ports
 COORDINATOR_METRICS_OFFSET = 80  # coordinator i >= 2 serves metrics on metrics_port + this + i
 MAX_COORDINATORS = 9
 ETCD_MODULE = "roost.cli.local.etcd"
-ETCDS = 3  # smallest cluster that survives one failure
-FOLDER = "\0"  # placeholder for the log folder in arguments; user input cannot contain NUL
+ETCD_MEMBERS = 3  # smallest cluster that survives one failure
+LOG_DIR_PLACEHOLDER = "\0"  # placeholder for the log folder in arguments; user input cannot contain NUL
 MAX_SEEDS = 3  # sidecars that the others contact first to join
 
 
@@ -87,7 +87,7 @@ class ClusterOptions:
             raise InvalidField("workers", f"must be 1-{MAX_WORKERS} (got {self.workers})")
         for name, port, highest in (
             ("coordinator-port", self.coordinator_port, self.coordinator_port + self.coordinators - 1),
-            ("base-etcd-port", self.base_etcd_port, self.base_etcd_port + 2 * ETCDS - 1),
+            ("base-etcd-port", self.base_etcd_port, self.base_etcd_port + 2 * ETCD_MEMBERS - 1),
             ("base-worker-port", self.base_worker_port + 1, self.base_worker_port + self.workers),
             ("base-metrics-port", self.metrics_port or 1, (self.metrics_port or 1) + self._highest_metrics_offset),
             ("base-gossip-port", self.base_gossip_port + 1, self.base_gossip_port + self.workers),
@@ -107,14 +107,14 @@ class ClusterOptions:
         return WILDCARDS.get(self.host, self.host)
 
     @property
-    def calling_port(self) -> int:
+    def client_port(self) -> int:
         """Return the port for clients: the coordinator's, or the first sidecar's in gossip mode."""
         return self.coordinator_port if self.mode.has_coordinator else self.base_sidecar_port + 1
 
     @property
     def coordinator_address(self) -> str:
         """Return the local HOST:PORT of the coordinator, or of the first sidecar in gossip mode."""
-        return join(self.dialled_host, self.calling_port)
+        return join(self.dialled_host, self.client_port)
 
     @property
     def targets(self) -> tuple[str, ...]:
@@ -127,7 +127,7 @@ class ClusterOptions:
     @property
     def coordinator_addresses(self) -> tuple[str, ...]:
         """Return each coordinator's local HOST:PORT."""
-        return tuple(join(self.dialled_host, self.coordinator_port + further) for further in range(self.coordinators))
+        return tuple(join(self.dialled_host, self.coordinator_port + offset) for offset in range(self.coordinators))
 
     @property
     def has_etcd(self) -> bool:
@@ -172,7 +172,7 @@ class ProcessPlan:
 def plan_cluster(options: ClusterOptions) -> tuple[ProcessPlan, ...]:
     """Plan the processes in start order: etcd, coordinators, sidecars, workers, gateway. Raises InvalidField on a port conflict."""
     numbers = range(1, options.workers + 1)
-    etcds = tuple(_etcd(options, number) for number in range(1, ETCDS + 1)) if options.has_etcd else ()
+    etcds = tuple(_etcd(options, number) for number in range(1, ETCD_MEMBERS + 1)) if options.has_etcd else ()
     coordinators = (
         tuple(_coordinator(options, number) for number in range(1, options.coordinators + 1)) if options.mode.has_coordinator else ()
     )
@@ -203,16 +203,16 @@ def _metrics(options: ClusterOptions, number: int) -> tuple[list[str], tuple[Pla
     return _flags(metrics_host=options.host, metrics_port=port), (PlannedPort(port, "--base-metrics-port"),)
 
 
-def _recording(options: ClusterOptions, decider: str) -> list[str]:
-    return _flags(record=str(PurePath(options.record_dir, f"{decider}.jsonl"))) if options.record_dir else []
+def _recording(options: ClusterOptions, scheduler: str) -> list[str]:
+    return _flags(record=str(PurePath(options.record_dir, f"{scheduler}.jsonl"))) if options.record_dir else []
 
 
 def _etcd(options: ClusterOptions, number: int) -> ProcessPlan:
     """Plan an etcd member. It listens only on loopback, because it has no authentication."""
-    name, ports = f"etcd-{number}", [_etcd_port(options, each) for each in range(1, ETCDS + 1)]
+    name, ports = f"etcd-{number}", [_etcd_port(options, each) for each in range(1, ETCD_MEMBERS + 1)]
     port = ports[number - 1]
     arguments = [
-        *_flags(name=name, data_dir=f"{FOLDER}/{name}", log_level="warn", initial_cluster_token="roost"),  # noqa: S106  # not a secret
+        *_flags(name=name, data_dir=f"{LOG_DIR_PLACEHOLDER}/{name}", log_level="warn", initial_cluster_token="roost"),  # noqa: S106  # not a secret
         *_flags(listen_client_urls=f"http://{LOOPBACK}:{port}", advertise_client_urls=f"http://{LOOPBACK}:{port}"),
         *_flags(listen_peer_urls=f"http://{LOOPBACK}:{port + 1}", initial_advertise_peer_urls=f"http://{LOOPBACK}:{port + 1}"),
         *_flags(initial_cluster=",".join(f"etcd-{each}=http://{LOOPBACK}:{first + 1}" for each, first in enumerate(ports, 1))),
@@ -229,7 +229,7 @@ def _etcd_port(options: ClusterOptions, number: int) -> int:
 def _coordinator(options: ClusterOptions, number: int) -> ProcessPlan:
     metrics, metrics_ports = _metrics(options, 0 if number == 1 else COORDINATOR_METRICS_OFFSET + number)
     name, port = COORDINATOR if number == 1 else f"{COORDINATOR}-{number}", options.coordinator_port + number - 1
-    servers = [join(LOOPBACK, _etcd_port(options, each)) for each in range(1, ETCDS + 1)] if options.has_etcd else []
+    servers = [join(LOOPBACK, _etcd_port(options, each)) for each in range(1, ETCD_MEMBERS + 1)] if options.has_etcd else []
     arguments = [
         *_flags(host=options.host, port=port, policy=options.policy, models=options.models, aging=options.aging_s),
         *_flags(etcd=",".join(servers)),
@@ -246,7 +246,7 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
     name, port = f"worker-{number}", options.base_worker_port + number
     arguments = [
         *_flags(node_id=name, host=options.host, port=port, advertise=options.advertised_host),
-        *_told_where(options, number),
+        *_report_target_flags(options, number),
         *_flags(memory=options.memory, slots=options.slots, models=options.models, aging=options.aging_s),
         *metrics,
         *(["--verbose"] if options.is_verbose else []),
@@ -254,7 +254,7 @@ def _worker(options: ClusterOptions, number: int) -> ProcessPlan:
     return ProcessPlan(name, WORKER_MODULE, tuple(arguments), (PlannedPort(port, "--base-worker-port"), *metrics_ports))
 
 
-def _told_where(options: ClusterOptions, number: int) -> list[str]:
+def _report_target_flags(options: ClusterOptions, number: int) -> list[str]:
     """Build the arguments that point a worker at its coordinators and sidecar."""
     coordinator = _flags(coordinator_host=options.dialled_host, coordinator_port=options.coordinator_port)
     return [

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from roost.cli.local import orphan_guard
 from roost.cli.local.orphan_guard import signal_group
-from roost.cli.local.plan import FOLDER, PlannedPort, ProcessPlan
+from roost.cli.local.plan import LOG_DIR_PLACEHOLDER, PlannedPort, ProcessPlan
 from roost.service.files import PRIVATE, open_file
 from roost.service.process.addresses import join
 from roost.service.process.startup import python_module
 
 WORKERS_STOP_S = 2.0  # SIGTERM to SIGKILL; with the next timeout and the final state query, shutdown stays under 4.5 s
-DECIDERS_STOP_S = 1.4
+SCHEDULERS_STOP_S = 1.4
 KILL_S = 1.0  # only matters on a stalled machine
 TAIL_LINES = 15  # log lines shown on failure
 TAIL_BYTES = 8192
@@ -33,7 +33,7 @@ class Child:
         self.plan = plan
         self.log = log
         self._process = process
-        self._is_swept = False
+        self._is_reaped = False
 
     @property
     def group(self) -> int:
@@ -51,17 +51,17 @@ class Child:
     async def wait(self) -> int:
         return await self._process.wait()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM if the process is running."""
         if self.is_running:
             self._process.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
         """Send SIGKILL to the whole process group."""
-        if not self._is_swept:
-            is_over = not self.is_running
+        if not self._is_reaped:
+            has_exited = not self.is_running
             signal_group(self.group, signal.SIGKILL)
-            self._is_swept = is_over
+            self._is_reaped = has_exited
 
     def tail(self) -> str:
         """Return the last lines of the process's log, indented for display."""
@@ -70,7 +70,7 @@ class Child:
             lines = file.read().decode(errors="replace").splitlines()
         return "\n".join(f"  | {line}" for line in lines[-TAIL_LINES:])
 
-    def ending(self) -> str:
+    def status_text(self) -> str:
         """Describe the process's exit status."""
         status = self.exit_status
         if status is None:
@@ -78,7 +78,7 @@ class Child:
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
     def __repr__(self) -> str:
-        return f"<Child {self.plan.name} pid={self.group} {self.ending()}>"
+        return f"<Child {self.plan.name} pid={self.group} {self.status_text()}>"
 
 
 class Processes:
@@ -95,7 +95,7 @@ class Processes:
         log = self.log_dir / f"{plan.name}.log"
         with os.fdopen(open_file(log, os.O_WRONLY | os.O_APPEND, PRIVATE), "ab") as output:
             process = await asyncio.create_subprocess_exec(
-                *python_module(plan.module, *(argument.replace(FOLDER, str(self.log_dir)) for argument in plan.arguments)),
+                *python_module(plan.module, *(argument.replace(LOG_DIR_PLACEHOLDER, str(self.log_dir)) for argument in plan.arguments)),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=asyncio.subprocess.STDOUT,
@@ -104,33 +104,33 @@ class Processes:
             )
         child = Child(plan, process, log)
         self.children.append(child)
-        self._tell_guard(f"+{child.group}\n")
+        self._notify_guard(f"+{child.group}\n")
         return child
 
-    def sweep(self) -> list[Child]:
+    def reap(self) -> list[Child]:
         """Return the children that exited since the last call, and kill their remaining descendants."""
         ended = [child for child in self.children if not child.is_running and child not in self._ended]
         for child in ended:
             child.kill()
-            self._tell_guard(f"-{child.group}\n")
+            self._notify_guard(f"-{child.group}\n")
         self._ended += ended
         return ended
 
     async def stop(self) -> None:
         """Stop the workers first, so that they can deregister, then the other services. Kill any that remain. Takes under 4 s."""
         workers = [child for child in self.children if child.plan.is_worker]
-        await _end(workers, WORKERS_STOP_S)
-        await _end([child for child in self.children if not child.plan.is_worker], DECIDERS_STOP_S)
+        await _terminate_all(workers, WORKERS_STOP_S)
+        await _terminate_all([child for child in self.children if not child.plan.is_worker], SCHEDULERS_STOP_S)
         self.kill()
-        await _exited(self.children, KILL_S)
-        self.sweep()
+        await _wait_for_exit(self.children, KILL_S)
+        self.reap()
 
     def kill(self) -> None:
         """Send SIGKILL to every child's process group."""
         for child in self.children:
             child.kill()
 
-    def _tell_guard(self, line: str) -> None:
+    def _notify_guard(self, line: str) -> None:
         if self._guard.stdin is not None and self._guard.returncode is None:
             self._guard.stdin.write(line.encode())
 
@@ -138,17 +138,17 @@ class Processes:
         return f"<Processes {self.children!r}>"
 
 
-async def _end(children: Sequence[Child], bound_s: float) -> None:
+async def _terminate_all(children: Sequence[Child], timeout_s: float) -> None:
     for child in children:
-        child.end()
-    await _exited(children, bound_s)
+        child.terminate()
+    await _wait_for_exit(children, timeout_s)
 
 
-async def _exited(children: Sequence[Child], bound_s: float) -> None:
+async def _wait_for_exit(children: Sequence[Child], timeout_s: float) -> None:
     """Wait until all children have exited or the timeout passes."""
     waits = [asyncio.ensure_future(child.wait()) for child in children if child.is_running]
     if waits:
-        _, pending = await asyncio.wait(waits, timeout=bound_s)
+        _, pending = await asyncio.wait(waits, timeout=timeout_s)
         for wait in pending:
             wait.cancel()
 
@@ -169,21 +169,21 @@ async def local_processes(log_dir: Path) -> AsyncIterator[Processes]:
             processes.kill()
             if guard_process.stdin is not None:
                 guard_process.stdin.close()
-            async with asyncio.timeout(orphan_guard.TERM_BOUND_S + KILL_S):
+            async with asyncio.timeout(orphan_guard.TERM_GRACE_S + KILL_S):
                 await guard_process.wait()
 
 
-def unusable_port(host: str, plans: Sequence[ProcessPlan]) -> str:
+def find_port_error(host: str, plans: Sequence[ProcessPlan]) -> str:
     """Return an error message for the first planned port that cannot be bound, or "" if all can."""
     for plan in plans:
         for planned in plan.ports:
-            problem = _problem_with(host, planned)
+            problem = _bind_error(host, planned)
             if problem:
                 return f"{plan.name} cannot listen on {join(host, planned.port)}: {problem}"
     return ""
 
 
-def _problem_with(host: str, planned: PlannedPort) -> str:
+def _bind_error(host: str, planned: PlannedPort) -> str:
     """Try to bind a port. Return the cause of failure and a fix, or "" on success."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, planned.port, type=socket.SOCK_STREAM)[0]

@@ -14,9 +14,9 @@ def curl_line(gateway: str, model: str, prompt: str, max_tokens: int) -> str:
 
 def openai_line(python: str, gateway: str, model: str, prompt: str, max_tokens: int) -> str:
     """Build a command that requests a completion with the `openai` package, which `python` must have installed."""
-    asked = f"model={json.dumps(model)}, prompt={json.dumps(prompt)}, max_tokens={max_tokens}, temperature=0"
+    arguments = f"model={json.dumps(model)}, prompt={json.dumps(prompt)}, max_tokens={max_tokens}, temperature=0"
     program = (
         f'import openai; client = openai.OpenAI(base_url="http://{gateway}/v1", api_key="none"); '
-        f"print(client.completions.create({asked}).choices[0].text)"
+        f"print(client.completions.create({arguments}).choices[0].text)"
     )
     return shlex.join([python, "-W", "ignore", "-c", program])

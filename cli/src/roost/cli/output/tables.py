@@ -20,12 +20,12 @@ from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase
 
 PIPED_WIDTH = 200  # wide enough that piped tables do not wrap
 
-_ANY_WIDTH: Final = 10_000
-_BETWEEN: Final = 3  # characters between two columns
+_UNLIMITED_WIDTH: Final = 10_000
+_COLUMN_GAP: Final = 3  # characters between two columns
 _STYLE_OF = {Liveness.LIVE: "green", Liveness.SUSPECT: "yellow", Liveness.DEAD: "red"}
 
 
-class Output(Console):
+class PipeSafeConsole(Console):
     """A Rich console that raises BrokenPipeError instead of exiting, so that cleanup code still runs."""
 
     def on_broken_pipe(self) -> None:
@@ -35,7 +35,7 @@ class Output(Console):
 
 def console_for(stream: TextIO) -> Console:
     """Create a console on `stream`. A pipe gets a fixed large width, so that names do not wrap."""
-    return Output(file=stream, width=None if stream.isatty() else PIPED_WIDTH, highlight=False)
+    return PipeSafeConsole(file=stream, width=None if stream.isatty() else PIPED_WIDTH, highlight=False)
 
 
 def console_for_stdout() -> Console:
@@ -54,47 +54,47 @@ def size_text(size_bytes: int) -> str:
 
 
 def table(*columns: str, right: Sequence[str] = ()) -> Table:
-    made = Table(box=SIMPLE_HEAD, pad_edge=False)
+    new_table = Table(box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
-        has_words = "MODELS" in column or column.endswith(" ON") or column == "ENGINE"
-        made.add_column(column, justify="right" if column in right else "left", overflow="fold", no_wrap=not has_words)
-    return made
+        may_wrap = "MODELS" in column or column.endswith(" ON") or column == "ENGINE"
+        new_table.add_column(column, justify="right" if column in right else "left", overflow="fold", no_wrap=not may_wrap)
+    return new_table
 
 
 @dataclass(frozen=True, slots=True)
-class Fitting:
+class ResponsiveTable:
     """A table that drops `optional_columns`, in order, until it fits the terminal, and lists the dropped ones.
 
     By default, Rich would truncate every column instead.
     """
 
     table: Table
-    dispensable: Sequence[str]
+    optional_columns: Sequence[str]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        fitting, gone = self.table, 0
-        while gone < len(self.dispensable) and _least_width(fitting, console, options) > options.max_width:
-            gone += 1
-            fitting = _without(self.table, self.dispensable[:gone])
+        fitting, dropped = self.table, 0
+        while dropped < len(self.optional_columns) and _min_width(fitting, console, options) > options.max_width:
+            dropped += 1
+            fitting = _without_columns(self.table, self.optional_columns[:dropped])
         yield fitting
-        if gone:
-            yield Text(f"hidden to fit {options.max_width} columns: {', '.join(self.dispensable[:gone])}", style="dim")
+        if dropped:
+            yield Text(f"hidden to fit {options.max_width} columns: {', '.join(self.optional_columns[:dropped])}", style="dim")
 
 
-def _least_width(made: Table, console: Console, options: ConsoleOptions) -> int:
+def _min_width(new_table: Table, console: Console, options: ConsoleOptions) -> int:
     """Return the table's minimum width if only list cells wrap, and only between entries."""
-    roomy = options.update(max_width=_ANY_WIDTH)
+    unlimited = options.update(max_width=_UNLIMITED_WIDTH)
     columns = 0
-    for column in made.columns:
-        sizes = [Measurement.get(console, roomy, cell) for cell in (column.header, *column.cells)]
-        columns += max(size.maximum if column.no_wrap else size.minimum for size in sizes) + _BETWEEN
+    for column in new_table.columns:
+        sizes = [Measurement.get(console, unlimited, cell) for cell in (column.header, *column.cells)]
+        columns += max(size.maximum if column.no_wrap else size.minimum for size in sizes) + _COLUMN_GAP
     return columns
 
 
-def _without(made: Table, headers: Sequence[str]) -> Table:
-    smaller = copy.copy(made)
+def _without_columns(new_table: Table, headers: Sequence[str]) -> Table:
+    smaller = copy.copy(new_table)
     smaller.columns = [
-        replace(column, _index=at) for at, column in enumerate(column for column in made.columns if column.header not in headers)
+        replace(column, _index=at) for at, column in enumerate(column for column in new_table.columns if column.header not in headers)
     ]
     return smaller
 
@@ -121,13 +121,13 @@ def _liveness(worker: WorkerSnapshot) -> Text:
     return Text(text, style=_STYLE_OF[worker.liveness])
 
 
-def workers_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
+def workers_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
     """Build a table with each worker's resident models and load."""
     numbers = ("AGE", "SLOTS", "QUEUE", "GPU")
-    made = table("WORKER", "LIVENESS", "AGE", "MODELS", "SLOTS", "QUEUE", "GPU", "MEMORY", "ADDRESS", right=numbers)
+    new_table = table("WORKER", "LIVENESS", "AGE", "MODELS", "SLOTS", "QUEUE", "GPU", "MEMORY", "ADDRESS", right=numbers)
     for worker in workers:
         state = worker.state
-        made.add_row(
+        new_table.add_row(
             Text(state.node_id),
             _liveness(worker),
             f"{worker.age_s:.1f} s",
@@ -138,7 +138,7 @@ def workers_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
             f"{size_text(state.memory_used_bytes)} / {size_text(state.memory_capacity_bytes)}",
             Text(state.address or "-"),
         )
-    return Fitting(made, ("AGE", "MEMORY", "GPU", "QUEUE"))
+    return ResponsiveTable(new_table, ("AGE", "MEMORY", "GPU", "QUEUE"))
 
 
 def state_view(state: ClusterState) -> Group:
@@ -146,50 +146,50 @@ def state_view(state: ClusterState) -> Group:
     return Group(Text(totals_line(state)), workers_table(state.workers))
 
 
-def models_table(models: Sequence[ModelSnapshot]) -> Fitting:
+def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
     """Build a table with one row per model. It marks simulated models and lists workers on which a model fails."""
     fails = ("FAILS ON",) if any(snapshot.passed_over for snapshot in models) else ()
-    made = table("MODEL", "ENGINE", "SIZE", "READY ON", "LOADING ON", *fails, right=("SIZE",))
+    new_table = table("MODEL", "ENGINE", "SIZE", "READY ON", "LOADING ON", *fails, right=("SIZE",))
     for snapshot in models:
         engine = Text(snapshot.model.engine)
         if snapshot.model.is_simulated:
             engine.append(" (SIMULATED: no real weights)" if snapshot.model.engine == "simulated" else " (SIMULATED)", style="yellow")
-        made.add_row(
+        new_table.add_row(
             Text(", ".join(snapshot.names)),
             engine,
             size_text(snapshot.model.size_bytes),
             Text(", ".join(snapshot.ready_on) or "-"),
             Text(", ".join(snapshot.loading_on) or "-"),
-            *(Text("; ".join(map(passed_over_text, snapshot.passed_over)) or "-") for _ in fails),
+            *(Text("; ".join(map(backoff_text, snapshot.passed_over)) or "-") for _ in fails),
         )
-    return Fitting(made, ("SIZE", "LOADING ON"))
+    return ResponsiveTable(new_table, ("SIZE", "LOADING ON"))
 
 
-def passed_over_text(worker: PassedOverWorker) -> str:
+def backoff_text(worker: PassedOverWorker) -> str:
     """Describe a worker in backoff: its name, when it is retried, and the cause."""
     when = f"will be retried in {worker.retry_in_s:.1f} s" if worker.retry_in_s else "is being probed with one request at a time"
     return f"{worker.worker_id} {when}: {printable(worker.why)}"
 
 
-def summary_table(workers: Sequence[WorkerSnapshot]) -> Fitting:
+def summary_table(workers: Sequence[WorkerSnapshot]) -> ResponsiveTable:
     """Build a table of each worker's request and cache counters since it started."""
     counts = ("REQUESTS", "HITS", "COLD", "JOINS", "LOADS", "EVICTED")
-    made = table("WORKER", "LIVENESS", *counts, "READY MODELS", right=counts)
+    new_table = table("WORKER", "LIVENESS", *counts, "READY MODELS", right=counts)
     for worker in workers:
         cache = worker.state.cache or CacheCounters()
-        made.add_row(
+        new_table.add_row(
             Text(worker.state.node_id),
             _liveness(worker),
             str(cache.hits + cache.cold_starts + cache.joins),
             *(str(count) for count in (cache.hits, cache.cold_starts, cache.joins, cache.loads, cache.evictions)),
             Text(", ".join(worker.state.ready_models) or "-"),
         )
-    return Fitting(made, ("JOINS", "EVICTED", "LOADS", "COLD"))
+    return ResponsiveTable(new_table, ("JOINS", "EVICTED", "LOADS", "COLD"))
 
 
 def planned_table(steps: Sequence[PlannedStep]) -> Table:
     """Build a table of planned steps, with their reasons and any results."""
-    made = table("PLAN", "WORKER", "STEP", "WHY", "RESULT")
+    new_table = table("PLAN", "WORKER", "STEP", "WHY", "RESULT")
     for step in steps:
         if step.failure:
             result = printable(step.failure)
@@ -197,11 +197,11 @@ def planned_table(steps: Sequence[PlannedStep]) -> Table:
             result = f"done in {step.elapsed_s:.2f} s"
         else:
             result = "runs automatically" if step.is_automatic else "needs --do"
-        made.add_row(
+        new_table.add_row(
             step.plan,
             Text(printable(step.worker_id)),
             Text(printable(f"{step.action.value} {step.model}")),
             Text(printable(step.reason)),
             Text(result),
         )
-    return made
+    return new_table

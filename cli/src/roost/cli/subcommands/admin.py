@@ -16,7 +16,7 @@ from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, USE, AsJson, LongTimeout, Timeout, examples, finite, positive
 from roost.cli.output.json_views import outcomes_json, planned_json, state_json
 from roost.cli.output.tables import console_for_stdout, planned_table, state_view, table
-from roost.cli.runner import error_text, print_json, run, say
+from roost.cli.runner import error_text, print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.errors import ClusterUnreachable
 from roost.client.results import ClusterState, WorkerOutcome
@@ -71,22 +71,22 @@ async def _watch(client: RoostClient, interval_s: float, *, as_json: bool) -> No
     """Print state updates until cancelled. Raise if the first call fails; report later disconnects once and reconnect."""
     console = console_for_stdout()
     with Live(console=console, auto_refresh=False, screen=False) as live:
-        has_answered = is_lost = False
+        has_connected = is_disconnected = False
         while True:
             try:
                 async with aclosing(client.watch(interval_s)) as states:
                     async for cluster in states:
-                        has_answered, is_lost = True, False
+                        has_connected, is_disconnected = True, False
                         if as_json or not console.is_terminal:
                             _show(cluster, as_json=as_json)
                         else:
                             live.update(state_view(cluster), refresh=True)
             except ClusterUnreachable as error:
-                if not has_answered:
+                if not has_connected:
                     raise
-                if not is_lost:
-                    say(f"roost: {error_text(error)} Reconnecting.")
-                is_lost = True
+                if not is_disconnected:
+                    print_stderr(f"roost: {error_text(error)} Reconnecting.")
+                is_disconnected = True
                 await asyncio.sleep(RECONNECT_S)
 
 
@@ -156,10 +156,10 @@ def _show_outcomes(model: str, outcomes: tuple[WorkerOutcome, ...], *, done: str
     if not outcomes:
         print(f"no worker has {model}")
         return
-    shown = table("WORKER", "RESULT", "SECONDS", right=("SECONDS",))
+    result_table = table("WORKER", "RESULT", "SECONDS", right=("SECONDS",))
     for outcome in outcomes:
-        shown.add_row(outcome.worker_id, unchanged if outcome.is_unchanged else done, f"{outcome.elapsed_s:.2f}")
-    console_for_stdout().print(shown)
+        result_table.add_row(outcome.worker_id, unchanged if outcome.is_unchanged else done, f"{outcome.elapsed_s:.2f}")
+    console_for_stdout().print(result_table)
 
 
 @calls_cluster

@@ -8,21 +8,21 @@ from typing import Annotated, Final
 
 import typer
 
-from roost.cli.certificates import AUTHORITY, SECRET, Holder, make_authority, sign
+from roost.cli.certificates import AUTHORITY, SECRET_MODE, Holder, make_authority, sign
 from roost.cli.options import OPERATE, examples
-from roost.cli.runner import print_secret, run, say
+from roost.cli.runner import print_secret, print_stderr, run
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_worker_name
 from roost.service.auth.roles import Role
 from roost.service.auth.tokens import line_for, new_token
 from roost.service.files import open_file, write_file
 
-HERE: Final = ("localhost", "127.0.0.1", "::1")
-CALLED: Final = (Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.GATEWAY)
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+SERVER_ROLES: Final = (Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.GATEWAY)
 OPERATOR: Final = "operator"
 TOKENS: Final = "tokens"  # file of token hashes, for --tokens
-FIRST: Final = (Holder(Role.OPERATOR, OPERATOR), Holder(Role.CLIENT, "client"))
-LONGEST_DAYS: Final = 825  # longest validity that common TLS libraries accept
+INITIAL_HOLDERS: Final = (Holder(Role.OPERATOR, OPERATOR), Holder(Role.CLIENT, "client"))
+MAX_DAYS: Final = 825  # longest validity that common TLS libraries accept
 
 Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder for the CA and its certificates.", show_default=False)]
 TrustDomain = Annotated[str, typer.Option("--trust-domain", metavar="NAME", help="SPIFFE trust domain; must match the services' setting.")]
@@ -30,7 +30,7 @@ Hosts = Annotated[
     list[str] | None,
     typer.Option("--host", metavar="HOST", help="DNS name or IP address of the server; repeatable.", show_default=False),
 ]
-Days = Annotated[int, typer.Option("--days", min=1, max=LONGEST_DAYS, metavar="N", help="Validity in days.")]
+Days = Annotated[int, typer.Option("--days", min=1, max=MAX_DAYS, metavar="N", help="Validity in days.")]
 RoleName = Annotated[Role, typer.Argument(metavar="ROLE", help=f"One of {', '.join(role.value for role in Role)}.", show_default=False)]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Holder's name; for a worker, its --node-id.", show_default=False)]
 
@@ -47,16 +47,16 @@ def init(folder: Folder, *, trust_domain: TrustDomain = "roost", host: Hosts = N
     """Create a CA, certificates for a coordinator, an operator and a client, and an operator token for the console."""
 
     async def main() -> None:
-        coordinator = Holder(Role.COORDINATOR, "coordinator", (*HERE, *(host or ())))
+        coordinator = Holder(Role.COORDINATOR, "coordinator", (*LOCAL_HOSTS, *(host or ())))
         make_authority(folder, trust_domain)
-        for holder in (coordinator, *FIRST):
+        for holder in (coordinator, *INITIAL_HOLDERS):
             sign(folder, trust_domain, holder, days=days)
         secret = new_token()
-        write_file(folder / TOKENS, f"{line_for(secret, Role.OPERATOR, OPERATOR)}\n", SECRET)
-        write_file(folder / f"{OPERATOR}.token", f"{secret}\n", SECRET)
-        say(f"Console token: {folder / OPERATOR}.token. Start coordinators, sidecars and gateways with --tokens {folder / TOKENS}")
-        say(f"Keep {folder / AUTHORITY}.key secret: it can sign any identity in {trust_domain}.")
-        say("Each worker needs its own certificate; see roost certs add --help")
+        write_file(folder / TOKENS, f"{line_for(secret, Role.OPERATOR, OPERATOR)}\n", SECRET_MODE)
+        write_file(folder / f"{OPERATOR}.token", f"{secret}\n", SECRET_MODE)
+        print_stderr(f"Console token: {folder / OPERATOR}.token. Start coordinators, sidecars and gateways with --tokens {folder / TOKENS}")
+        print_stderr(f"Keep {folder / AUTHORITY}.key secret: it can sign any identity in {trust_domain}.")
+        print_stderr("Each worker needs its own certificate; see roost certs add --help")
         print(folder / f"{AUTHORITY}.pem")
 
     run(main)
@@ -66,7 +66,7 @@ def add(folder: Folder, role: RoleName, name: Name, *, trust_domain: TrustDomain
     """Sign or renew a certificate. Running services reload it without a restart."""
 
     async def main() -> None:
-        hosts = (*HERE, *(host or ())) if role in CALLED else tuple(host or ())
+        hosts = (*LOCAL_HOSTS, *(host or ())) if role in SERVER_ROLES else tuple(host or ())
         print(sign(folder, trust_domain, Holder(role, name, hosts), days=days))
 
     run(main)
@@ -88,8 +88,8 @@ def token(
             check_worker_name(tenant, "tenant")
         secret = new_token()
         try:
-            with os.fdopen(open_file(file, os.O_WRONLY | os.O_APPEND, SECRET), "a", encoding="utf-8") as known:
-                known.write(f"{line_for(secret, role, name, tenant)}\n")
+            with os.fdopen(open_file(file, os.O_WRONLY | os.O_APPEND, SECRET_MODE), "a", encoding="utf-8") as tokens_file:
+                tokens_file.write(f"{line_for(secret, role, name, tenant)}\n")
         except OSError as error:
             raise InvalidField("file", f"{file} cannot be written: {error.strerror}") from error
         print_secret(secret)

@@ -11,14 +11,14 @@ from rich.text import Text
 
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.doctor.config_files import check_local_files
-from roost.cli.doctor.findings import Weight
-from roost.cli.doctor.probes import examined
+from roost.cli.doctor.findings import FindingSeverity
+from roost.cli.doctor.probes import run_checks
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
 from roost.cli.output.tables import console_for_stdout
 from roost.cli.runner import print_json, run
 
-_STYLE = {Weight.BROKEN: "red", Weight.WARNING: "yellow"}
+_STYLE = {FindingSeverity.BROKEN: "red", FindingSeverity.WARNING: "yellow"}
 
 
 def register(app: typer.Typer) -> None:
@@ -64,18 +64,18 @@ def doctor(
 
     async def main() -> ExitCode:
         findings = list(check_local_files(tokens=tokens, tenants=tenants))
-        checks = examined(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout, gateways=gateway or ())
+        checks = run_checks(connection, models, prometheus=prometheus, grafana=grafana, timeout_s=timeout, gateways=gateway or ())
         async with aclosing(checks) as found:
             findings += [finding async for finding in found]
-        findings.sort(key=lambda finding: finding.weight is not Weight.BROKEN)
+        findings.sort(key=lambda finding: finding.severity is not FindingSeverity.BROKEN)
         if as_json:
-            print_json({"findings": [{"weight": each.weight.value, "what": each.what, "do": each.do} for each in findings]})
+            print_json({"findings": [{"weight": each.severity.value, "what": each.problem, "do": each.fix} for each in findings]})
         else:
             console = console_for_stdout()
             for weight, what, do in findings:
                 console.print(Text.assemble((weight.value, _STYLE[weight]), ": ", what, ("\n  → ", "dim"), do), soft_wrap=True)
             if not findings:
                 console.print("no problems found from this machine")
-        return ExitCode.FAILED if any(each.weight is Weight.BROKEN for each in findings) else ExitCode.OK
+        return ExitCode.FAILED if any(each.severity is FindingSeverity.BROKEN for each in findings) else ExitCode.OK
 
     run(main, as_json=as_json)

@@ -15,9 +15,9 @@ from roost.cli.completion import requests
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import OPERATE, AsJson, Timeout, examples
 from roost.cli.output.json_views import decision_json
-from roost.cli.output.tables import console_for_stdout, passed_over_text, size_text, table
+from roost.cli.output.tables import backoff_text, console_for_stdout, size_text, table
 from roost.cli.recordings import explain_from
-from roost.cli.runner import Json, print_json, run, say
+from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.subcommands.replay import warnings_of
 from roost.client.explain import ConsideredWorker, ExplainedDecision
 from roost.cluster.worker_state import CacheResult
@@ -72,73 +72,73 @@ def explain(
         raise typer.BadParameter("is required with --file", param_hint="REQUEST_ID")
 
     async def main() -> None:
-        decisions = await _asked(connection, request_id, timeout) if file is None else _replayed(file, request_id)
+        decisions = await _fetch_decisions(connection, request_id, timeout) if file is None else _decisions_from_file(file, request_id)
         if as_json:
             print_json({"request_id": request_id, "decisions": [explained_json(decision) for decision in decisions]})
             return
         console = console_for_stdout()
         if not request_id:
-            console.print(latest_table(decisions))
+            console.print(recent_decisions_table(decisions))
             return
         for number, decision in enumerate(decisions, 1):
-            console.print(story(decision, number, len(decisions)), soft_wrap=True)
+            console.print(describe_decision(decision, number, len(decisions)), soft_wrap=True)
             if decision.considered:
-                console.print(considered_table(decision))
+                console.print(candidates_table(decision))
 
     run(main, as_json=as_json)
 
 
-async def _asked(connection: Connection, request_id: str, timeout_s: float) -> Sequence[ExplainedDecision]:
+async def _fetch_decisions(connection: Connection, request_id: str, timeout_s: float) -> Sequence[ExplainedDecision]:
     async with connection.client(timeout_s=timeout_s) as client:
         decisions = await client.explain(request_id)
     # A coordinator samples its sidecars with dry runs under real request ids. Those explain nothing about the request.
     return [each for each in decisions if each.decision is None or not each.decision.is_dry_run] or decisions
 
 
-def _replayed(file: Path, request_id: str) -> Sequence[ExplainedDecision]:
+def _decisions_from_file(file: Path, request_id: str) -> Sequence[ExplainedDecision]:
     explained, replayed = explain_from(file, request_id)
     for each in replayed:
         for warning in warnings_of(each):
-            say(f"roost: {warning}")
+            print_stderr(f"roost: {warning}")
     return explained
 
 
-def latest_table(decisions: Sequence[ExplainedDecision]) -> Table:
+def recent_decisions_table(decisions: Sequence[ExplainedDecision]) -> Table:
     """Build a table with one row per decision, newest last."""
-    shown = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",))
+    result_table = table("AT (UTC)", "REQUEST", "MODEL", "WORKER", "ACTION", "WAITED", "OUTCOME", right=("WAITED",))
     for each in decisions:
         at = datetime.fromtimestamp(each.decided_at, UTC).strftime("%H:%M:%S")
-        went = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, each.decision.action.name)
+        route = ("-", each.refusal_reason) if each.decision is None else (each.decision.worker_id, each.decision.action.name)
         found = "-" if each.outcome is None else each.outcome.value
-        shown.add_row(at, each.request_id, each.model, *went, f"{each.waited_s:.1f} s" if each.waited_s else "-", found)
-    return shown
+        result_table.add_row(at, each.request_id, each.model, *route, f"{each.waited_s:.1f} s" if each.waited_s else "-", found)
+    return result_table
 
 
-def story(explained: ExplainedDecision, number: int, count: int) -> str:
+def describe_decision(explained: ExplainedDecision, number: int, count: int) -> str:
     """Describe one decision in prose."""
     at = datetime.fromtimestamp(explained.decided_at, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-    asked = f"priority {explained.priority}"
+    request_text = f"priority {explained.priority}"
     if explained.asked_priority:
-        asked += f" (lowered from {explained.asked_priority} by its tenant's limit)"
+        request_text += f" (lowered from {explained.asked_priority} by its tenant's limit)"
     if explained.tenant:
-        asked += f", for tenant {explained.tenant}"
+        request_text += f", for tenant {explained.tenant}"
     if explained.deadline_s:
-        asked += f", deadline {explained.deadline_s:g} s"
+        request_text += f", deadline {explained.deadline_s:g} s"
     if explained.excluded:
-        asked += f", excluding {', '.join(explained.excluded)}"
-    head = f"Decision {number} of {count} for {explained.request_id} at {at} UTC: {explained.model}, {asked}."
+        request_text += f", excluding {', '.join(explained.excluded)}"
+    head = f"Decision {number} of {count} for {explained.request_id} at {at} UTC: {explained.model}, {request_text}."
     if explained.waited_s:
         head += f"\nThe request was queued in the scheduler for {explained.waited_s:.3f} s."
     decision = explained.decision
-    head += "".join(f"\nSkipped: {passed_over_text(each)}." for each in explained.passed_over)
+    head += "".join(f"\nSkipped: {backoff_text(each)}." for each in explained.passed_over)
     if decision is None:
         return f"{head}\nRejected: {explained.refusal} [{explained.refusal_reason}]"
     chosen = f"{decision.worker_id} ({decision.action.name}), expected to start in {decision.estimated_wait_time:.3f} s: {decision.reason}."
     by = f"Decided by policy {decision.policy} in the {decision.plane.value} plane, from worker state {decision.view_age_s:.1f} s old."
-    return f"{head}\n{chosen}\n{by} {_outcome(explained)}"
+    return f"{head}\n{chosen}\n{by} {_describe_outcome(explained)}"
 
 
-def _outcome(explained: ExplainedDecision) -> str:
+def _describe_outcome(explained: ExplainedDecision) -> str:
     if explained.decision is not None and explained.decision.is_dry_run:
         return "This was a dry run: nothing was reserved or counted."
     if explained.outcome is None:
@@ -146,16 +146,16 @@ def _outcome(explained: ExplainedDecision) -> str:
     return f"{explained.settled_after_s:.2f} s later the worker reported that {OUTCOMES[explained.outcome]}."
 
 
-def considered_table(explained: ExplainedDecision) -> Table:
+def candidates_table(explained: ExplainedDecision) -> Table:
     """Build a table of the candidate workers, the chosen one first."""
     numbers = ("QUEUE", "SLOTS", "GPU", "RESERVED", "AGE", "WAIT FOR SLOT", "LOAD", "MEMORY WAIT", "EVICTION", "CROWDING", "TOTAL")
     columns = ("WORKER", "MODEL", "QUEUE", "SLOTS", "GPU", "RESERVED", "MEMORY", "AGE")
     has_costs = any(worker.cost is not None for worker in explained.considered)
     costs = ("WAIT FOR SLOT", "LOAD", "MEMORY WAIT", "EVICTION", "CROWDING", "TOTAL") if has_costs else ()
-    shown = table(*columns, *costs, right=numbers)
+    result_table = table(*columns, *costs, right=numbers)
     for position, worker in enumerate(explained.considered):
-        shown.add_row(*_state_cells(worker, is_chosen=position == 0), *(_cost_cells(worker) if has_costs else ()))
-    return shown
+        result_table.add_row(*_state_cells(worker, is_chosen=position == 0), *(_cost_cells(worker) if has_costs else ()))
+    return result_table
 
 
 def _state_cells(worker: ConsideredWorker, *, is_chosen: bool) -> list[str]:

@@ -46,36 +46,36 @@ def forecast(*, connection: Connection, timeout: Timeout = 10.0, as_json: AsJson
 
 
 def _table(models: Sequence[ModelForecast]) -> Table:
-    shown = table("MODEL", "REQUESTS/MIN", "REPLICAS", "BOUNDS", "EXPIRES", "PREWARM", "PREWARMED", right=("REQUESTS/MIN",))
+    result_table = table("MODEL", "REQUESTS/MIN", "REPLICAS", "BOUNDS", "EXPIRES", "PREWARM", "PREWARMED", right=("REQUESTS/MIN",))
     for model in models:
         loads_ahead = model.prewarmed_used + model.prewarmed_wasted
-        shown.add_row(
+        result_table.add_row(
             Text(printable(model.model)),
             f"{60.0 * model.rate:.1f}",
             f"{model.copies_held} of {model.copies_wanted}",
-            _bounds(model),
-            _goes(model),
-            "-" if model.loads_in_s is None else _in(model.loads_in_s),
+            _bounds_text(model),
+            _expiry_text(model),
+            "-" if model.loads_in_s is None else _delay_text(model.loads_in_s),
             f"{model.prewarmed_used} of {loads_ahead}" if loads_ahead else "-",
         )
-    return shown
+    return result_table
 
 
-def _bounds(model: ModelForecast) -> str:
+def _bounds_text(model: ModelForecast) -> str:
     if model.min_copies and model.max_copies:
         return f"{model.min_copies}-{model.max_copies}"
     return f"{model.min_copies} or more" if model.min_copies else f"{model.max_copies} or fewer" if model.max_copies else "-"
 
 
-def _goes(model: ModelForecast) -> str:
+def _expiry_text(model: ModelForecast) -> str:
     if not model.copies_held:
         return "-"
     if model.copies_held <= model.min_copies:
         return "never"
-    return "in use" if model.held_for_s is None else _in(model.held_for_s)
+    return "in use" if model.held_for_s is None else _delay_text(model.held_for_s)
 
 
-def _in(seconds: float) -> str:
+def _delay_text(seconds: float) -> str:
     """Format a delay as "now", "in 30 s" or "in 5 min"."""
     if seconds < 1.0:
         return "now"

@@ -15,7 +15,7 @@ from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import USE, AsJson, LongTimeout, Priority, RequestId, Timeout, examples, finite
 from roost.cli.output.json_views import cache_json, decision_json, generation_json
-from roost.cli.runner import print_json, run, say
+from roost.cli.runner import print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable
@@ -26,7 +26,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.names import printable
 from roost.flow.effects import Pause
 
-WORTH_SAYING_S = 1.0  # shorter waits may be only connection setup
+MIN_REPORTED_WAIT_S = 1.0  # shorter waits may be only connection setup
 
 
 def register(app: typer.Typer) -> None:
@@ -74,9 +74,9 @@ def schedule(
         else:
             print(f"{decision.worker_id}  {decision.action.name}  {decision.estimated_wait_time:.3f} s  {decision.worker_address or '-'}")
             print(decision.reason)
-            print(what_was_done(decision))
+            print(describe_reservation(decision))
         if not (reserve or decision.is_dry_run):
-            say("roost: this scheduler version does not support dry runs; it reserved capacity and counted the decision")
+            print_stderr("roost: this scheduler version does not support dry runs; it reserved capacity and counted the decision")
 
     run(main, as_json=as_json)
 
@@ -140,18 +140,18 @@ def generate(
     async def main() -> ExitCode:
         text = read_prompt(prompt)
         async with connection.client(timeout_s=min(timeout, 10.0)) as client:
-            asked = Chat((ChatMessage("user", text),)) if chat else text
-            generation = await stream_text(client, model, asked, options, is_shown=not as_json, is_explained=verbose)
+            model_input = Chat((ChatMessage("user", text),)) if chat else text
+            generation = await stream_text(client, model, model_input, options, is_shown=not as_json, is_explained=verbose)
         if as_json:
             print_json(generation_json(generation))
         elif not (generation.text or chat):
-            say("roost: the model generated no text; for a chat model, use --chat")
+            print_stderr("roost: the model generated no text; for a chat model, use --chat")
         return ExitCode.OK
 
     run(main, as_json=as_json)
 
 
-def what_was_done(decision: Decision) -> str:
+def describe_reservation(decision: Decision) -> str:
     """Describe whether the decision was a dry run or made a reservation."""
     if decision.is_dry_run:
         return "dry run: nothing is reserved or counted (--reserve does both)"
@@ -172,40 +172,40 @@ async def stream_text(
     client: RoostClient, model: str, prompt: Prompt, options: GenerateOptions, *, is_shown: bool, is_explained: bool
 ) -> Generation:
     """Run a generation. Optionally stream its text to stdout, with a final newline, and explain its routing on stderr."""
-    gathering, asked_at = EventCollector(), time.monotonic()
-    has_text, is_seen = False, sys.stdout.isatty()  # piped output is not sanitized
+    collector, submitted_at = EventCollector(), time.monotonic()
+    has_text, is_terminal = False, sys.stdout.isatty()  # piped output is not sanitized
     if is_shown:
-        options = {**options, "on_pause": Waits(say).note}
+        options = {**options, "on_pause": WaitReporter(print_stderr).report}
     try:
         async with aclosing(client.generate(model, prompt, **options)) as events:
             async for event in events:
-                gathering.add(event)
+                collector.add(event)
                 if is_explained and isinstance(event, Scheduled):
-                    _explain_choice(event, time.monotonic() - asked_at)
+                    _explain_choice(event, time.monotonic() - submitted_at)
                 if isinstance(event, Resumed):
-                    say(resumed_line(event))
+                    print_stderr(resumed_line(event))
                 if is_shown and isinstance(event, Token):
-                    print(printable(event.text) if is_seen else event.text, end="", flush=True)
+                    print(printable(event.text) if is_terminal else event.text, end="", flush=True)
                     has_text = has_text or bool(event.text)
     finally:
         if is_shown and has_text:
             print(flush=True)
-    generation = gathering.generation()
+    generation = collector.generation()
     if is_shown and not has_text:
         print(flush=True)
     if is_explained:
-        say(footer(generation))
+        print_stderr(timings_line(generation))
     return generation
 
 
-class Waits:
+class WaitReporter:
     """Report why a request is waiting, suppressing consecutive duplicates."""
 
     def __init__(self, say_it: Callable[[str], None]) -> None:
-        self._say_it = say_it
+        self._emit = say_it
         self._last = ""
 
-    def note(self, pause: Pause) -> None:
+    def report(self, pause: Pause) -> None:
         if pause.cause is None:  # worker failures are reported by the `attempt` lines
             return
         if isinstance(pause.cause, ClusterUnreachable):
@@ -214,14 +214,14 @@ class Waits:
             line = f"roost: waiting: {pause.cause}"
         if line != self._last:
             self._last = line
-            self._say_it(line)
+            self._emit(line)
 
 
 def _explain_choice(event: Scheduled, waited_s: float) -> None:
     if event.previous:
-        say(f"attempt {event.attempt}, because {event.previous}")
-    waited = f" ({waited_s:.1f} s after submission)" if waited_s >= WORTH_SAYING_S else ""
-    say(header(event.decision) + waited)
+        print_stderr(f"attempt {event.attempt}, because {event.previous}")
+    waited = f" ({waited_s:.1f} s after submission)" if waited_s >= MIN_REPORTED_WAIT_S else ""
+    print_stderr(decision_line(event.decision) + waited)
 
 
 def resumed_line(event: Resumed) -> str:
@@ -231,12 +231,12 @@ def resumed_line(event: Resumed) -> str:
     return f"roost: {event.from_worker} {why}; {event.to_worker} resumes from token {event.index}{how}"
 
 
-def header(decision: Decision) -> str:
+def decision_line(decision: Decision) -> str:
     """Format the chosen worker, the action and the scheduling reason."""
     return f"→ {decision.worker_id}  {decision.action.name}: {decision.reason}"
 
 
-def footer(generation: Generation) -> str:
+def timings_line(generation: Generation) -> str:
     """Format a generation's token counts, speed and latency breakdown."""
     timings, tokens = generation.timings, generation.usage.completion_tokens
     rate = f" at {(tokens - 1) / timings.decode_s:.1f} tokens/s" if tokens > 1 and timings.decode_s > 0 else ""

@@ -17,7 +17,7 @@ from roost.cli.connection import RECONNECT_S, Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, Timeout, examples, positive
 from roost.cli.output.tables import console_for_stdout, table
-from roost.cli.runner import Json, error_text, print_json, print_secret, run, say
+from roost.cli.runner import Json, error_text, print_json, print_secret, print_stderr, run
 from roost.client.errors import ClusterUnreachable
 from roost.client.gossip import GossipClient, Membership, MemberSnapshot, MemberStatus
 from roost.cluster.encodings import decoded
@@ -78,7 +78,7 @@ async def _watch(client: GossipClient, interval_s: float, *, as_json: bool) -> N
                 async for change in changes:
                     _show(change, as_json=as_json)
         except ClusterUnreachable as error:
-            say(f"roost: {error_text(error)}")
+            print_stderr(f"roost: {error_text(error)}")
             await asyncio.sleep(RECONNECT_S)
 
 
@@ -94,12 +94,14 @@ def _member_json(member: MemberSnapshot) -> dict[str, Json]:
 
 
 def _members_table(membership: Membership) -> Table:
-    shown = table("MEMBER", "STATUS", "ADDRESS", "GRPC ADDRESS", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
+    result_table = table("MEMBER", "STATUS", "ADDRESS", "GRPC ADDRESS", "WORKER", "AGE", "EPOCH", right=("AGE", "EPOCH"))
     for member in membership.members:
         name = f"{member.node_id} (self)" if member.is_self else member.node_id
         age = f"{member.age_s:.1f} s" if member.worker.value != "none" else "-"
-        shown.add_row(name, member.status.value, member.address, member.grpc_address or "-", member.worker.value, age, str(member.epoch))
-    return shown
+        result_table.add_row(
+            name, member.status.value, member.address, member.grpc_address or "-", member.worker.value, age, str(member.epoch)
+        )
+    return result_table
 
 
 # --- keys -----------------------------------------------------------------------------------------
@@ -117,7 +119,7 @@ def list_keys(*, here: Here = False, timeout: Timeout = 10.0, as_json: AsJson = 
     async def names(client: GossipClient) -> str:
         return ", ".join(f"{key.key_id}{' (in use)' if key.is_in_use else ''}" for key in await client.keys()) or "not encrypted"
 
-    _on_each(names, connection, here=here, timeout_s=timeout, as_json=as_json)
+    _run_on_sidecars(names, connection, here=here, timeout_s=timeout, as_json=as_json)
 
 
 @calls_cluster
@@ -136,9 +138,9 @@ def install(
     key = file.read(MAX_KEY_BYTES)
 
     async def change(client: GossipClient) -> str:
-        return _saved(await client.install_key(_key(key)))
+        return _save_result_text(await client.install_key(_decode_key(key)))
 
-    _on_each(change, connection, here=here, timeout_s=timeout, as_json=as_json)
+    _run_on_sidecars(change, connection, here=here, timeout_s=timeout, as_json=as_json)
 
 
 @calls_cluster
@@ -146,9 +148,9 @@ def use(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_json: 
     """Make every sidecar encrypt with an installed key (rotation step 2)."""
 
     async def change(client: GossipClient) -> str:
-        return _saved(await client.use_key(key_id))
+        return _save_result_text(await client.use_key(key_id))
 
-    _on_each(change, connection, here=here, timeout_s=timeout, as_json=as_json)
+    _run_on_sidecars(change, connection, here=here, timeout_s=timeout, as_json=as_json)
 
 
 @calls_cluster
@@ -156,12 +158,12 @@ def remove(key_id: KeyId, *, here: Here = False, timeout: Timeout = 10.0, as_jso
     """Remove an unused key from every sidecar (rotation step 3)."""
 
     async def change(client: GossipClient) -> str:
-        return _saved(await client.remove_key(key_id))
+        return _save_result_text(await client.remove_key(key_id))
 
-    _on_each(change, connection, here=here, timeout_s=timeout, as_json=as_json)
+    _run_on_sidecars(change, connection, here=here, timeout_s=timeout, as_json=as_json)
 
 
-def _key(written: bytes) -> bytes:
+def _decode_key(written: bytes) -> bytes:
     try:
         key = base64.b64decode(decoded(written).strip(), validate=True)
     except ValueError as error:  # includes UnicodeDecodeError
@@ -171,11 +173,13 @@ def _key(written: bytes) -> bytes:
     return key
 
 
-def _saved(is_saved: bool) -> str:
+def _save_result_text(is_saved: bool) -> str:
     return "done" if is_saved else "done, but the key file could not be written; the change is lost on restart"
 
 
-def _on_each(act: Callable[[GossipClient], Awaitable[str]], connection: Connection, *, here: bool, timeout_s: float, as_json: bool) -> None:
+def _run_on_sidecars(
+    action: Callable[[GossipClient], Awaitable[str]], connection: Connection, *, here: bool, timeout_s: float, as_json: bool
+) -> None:
     """Run an action on every live sidecar and print each result. Exit with 1 if any fails."""
 
     async def main() -> ExitCode:
@@ -184,17 +188,17 @@ def _on_each(act: Callable[[GossipClient], Awaitable[str]], connection: Connecti
         for name, sidecar in (await _sidecars(connection, here=here, timeout_s=timeout_s)).items():
             try:
                 async with sidecar.sidecars(timeout_s=timeout_s) as client:
-                    results[name] = await act(client)
+                    results[name] = await action(client)
             except RoostError as error:
                 results[name] = error_text(error)
                 failed.append(name)
         if as_json:
             print_json({"results": {**results}, "failed": [*failed]})
         else:
-            shown = table("SIDECAR", "RESULT")
+            result_table = table("SIDECAR", "RESULT")
             for name, result in results.items():
-                shown.add_row(name, result)
-            console_for_stdout().print(shown)
+                result_table.add_row(name, result)
+            console_for_stdout().print(result_table)
         return ExitCode.FAILED if failed else ExitCode.OK
 
     run(main, as_json=as_json)

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from roost.cli.catalogue_text import entry_of, with_model, without_model
+from roost.cli.catalogue_text import build_entry, with_model, without_model
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.options import USE, AsJson, Timeout, examples
 from roost.cli.output.json_views import model_json
@@ -72,8 +72,8 @@ def add(
     """Add a model to a catalogue file, creating the file if needed."""
 
     async def main() -> None:
-        text = _read(file) if _target(file).exists() else ""
-        _write(file, with_model(text, str(file), name, entry_of(source, alias or (), settings or ())))
+        text = _read(file) if _resolve(file).exists() else ""
+        _write(file, with_model(text, str(file), name, build_entry(source, alias or (), settings or ())))
         print(f"{file} lists {name}." if text else f"{file} is new and lists {name}. Run a cluster with it: roost up --models {file}")
 
     run(main)
@@ -89,32 +89,32 @@ def remove(name: Name, *, file: File = Path("models.toml")) -> None:
     run(main)
 
 
-def _target(file: Path) -> Path:
+def _resolve(file: Path) -> Path:
     """Resolve symlinks. Raises InvalidField unless the path is a regular file or absent: a pipe would block, a device be replaced."""
     try:
         target = file.resolve()
-        is_circle, is_other = target.is_symlink(), target.exists() and not target.is_file()
+        is_loop, is_special = target.is_symlink(), target.exists() and not target.is_file()
     except RuntimeError:  # symlink loop; Python 3.13+ does not raise
-        is_circle = is_other = True
+        is_loop = is_special = True
     except OSError as error:
         raise InvalidField("models", f"{file} cannot be read: {error.strerror}") from error
-    if is_circle:
+    if is_loop:
         raise InvalidField("models", f"{file} cannot be read: symlink loop")
-    if is_other:
+    if is_special:
         raise InvalidField("models", f"{file} is not a regular file")
     return target
 
 
 def _read(file: Path) -> str:
     try:
-        return decoded(_target(file).read_bytes())
+        return decoded(_resolve(file).read_bytes())
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidField("models", f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
 
 
 def _write(file: Path, text: str) -> None:
     """Replace the file atomically. A symlink is kept and its target replaced."""
-    target = _target(file)
+    target = _resolve(file)
     try:
         make_folder(target.parent)
         descriptor, name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.")

@@ -13,8 +13,8 @@ from rich.table import Table
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, examples
 from roost.cli.output.tables import console_for_stdout, table
-from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, files_of, replay_file, terms_of
-from roost.cli.runner import Json, print_json, run, say
+from roost.cli.recordings import ComparedFile, ReplayedFile, compare_file, read_config, recording_files, replay_file
+from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.placement.decision import Decision
 from roost.placement.recording.events import Answer
 from roost.placement.recording.replay import Difference, Verified
@@ -22,7 +22,7 @@ from roost.placement.recording.summary import Compared, PolicySummary, by_model,
 from roost.placement.registry import policy_names
 
 MODELS_SHOWN = 20  # table rows; --json lists all models
-OPEN_LOOP = (
+OPEN_LOOP_NOTE = (
     "Open loop: the worker reports come from the cluster that followed the recorded decisions. This compares both policies on the same "
     "inputs. To see how the cluster would behave under the other policy, use roost simulate."
 )
@@ -50,8 +50,8 @@ def replay(
     """
 
     async def main() -> ExitCode:
-        paths = files_of(file)
-        if not policy or all(terms_of(path).policy == policy for path in paths):
+        paths = recording_files(file)
+        if not policy or all(read_config(path).policy == policy for path in paths):
             return _verify([replay_file(path) for path in paths], as_json=as_json)
         return _compare([compare_file(path, policy) for path in paths], policy, as_json=as_json)
 
@@ -67,10 +67,10 @@ def _verify(files: Sequence[ReplayedFile], *, as_json: bool) -> ExitCode:
         print_json(_verified_json(files, total))
     else:
         for each in files:
-            verified, terms, plane = each.verified, each.terms, each.origin.plane
-            print(f"{each.path}: {verified.decisions} decisions by {terms.policy} in the {plane} plane ({terms.decider})")
+            verified, terms, plane = each.verified, each.config, each.origin.plane
+            print(f"{each.path}: {verified.decisions} decisions by {terms.policy} in the {plane} plane ({terms.scheduler_id})")
             if each.note:
-                say(f"roost: {each.path}: {each.note}")
+                print_stderr(f"roost: {each.path}: {each.note}")
         print(f"{total.identical} of {total.decisions} decisions identical")
         if total.difference is not None:
             print(difference_text(total.difference))
@@ -81,16 +81,16 @@ def difference_text(difference: Difference) -> str:
     """Describe the first decision that differed on replay, in 3 lines."""
     of = f" for {difference.request_id}" if difference.request_id else ""
     return f"first difference at decision {difference.number}{of}:\n" + "\n".join(
-        f"  {who:9}{_answer_text(answer)}" for who, answer in (("recorded", difference.recorded), ("replayed", difference.replayed))
+        f"  {label:9}{_result_text(result)}" for label, result in (("recorded", difference.recorded), ("replayed", difference.replayed))
     )
 
 
-def _answer_text(answer: Answer | None) -> str:
-    if answer is None:
+def _result_text(result: Answer | None) -> str:
+    if result is None:
         return "queued"
-    if isinstance(answer, Decision):
-        return f"{answer.worker_id} {answer.action.name} in {answer.estimated_wait_s!r} s: {answer.reason}"
-    return f"rejected: {answer.message} [{answer.reason}]"
+    if isinstance(result, Decision):
+        return f"{result.worker_id} {result.action.name} in {result.estimated_wait_s!r} s: {result.reason}"
+    return f"rejected: {result.message} [{result.reason}]"
 
 
 def warnings_of(replayed: ReplayedFile) -> Iterator[str]:
@@ -111,30 +111,30 @@ def _verified_json(files: Sequence[ReplayedFile], total: Verified) -> dict[str, 
         else {
             "number": difference.number,
             "request_id": difference.request_id,
-            "recorded": _answer_json(difference.recorded),
-            "replayed": _answer_json(difference.replayed),
+            "recorded": _result_json(difference.recorded),
+            "replayed": _result_json(difference.replayed),
         },
         "files": [{**_file_json(each), "decisions": each.verified.decisions, "identical": each.verified.identical} for each in files],
     }
 
 
-def _answer_json(answer: Answer | None) -> Json:
-    if answer is None:
+def _result_json(result: Answer | None) -> Json:
+    if result is None:
         return None
-    return {**asdict(answer), "action": answer.action.name} if isinstance(answer, Decision) else answer._asdict()
+    return {**asdict(result), "action": result.action.name} if isinstance(result, Decision) else result._asdict()
 
 
 def _file_json(each: ReplayedFile | ComparedFile) -> dict[str, Json]:
-    terms = each.terms
-    return {"file": str(each.path), "policy": terms.policy, "plane": each.origin.plane, "decider": terms.decider, "note": each.note}
+    terms = each.config
+    return {"file": str(each.path), "policy": terms.policy, "plane": each.origin.plane, "decider": terms.scheduler_id, "note": each.note}
 
 
 # --- comparison with another policy ---
 
 
 def _compare(files: Sequence[ComparedFile], policy: str, *, as_json: bool) -> ExitCode:
-    asked = [asked for each in files for asked in each.asked]
-    total, models = summary(asked), by_model(asked)
+    results = [results for each in files for results in each.results]
+    total, models = summary(results), by_model(results)
     if as_json:
         print_json(
             {
@@ -142,51 +142,51 @@ def _compare(files: Sequence[ComparedFile], policy: str, *, as_json: bool) -> Ex
                 "is_open_loop": True,
                 **_compared_json(total),
                 "models": [{"model": model, **_compared_json(compared)} for model, compared in models.items()],
-                "files": [{**_file_json(each), "asked": len(each.asked)} for each in files],
+                "files": [{**_file_json(each), "asked": len(each.results)} for each in files],
             }
         )
         return ExitCode.OK
     for each in files:
         if each.note:
-            say(f"roost: {each.path}: {each.note}")
-    recorded = ", ".join(dict.fromkeys(each.terms.policy for each in files))
+            print_stderr(f"roost: {each.path}: {each.note}")
+    recorded = ", ".join(dict.fromkeys(each.config.policy for each in files))
     console = console_for_stdout()
-    share = total.elsewhere / total.asked if total.asked else 0.0
-    print(f"{total.elsewhere} of {total.asked} requests ({share:.1%}) are routed differently with {policy} than with {recorded}")
+    share = total.different / total.requests if total.requests else 0.0
+    print(f"{total.different} of {total.requests} requests ({share:.1%}) are routed differently with {policy} than with {recorded}")
     console.print(policies_table({f"{recorded} (recorded)": total.recorded, policy: total.other}))
     console.print(models_table(dict(list(models.items())[:MODELS_SHOWN]), recorded, policy))
     if len(models) > MODELS_SHOWN:
         print(f"and {len(models) - MODELS_SHOWN} more models with fewer differences; --json lists them")
-    print(OPEN_LOOP)
+    print(OPEN_LOOP_NOTE)
     return ExitCode.OK
 
 
 def policies_table(policies: dict[str, PolicySummary]) -> Table:
     """Build a table with one row per policy."""
     numbers = ("SERVE", "COLD START", "REJECTED", "GAVE UP", "WAITING", "EXPECTED WAIT", "P95")
-    shown = table("POLICY", *numbers, right=numbers)
+    result_table = table("POLICY", *numbers, right=numbers)
     for name, each in policies.items():
         counts = (each.served, each.cold_starts, each.refused, each.gave_up, each.still_waiting)
-        shown.add_row(name, *map(str, counts), _seconds(each.median_s), _seconds(each.p95_s))
-    return shown
+        result_table.add_row(name, *map(str, counts), _seconds(each.median_s), _seconds(each.p95_s))
+    return result_table
 
 
 def models_table(models: dict[str, Compared], recorded: str, other: str) -> Table:
     """Build a table with one row per model, comparing the recorded policy with the other."""
     numbers = ("REQUESTS", "DIFFERENT", "COLD STARTS", "EXPECTED WAIT", "P95")
-    shown = table("MODEL", *numbers, right=numbers)
-    shown.caption = f"{recorded} → {other}"
+    result_table = table("MODEL", *numbers, right=numbers)
+    result_table.caption = f"{recorded} → {other}"
     for model, each in models.items():
         before, after = each.recorded, each.other
-        shown.add_row(
+        result_table.add_row(
             model,
-            str(each.asked),
-            str(each.elsewhere),
+            str(each.requests),
+            str(each.different),
             f"{before.cold_starts} → {after.cold_starts}",
             f"{_seconds(before.median_s)} → {_seconds(after.median_s)}",
             f"{_seconds(before.p95_s)} → {_seconds(after.p95_s)}",
         )
-    return shown
+    return result_table
 
 
 def _seconds(value: float | None) -> str:
@@ -195,8 +195,8 @@ def _seconds(value: float | None) -> str:
 
 def _compared_json(compared: Compared) -> dict[str, Json]:
     return {
-        "asked": compared.asked,
-        "elsewhere": compared.elsewhere,
+        "asked": compared.requests,
+        "elsewhere": compared.different,
         "recorded": asdict(compared.recorded),
         "replayed": asdict(compared.other),
     }

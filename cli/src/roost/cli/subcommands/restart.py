@@ -12,7 +12,7 @@ from roost.cli import completion
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, examples, not_negative, positive
-from roost.cli.runner import print_json, run, say
+from roost.cli.runner import print_json, print_stderr, run
 from roost.client.client import RoostClient
 from roost.client.errors import CallTimedOut, ClusterUnreachable
 from roost.client.results import ClusterState, WorkerSnapshot
@@ -65,7 +65,7 @@ def restart(
             took = {}
             for name in names:
                 took[name] = await restart_one(client, name, grace_s=grace, timeout_s=timeout)
-                (say if as_json else print)(f"{name} is back after {took[name]:.1f} s")
+                (print_stderr if as_json else print)(f"{name} is back after {took[name]:.1f} s")
         if as_json:
             print_json({"restarted": [{"worker_id": name, "elapsed_s": seconds} for name, seconds in took.items()]})
         return ExitCode.OK

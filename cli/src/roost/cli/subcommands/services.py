@@ -12,70 +12,70 @@ from typing import NoReturn
 import typer
 
 from roost.cli.exits import ExitCode
-from roost.cli.extras import advice, missing_extra
+from roost.cli.extras import missing_extra, missing_extras_message
 from roost.cli.options import SERVE, STUDY
-from roost.cli.runner import say
+from roost.cli.runner import print_stderr
 from roost.service.process.startup import python_module
 
-PASS_ALL = {"ignore_unknown_options": True, "allow_extra_args": True, "allow_interspersed_args": False}
+PASS_THROUGH = {"ignore_unknown_options": True, "allow_extra_args": True, "allow_interspersed_args": False}
 
 
 def register(app: typer.Typer) -> None:
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(coordinator)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(worker)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(gossip)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(gateway)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(prepare)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=SERVE)(pull)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=STUDY)(simulate)
-    app.command(context_settings=PASS_ALL, add_help_option=False, rich_help_panel=STUDY)(experiment)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(coordinator)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(worker)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(gossip)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(gateway)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(prepare)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=SERVE)(pull)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=STUDY)(simulate)
+    app.command(context_settings=PASS_THROUGH, add_help_option=False, rich_help_panel=STUDY)(experiment)
 
 
 def coordinator(context: typer.Context) -> None:
     """Run a coordinator (the central scheduler). Options: roost coordinator --help."""
-    become("roost.coordinator", context.args)
+    exec_module("roost.coordinator", context.args)
 
 
 def worker(context: typer.Context) -> None:
     """Run a worker. Options: roost worker --help."""
-    become("roost.worker", context.args)
+    exec_module("roost.worker", context.args)
 
 
 def gossip(context: typer.Context) -> None:
     """Run a gossip sidecar next to a worker. Options: roost gossip --help."""
-    become("roost.gossip", context.args)
+    exec_module("roost.gossip", context.args)
 
 
 def gateway(context: typer.Context) -> None:
     """Run a gateway, a single endpoint for all clients. Options: roost gateway --help."""
-    become("roost.gateway", context.args)
+    exec_module("roost.gateway", context.args)
 
 
 def prepare(context: typer.Context) -> None:
     """Download or build model files ahead of the first request. Options: roost prepare --help."""
-    become("roost.worker", ["prepare", *context.args])
+    exec_module("roost.worker", ["prepare", *context.args])
 
 
 def pull(context: typer.Context) -> None:
     """Download a model by catalogue name or as hf:ORG/REPO. Alias of roost prepare."""
-    become("roost.worker", ["prepare", *context.args])
+    exec_module("roost.worker", ["prepare", *context.args])
 
 
 def simulate(context: typer.Context) -> None:
     """Simulate a cluster deterministically in virtual time. Options: roost simulate --help."""
-    become("roost.cli.simulate", context.args)
+    exec_module("roost.cli.simulate", context.args)
 
 
 def experiment(context: typer.Context) -> None:
     """Run experiments, simulated or on real processes, and write reports. Options: roost experiment --help."""
-    become("roost.lab.experiments", context.args)
+    exec_module("roost.lab.experiments", context.args)
 
 
-def become(package: str, arguments: list[str]) -> NoReturn:
+def exec_module(package: str, arguments: list[str]) -> NoReturn:
     """Replace this process with `python -m package`, or exit if its dependencies are missing."""
     extra = missing_extra(package)
     if extra is not None:
-        say(advice({extra}))
+        print_stderr(missing_extras_message({extra}))
         raise typer.Exit(ExitCode.FAILED)
     sys.stdout.flush()
     os.execv(sys.executable, python_module(package, *arguments))  # noqa: S606  # deliberately no shell

@@ -15,11 +15,11 @@ import typer
 from roost.cli.connection import Connection, calls_cluster
 from roost.cli.exits import ExitCode
 from roost.cli.options import OPERATE, AsJson, examples, finite, not_negative, positive
-from roost.cli.runner import Json, print_json, run, say
+from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cli.traffic import Traffic, TrafficCounts, TrafficOptions, models_that_fit
 from roost.cluster.worker_state import CacheResult
 
-TELL_EVERY_S = 10.0  # progress interval on stderr
+PROGRESS_INTERVAL_S = 10.0  # progress interval on stderr
 
 
 def register(app: typer.Typer) -> None:
@@ -61,27 +61,27 @@ def traffic(
         async with connection.client() as client:
             fitting = models_that_fit(await client.state())  # also fails fast if the cluster is unreachable
             # not for security
-            run_of_it = Traffic(client, options if names else replace(options, models=fitting), random.Random(seed))  # noqa: S311
-            with ended_by_signals(), suppress(asyncio.CancelledError):  # still print the counts after Ctrl-C
+            generator = Traffic(client, options if names else replace(options, models=fitting), random.Random(seed))  # noqa: S311
+            with cancel_on_signals(), suppress(asyncio.CancelledError):  # still print the counts after Ctrl-C
                 async with asyncio.TaskGroup() as tasks:
-                    telling = tasks.create_task(_tell(run_of_it.counts))
-                    await run_of_it.run()
-                    telling.cancel()
-        _show(run_of_it.counts, as_json=as_json)
-        has_only_failed = run_of_it.counts.failed.total() > 0 and run_of_it.counts.ok == 0
+                    progress = tasks.create_task(_print_progress(generator.counts))
+                    await generator.run()
+                    progress.cancel()
+        _show(generator.counts, as_json=as_json)
+        has_only_failed = generator.counts.failed.total() > 0 and generator.counts.ok == 0
         return ExitCode.FAILED if has_only_failed else ExitCode.OK
 
     run(main, as_json=as_json)
 
 
-async def _tell(counts: TrafficCounts) -> None:
+async def _print_progress(counts: TrafficCounts) -> None:
     while True:
-        await asyncio.sleep(TELL_EVERY_S)
-        say(_sums(counts))
+        await asyncio.sleep(PROGRESS_INTERVAL_S)
+        print_stderr(_totals_text(counts))
 
 
 @contextmanager
-def ended_by_signals() -> Iterator[None]:
+def cancel_on_signals() -> Iterator[None]:
     """Cancel the current task on SIGINT or SIGTERM while the block runs."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     numbers = (signal.SIGINT, signal.SIGTERM)
@@ -98,15 +98,15 @@ def _show(counts: TrafficCounts, *, as_json: bool) -> None:
     if as_json:
         print_json(_counts_json(counts))
         return
-    print(_sums(counts))
+    print(_totals_text(counts))
     for reason, count in counts.failed.most_common():
         print(f"  failed {count} × {reason}")
     found = ", ".join(f"{counts.cache[result]} {result.value}" for result in CacheResult)
     print(f"hit rate {counts.hit_rate:.1%} ({found})")
-    print(f"time to first token p50 {counts.first_token_at(0.5):.3f} s, p95 {counts.first_token_at(0.95):.3f} s")
+    print(f"time to first token p50 {counts.ttft_quantile(0.5):.3f} s, p95 {counts.ttft_quantile(0.95):.3f} s")
 
 
-def _sums(counts: TrafficCounts) -> str:
+def _totals_text(counts: TrafficCounts) -> str:
     return (
         f"sent {counts.sent}, ok {counts.ok}, failed {counts.failed.total()}, "
         f"unfinished {counts.unfinished}, skipped {counts.skipped}, tokens {counts.tokens}"
@@ -124,6 +124,6 @@ def _counts_json(counts: TrafficCounts) -> dict[str, Json]:
         "tokens": counts.tokens,
         "hit_rate": counts.hit_rate,
         "cache": {result.value: counts.cache[result] for result in CacheResult},
-        "ttft_p50_s": counts.first_token_at(0.5),
-        "ttft_p95_s": counts.first_token_at(0.95),
+        "ttft_p50_s": counts.ttft_quantile(0.5),
+        "ttft_p95_s": counts.ttft_quantile(0.95),
     }

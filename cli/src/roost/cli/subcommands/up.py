@@ -9,14 +9,14 @@ from typing import Annotated
 import typer
 
 from roost.cli.exits import ExitCode
-from roost.cli.extras import advice, missing_extra
+from roost.cli.extras import missing_extra, missing_extras_message
 from roost.cli.local import etcd
 from roost.cli.local.external_address import advertised_host
 from roost.cli.local.gateway_ports import with_free_gateway_ports
 from roost.cli.local.lifecycle import ClusterLifecycle, UpOptions
 from roost.cli.local.plan import ClusterOptions, Mode, plan_cluster
 from roost.cli.options import START, examples, not_negative, positive
-from roost.cli.runner import run, say
+from roost.cli.runner import print_stderr, run
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.service.process.memory_limit import model_memory_bytes
 
@@ -30,8 +30,8 @@ BASE_ETCD_PORT = 2379
 SIMULATED_MEMORY = "80GB"  # matches the GPUs on which the published speeds were measured
 PROMPT = "Once upon a time"
 MAX_TOKENS = 32  # keeps the first request short
-FIRST = "First request"
-PLACES = "Addresses and ports"
+FIRST_REQUEST_PANEL = "First request"
+PORTS_PANEL = "Addresses and ports"
 
 
 def register(app: typer.Typer) -> None:
@@ -136,13 +136,17 @@ def up(
             metavar="MODEL",
             help="Send a first request to this model once the cluster is ready.",
             show_default=False,
-            rich_help_panel=FIRST,
+            rich_help_panel=FIRST_REQUEST_PANEL,
         ),
     ] = "",
-    prompt: Annotated[str, typer.Option("--prompt", metavar="TEXT", help="Prompt of the first request.", rich_help_panel=FIRST)] = PROMPT,
+    prompt: Annotated[
+        str, typer.Option("--prompt", metavar="TEXT", help="Prompt of the first request.", rich_help_panel=FIRST_REQUEST_PANEL)
+    ] = PROMPT,
     max_tokens: Annotated[
         int,
-        typer.Option("--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", rich_help_panel=FIRST),
+        typer.Option(
+            "--max-tokens", metavar="N", help="Maximum tokens to generate; 0: the model's default.", rich_help_panel=FIRST_REQUEST_PANEL
+        ),
     ] = MAX_TOKENS,
     host: Annotated[
         str,
@@ -150,7 +154,7 @@ def up(
             "--host",
             metavar="ADDRESS",
             help="Bind address of all processes. 0.0.0.0 admits other machines, without authentication.",
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = "127.0.0.1",
     advertise: Annotated[
@@ -161,7 +165,7 @@ def up(
             help="Name or address by which clients reach the workers. Default: --host, "
             "or this machine's network address if that is 0.0.0.0.",
             show_default=False,
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = "",
     coordinator_port: Annotated[
@@ -170,7 +174,7 @@ def up(
             "--coordinator-port",
             metavar="PORT",
             help="gRPC port of the coordinator; further coordinators use the following ports.",
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = COORDINATOR_PORT,
     gateway_port: Annotated[
@@ -181,11 +185,11 @@ def up(
             help="Gateway port for the OpenAI API; gRPC uses PORT + 1000. 0: no gateway. "
             f"Default: {GATEWAY_PORT}, or a free port if that is in use.",
             show_default=False,
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = None,
     base_worker_port: Annotated[
-        int, typer.Option("--base-worker-port", metavar="PORT", help="Worker i (from 1) listens on PORT + i.", rich_help_panel=PLACES)
+        int, typer.Option("--base-worker-port", metavar="PORT", help="Worker i (from 1) listens on PORT + i.", rich_help_panel=PORTS_PANEL)
     ] = BASE_WORKER_PORT,
     base_metrics_port: Annotated[
         int,
@@ -193,16 +197,16 @@ def up(
             "--base-metrics-port",
             metavar="PORT",
             help="Metrics port of the coordinator; worker i uses PORT + i, its sidecar PORT + 100 + i.",
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = BASE_METRICS_PORT,
     base_gossip_port: Annotated[
         int,
-        typer.Option("--base-gossip-port", metavar="PORT", help="Sidecar i (from 1) gossips on PORT + i.", rich_help_panel=PLACES),
+        typer.Option("--base-gossip-port", metavar="PORT", help="Sidecar i (from 1) gossips on PORT + i.", rich_help_panel=PORTS_PANEL),
     ] = BASE_GOSSIP_PORT,
     base_sidecar_port: Annotated[
         int,
-        typer.Option("--base-sidecar-port", metavar="PORT", help="Sidecar i serves gRPC on PORT + i.", rich_help_panel=PLACES),
+        typer.Option("--base-sidecar-port", metavar="PORT", help="Sidecar i serves gRPC on PORT + i.", rich_help_panel=PORTS_PANEL),
     ] = BASE_SIDECAR_PORT,
     base_etcd_port: Annotated[
         int,
@@ -210,7 +214,7 @@ def up(
             "--base-etcd-port",
             metavar="PORT",
             help="First port of the 3 local etcd members, used with several coordinators.",
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = BASE_ETCD_PORT,
     metrics: Annotated[
@@ -220,7 +224,7 @@ def up(
             metavar="",
             help="Serve metrics on the ports above; --no-metrics uses arbitrary free ports instead.",
             show_default=False,
-            rich_help_panel=PLACES,
+            rich_help_panel=PORTS_PANEL,
         ),
     ] = True,
     start_timeout: Annotated[
@@ -264,7 +268,7 @@ def up(
         if cluster.gateway_port and gateway_port is None:
             cluster, messages = with_free_gateway_ports(cluster)
             for message in messages:
-                say(message)
+                print_stderr(message)
         options = UpOptions(duration, start_timeout, log_dir, model, prompt, max_tokens, as_json)
         return await ClusterLifecycle(cluster, plan_cluster(cluster), options).run()
 
@@ -277,10 +281,10 @@ def _is_builtin_simulated(model: str) -> bool:
 
 def _check_installed(mode: Mode, coordinators: int) -> None:
     if coordinators > 1 and not etcd.is_installed():
-        say(f"roost: {etcd.HOW_TO_GET_IT}")
+        print_stderr(f"roost: {etcd.INSTALL_HINT}")
         raise typer.Exit(ExitCode.FAILED)
     packages = ["roost.worker", *["roost.coordinator"] * mode.has_coordinator, *["roost.gossip"] * mode.has_sidecars]
     missing = {extra for package in packages if (extra := missing_extra(package))}
     if missing:
-        say(advice(missing))
+        print_stderr(missing_extras_message(missing))
         raise typer.Exit(ExitCode.FAILED)

@@ -15,49 +15,49 @@ from roost.client.results import ClusterState
 _FRAME_LINES = 3  # totals, column headers and footer
 
 
-def columns_of(choices: ViewState) -> tuple[str, ...]:
-    return MODEL_COLUMNS if choices.shows_models else WORKER_COLUMNS
+def columns_of(view: ViewState) -> tuple[str, ...]:
+    return MODEL_COLUMNS if view.shows_models else WORKER_COLUMNS
 
 
-def page(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float) -> RenderableType:
+def render_page(state: ClusterState, rows: Sequence[TopRow], view: ViewState, rate_per_s: float) -> RenderableType:
     """Render all rows, for non-interactive output."""
-    return Group(_totals(state, rate_per_s, choices), _table(choices.shown(rows), choices))
+    return Group(_totals(state, rate_per_s, view), _table(view.visible_rows(rows), view))
 
 
-def screen(state: ClusterState, rows: Sequence[TopRow], choices: ViewState, rate_per_s: float, height: int) -> RenderableType:
+def render_screen(state: ClusterState, rows: Sequence[TopRow], view: ViewState, rate_per_s: float, height: int) -> RenderableType:
     """Render at most `height` lines, scrolled to keep the selected row visible."""
-    shown = choices.shown(rows)
+    shown = view.visible_rows(rows)
     names = [row.name for row in shown]
-    selected = names.index(choices.selected) if choices.selected in names else 0
-    details = shown[selected].details if choices.is_open and shown else ()
-    room = max(1, height - _FRAME_LINES - min(len(details), height // 2) - choices.helps)
-    first = max(0, min(selected - room // 2, len(shown) - room))
-    parts: list[RenderableType] = [_totals(state, rate_per_s, choices), _table(shown[first : first + room], choices, selected - first)]
+    selected = names.index(view.selected) if view.selected in names else 0
+    details = shown[selected].details if view.is_expanded and shown else ()
+    max_rows = max(1, height - _FRAME_LINES - min(len(details), height // 2) - view.shows_help)
+    first = max(0, min(selected - max_rows // 2, len(shown) - max_rows))
+    parts: list[RenderableType] = [_totals(state, rate_per_s, view), _table(shown[first : first + max_rows], view, selected - first)]
     parts += [Text(f"  {line}", no_wrap=True, overflow="ellipsis") for line in details[: height // 2]]
-    if choices.helps:
+    if view.shows_help:
         parts.append(Text(HELP, style="dim", no_wrap=True, overflow="ellipsis"))
-    parts.append(_foot(choices, len(shown), len(rows)))
+    parts.append(_footer(view, len(shown), len(rows)))
     return Group(*parts)
 
 
-def _totals(state: ClusterState, rate_per_s: float, choices: ViewState) -> Text:
+def _totals(state: ClusterState, rate_per_s: float, view: ViewState) -> Text:
     rate = "-" if rate_per_s < 0 else f"{rate_per_s:.1f}"
     hits = f"{state.cache_hit_rate:.0%}" if state.cache_hits + state.cold_starts + state.joins else "-"
     line = Text(no_wrap=True, overflow="ellipsis")
     line.append(f"{state.active_workers}/{len(state.workers)} workers", style="green" if state.active_workers else "red")
     line.append(f" · {rate} req/s · hits {hits} · queue {state.total_queue_depth} · GPU {state.average_gpu_utilization:.0%}")
     line.append(f" · {state.plane.value}")
-    if choices.is_paused:
+    if view.is_paused:
         line.append(" · paused", style="yellow")
     return line
 
 
-def _table(rows: Sequence[TopRow], choices: ViewState, selected: int | None = None) -> Table:
+def _table(rows: Sequence[TopRow], view: ViewState, selected: int | None = None) -> Table:
     """Build the table. In interactive mode (`selected` is set) it expands to the terminal's width."""
     table = Table(box=None, pad_edge=False, expand=selected is not None, header_style="bold")
-    for number, column in enumerate(columns_of(choices)):
+    for number, column in enumerate(columns_of(view)):
         is_name = column in {"WORKER", "MODEL", "MODELS", "STATE"}
-        mark = ("▴" if choices.is_turned else "▾") if number == choices.sorted_by and number else ""
+        mark = ("▴" if view.is_reversed else "▾") if number == view.sorted_by and number else ""
         table.add_column(
             f"{column}{mark}",
             justify="left" if is_name else "right",
@@ -66,13 +66,13 @@ def _table(rows: Sequence[TopRow], choices: ViewState, selected: int | None = No
             ratio=1 if column in {"MODELS", "MODEL"} else None,
         )
     for number, row in enumerate(rows):
-        style = "reverse" if number == selected else "red" if row.is_unwell else ""
+        style = "reverse" if number == selected else "red" if row.is_unhealthy else ""
         table.add_row(*(Text(cell.text) for cell in row.cells), style=style)
     return table
 
 
-def _foot(choices: ViewState, shown: int, there: int) -> Text:
-    if choices.typed is not None:
-        return Text(f"filter: {choices.typed}_", style="yellow")
-    found = f"{shown} of {there} match {choices.wanted!r} · " if choices.wanted else ""
+def _footer(view: ViewState, shown: int, total: int) -> Text:
+    if view.filter_draft is not None:
+        return Text(f"filter: {view.filter_draft}_", style="yellow")
+    found = f"{shown} of {total} match {view.filter_text!r} · " if view.filter_text else ""
     return Text(f"{found}? help · q quit", style="dim", no_wrap=True, overflow="ellipsis")

@@ -25,7 +25,7 @@ class TopRow(NamedTuple):
     name: str
     cells: tuple[Cell, ...]
     details: tuple[str, ...]
-    is_unwell: bool = False
+    is_unhealthy: bool = False
 
 
 WORKER_COLUMNS = ("WORKER", "STATE", "SLOTS", "QUEUE", "GPU", "MEMORY", "REQ/S", "HITS", "MODELS")
@@ -36,18 +36,18 @@ class Activity(NamedTuple):
     """A worker's recent requests per second and cache hit rate. Negative values mean unknown."""
 
     rate_per_s: float = -1.0
-    hits: float = -1.0
+    hit_rate: float = -1.0
 
 
-def did_since(before: ClusterState | None, after: ClusterState, seconds: float) -> Mapping[str, Activity]:
+def activity_between(before: ClusterState | None, after: ClusterState, seconds: float) -> Mapping[str, Activity]:
     """Compute each worker's activity between two states. Workers that are new or have restarted are omitted."""
     earlier = {} if before is None else {worker.state.node_id: worker.state for worker in before.workers}
     found: dict[str, Activity] = {}
     for worker in after.workers:
-        state, was = worker.state, earlier.get(worker.state.node_id)
-        if was is None or was.epoch != state.epoch or seconds <= 0:
+        state, previous = worker.state, earlier.get(worker.state.node_id)
+        if previous is None or previous.epoch != state.epoch or seconds <= 0:
             continue
-        now, then = state.cache or NO_COUNTS, was.cache or NO_COUNTS
+        now, then = state.cache or NO_COUNTS, previous.cache or NO_COUNTS
         requests = _requests(now) - _requests(then)
         found[state.node_id] = Activity(requests / seconds, (now.hits - then.hits) / requests if requests > 0 else -1.0)
     return found
@@ -57,11 +57,11 @@ def _requests(cache: CacheCounters) -> int:
     return cache.hits + cache.cold_starts + cache.joins
 
 
-def worker_rows(state: ClusterState, did: Mapping[str, Activity]) -> list[TopRow]:
-    return [_worker_row(worker, did.get(worker.state.node_id, Activity())) for worker in state.workers]
+def worker_rows(state: ClusterState, activity: Mapping[str, Activity]) -> list[TopRow]:
+    return [_worker_row(worker, activity.get(worker.state.node_id, Activity())) for worker in state.workers]
 
 
-def _worker_row(worker: WorkerSnapshot, did: Activity) -> TopRow:
+def _worker_row(worker: WorkerSnapshot, activity: Activity) -> TopRow:
     state = worker.state
     liveness = "draining" if state.is_draining and worker.liveness.value == "live" else worker.liveness.value
     memory = state.memory_used_bytes / state.memory_capacity_bytes if state.memory_capacity_bytes else 0.0
@@ -73,12 +73,12 @@ def _worker_row(worker: WorkerSnapshot, did: Activity) -> TopRow:
         Cell(str(state.queue_depth), state.queue_depth),
         _percent(state.gpu_utilization),
         _percent(memory),
-        Cell("-" if did.rate_per_s < 0 else f"{did.rate_per_s:.1f}", did.rate_per_s),
-        Cell("-", -1.0) if did.hits < 0 else _percent(did.hits),
+        Cell("-" if activity.rate_per_s < 0 else f"{activity.rate_per_s:.1f}", activity.rate_per_s),
+        Cell("-", -1.0) if activity.hit_rate < 0 else _percent(activity.hit_rate),
         Cell(" ".join(model.name if model.is_ready else f"({model.name})" for model in models) or "-", len(models)),
     )
-    about = f"{state.address or 'no address'} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
-    return TopRow(state.node_id, cells, (about, *map(_resident, models)), is_unwell=worker.liveness.value != "live")
+    summary = f"{state.address or 'no address'} · last report {worker.age_s:.1f} s ago · {worker.reservations} reservations"
+    return TopRow(state.node_id, cells, (summary, *map(_resident, models)), is_unhealthy=worker.liveness.value != "live")
 
 
 def _percent(share: float) -> Cell:
@@ -97,8 +97,8 @@ def model_rows(state: ClusterState) -> list[TopRow]:
 
 def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> TopRow:
     name = snapshot.model.name
-    there = [status for worker in workers if (status := worker.state.models.get(name)) is not None]
-    running, queued = sum(status.in_flight for status in there), sum(status.queued for status in there)
+    statuses = [status for worker in workers if (status := worker.state.models.get(name)) is not None]
+    running, queued = sum(status.in_flight for status in statuses), sum(status.queued for status in statuses)
     cells = (
         Cell(name, name),
         *(Cell(str(count), count) for count in (len(snapshot.ready_on), len(snapshot.loading_on), running, queued)),
@@ -111,4 +111,4 @@ def _model_row(snapshot: ModelSnapshot, workers: Sequence[WorkerSnapshot]) -> To
         f"loading on {', '.join(snapshot.loading_on) or 'no worker'}",
         *(f"fails on {each.worker_id}: {each.why}" for each in snapshot.passed_over),
     )
-    return TopRow(name, cells, details, is_unwell=bool(snapshot.passed_over))
+    return TopRow(name, cells, details, is_unhealthy=bool(snapshot.passed_over))

@@ -9,7 +9,7 @@ from roost.cli.top.rows import TopRow
 
 HELP = "w workers · m models · s sort · r reverse · / filter · Space pause · ↑ ↓ Enter details"
 UP, DOWN, ENTER, ESCAPE, BACKSPACE = "\x1b[A", "\x1b[B", "\r", "\x1b", "\x7f"
-_SAME = {"\n": ENTER, "\x08": BACKSPACE, "k": UP, "j": DOWN, "\x1bOA": UP, "\x1bOB": DOWN, "\x03": "q", "p": " ", "h": "?"}
+_KEY_ALIASES = {"\n": ENTER, "\x08": BACKSPACE, "k": UP, "j": DOWN, "\x1bOA": UP, "\x1bOB": DOWN, "\x03": "q", "p": " ", "h": "?"}
 MAX_FILTER = 60
 
 
@@ -19,64 +19,64 @@ class ViewState:
 
     shows_models: bool = False
     sorted_by: int = 0
-    is_turned: bool = False
-    wanted: str = ""
-    typed: str | None = None
+    is_reversed: bool = False
+    filter_text: str = ""
+    filter_draft: str | None = None
     selected: str = ""
-    is_open: bool = False
+    is_expanded: bool = False
     is_paused: bool = False
-    helps: bool = False
-    is_over: bool = False
+    shows_help: bool = False
+    should_quit: bool = False
 
-    def after(self, key: str, columns: int, names: Sequence[str]) -> ViewState:
+    def handle_key(self, key: str, columns: int, names: Sequence[str]) -> ViewState:
         """Return the view after a key press, given the column count and the visible row names in order."""
-        if self.typed is not None:
-            return self._typing(self.typed, key)
-        change = _KEYS.get(_SAME.get(key, key))
+        if self.filter_draft is not None:
+            return self._edit_filter(self.filter_draft, key)
+        change = _KEYS.get(_KEY_ALIASES.get(key, key))
         return self if change is None else change(self, columns, names)
 
-    def _moved(self, names: Sequence[str], by: int) -> ViewState:
+    def _move_selection(self, names: Sequence[str], by: int) -> ViewState:
         if not names:
             return self
         at = names.index(self.selected) if self.selected in names else 0
         return replace(self, selected=names[max(0, min(len(names) - 1, at + by))])
 
-    def _typing(self, typed: str, key: str) -> ViewState:
-        key = key if key.isprintable() else _SAME.get(key, key)
+    def _edit_filter(self, filter_draft: str, key: str) -> ViewState:
+        key = key if key.isprintable() else _KEY_ALIASES.get(key, key)
         if key in {ENTER, ESCAPE}:
-            return replace(self, wanted=typed if key == ENTER else self.wanted, typed=None, selected="")
+            return replace(self, filter_text=filter_draft if key == ENTER else self.filter_text, filter_draft=None, selected="")
         if key == BACKSPACE:
-            return replace(self, typed=typed[:-1])
-        return replace(self, typed=(typed + key)[:MAX_FILTER]) if key.isprintable() else self
+            return replace(self, filter_draft=filter_draft[:-1])
+        return replace(self, filter_draft=(filter_draft + key)[:MAX_FILTER]) if key.isprintable() else self
 
-    def shown(self, rows: Sequence[TopRow]) -> list[TopRow]:
+    def visible_rows(self, rows: Sequence[TopRow]) -> list[TopRow]:
         """Filter and sort the rows. By default, text sorts ascending and numbers descending."""
-        wanted = self.wanted.lower()
-        found = [row for row in rows if wanted in " ".join(cell.text for cell in row.cells).lower()]
+        filter_text = self.filter_text.lower()
+        found = [row for row in rows if filter_text in " ".join(cell.text for cell in row.cells).lower()]
         if not found:
             return found
         is_number = not isinstance(found[0].cells[self.sorted_by].value, str)
         found.sort(key=lambda row: row.name)
-        return sorted(found, key=lambda row: row.cells[self.sorted_by].value, reverse=is_number is not self.is_turned)
+        return sorted(found, key=lambda row: row.cells[self.sorted_by].value, reverse=is_number is not self.is_reversed)
 
 
 _KEYS: Mapping[str, Callable[[ViewState, int, Sequence[str]], ViewState]] = {
-    "q": lambda it, *_: replace(it, is_over=True),
-    "w": lambda it, *_: ViewState(is_paused=it.is_paused),
-    "m": lambda it, *_: ViewState(shows_models=True, is_paused=it.is_paused),
-    "s": lambda it, columns, _: replace(it, sorted_by=(it.sorted_by + 1) % columns, is_turned=False),
-    "r": lambda it, *_: replace(it, is_turned=not it.is_turned),
-    "/": lambda it, *_: replace(it, typed=it.wanted),
-    " ": lambda it, *_: replace(it, is_paused=not it.is_paused),
-    "?": lambda it, *_: replace(it, helps=not it.helps),
-    UP: lambda it, _, names: it._moved(names, -1),  # noqa: SLF001  # this table belongs to the class
-    DOWN: lambda it, _, names: it._moved(names, 1),  # noqa: SLF001
-    ENTER: lambda it, *_: replace(it, is_open=not it.is_open),
-    ESCAPE: lambda it, *_: replace(it, is_open=False, helps=False, wanted=""),
+    "q": lambda view, *_: replace(view, should_quit=True),
+    "w": lambda view, *_: ViewState(is_paused=view.is_paused),
+    "m": lambda view, *_: ViewState(shows_models=True, is_paused=view.is_paused),
+    "s": lambda view, columns, _: replace(view, sorted_by=(view.sorted_by + 1) % columns, is_reversed=False),
+    "r": lambda view, *_: replace(view, is_reversed=not view.is_reversed),
+    "/": lambda view, *_: replace(view, filter_draft=view.filter_text),
+    " ": lambda view, *_: replace(view, is_paused=not view.is_paused),
+    "?": lambda view, *_: replace(view, shows_help=not view.shows_help),
+    UP: lambda view, _, names: view._move_selection(names, -1),  # noqa: SLF001  # this table belongs to the class
+    DOWN: lambda view, _, names: view._move_selection(names, 1),  # noqa: SLF001
+    ENTER: lambda view, *_: replace(view, is_expanded=not view.is_expanded),
+    ESCAPE: lambda view, *_: replace(view, is_expanded=False, shows_help=False, filter_text=""),
 }
 
 
-def keys_in(typed: str) -> list[str]:
+def split_keys(typed: str) -> list[str]:
     """Split a chunk of terminal input into keys."""
     keys: list[str] = []
     while typed:

@@ -26,9 +26,9 @@ from roost.cluster.model_spec import (
     Option,
     unknown_key,
 )
-from roost.cluster.models.aliases import meant, names_by_alias
-from roost.cluster.models.replica_bounds import ANY_NUMBER, ReplicaBounds
-from roost.cluster.models.sources import entry_meant, is_gguf, is_server
+from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
+from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import Path, TomlLines
 from roost.cluster.names import nearest_names
@@ -40,9 +40,9 @@ __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "Mo
 MAX_MODELS: Final = 10_000  # a longer listing would not fit in one gRPC message
 MAX_CATALOGUE_CHARACTERS: Final = 4 * 1024 * 1024  # about 400 characters per model
 
-_COPIES_KEYS: Final = ("min_copies", "max_copies", "keep_warm")
-_HELD_KEYS: Final = ("idle_unload_s", "cold_start_worth_s")
-_ENTRY_KEYS: Final = ("engine", "exact", "source", "aliases", "size", "sha256", *_HELD_KEYS, *_COPIES_KEYS, "limits", "options")
+_REPLICA_KEYS: Final = ("min_copies", "max_copies", "keep_warm")
+_KEEP_ALIVE_KEYS: Final = ("idle_unload_s", "cold_start_worth_s")
+_ENTRY_KEYS: Final = ("engine", "exact", "source", "aliases", "size", "sha256", *_KEEP_ALIVE_KEYS, *_REPLICA_KEYS, "limits", "options")
 _LIMIT_KEYS: Final = ("context_tokens", "default_max_tokens", "max_tokens", "parallel")
 _DEFAULT_PARALLEL: Final = {OPENAI: 16, LLAMA_SERVER: 4}
 _TOML_LINE: Final = re.compile(r"\s*\(at line (\d+), column \d+\)")
@@ -71,7 +71,7 @@ class Catalogue:
                 raise InvalidField(f"{spec.name}.name", "is listed twice")
             self._specs[spec.name] = spec
         self._aliases = names_by_alias(self._specs.values())
-        self._told: dict[str, tuple[ModelSpec, CatalogueModel]] = {}
+        self._reported: dict[str, tuple[ModelSpec, CatalogueModel]] = {}
         for spec in self._specs.values():
             self._check_base(spec)
             self._check_aliases(spec)
@@ -99,14 +99,14 @@ class Catalogue:
 
     def get(self, name: str) -> ModelSpec:
         """Return the spec for a model name or alias. Raises UnknownModel, with similar names."""
-        spec = self._specs.get(name) or self._specs.get(self.meant(name))
+        spec = self._specs.get(name) or self._specs.get(self.resolve_alias(name))
         if spec is None:
             raise UnknownModel(name, nearest_names(name, (*self._specs, *self._aliases)))
         return spec
 
-    def meant(self, name: str) -> str:
+    def resolve_alias(self, name: str) -> str:
         """Return the canonical name for an alias. Any other name is returned unchanged."""
-        return meant(name, self._specs, self._aliases)
+        return canonical_name(name, self._specs, self._aliases)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -126,21 +126,23 @@ class Catalogue:
 
         A GGUF entry without a size is omitted unless it has replica bounds, because only a worker that has the file knows its size.
         """
-        return tuple(spec.to_catalogue_model(wall_s) for spec in self if spec.size_bytes or not spec.has_file or spec.copies != ANY_NUMBER)
+        return tuple(
+            spec.to_catalogue_model(wall_s) for spec in self if spec.size_bytes or not spec.has_file or spec.copies != NO_REPLICA_BOUNDS
+        )
 
-    def as_told(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
+    def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
         """Return the entries as a worker reports them, sorted by name, with load times from `load_s`.
 
         Entries are cached, so that 1,000 simulated workers share them; 2 million separate entries took 30 s and gigabytes.
         """
-        return tuple(self._as_told(spec, load_s(spec.name)) for spec in self)
+        return tuple(self._reported_entry(spec, load_s(spec.name)) for spec in self)
 
-    def _as_told(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
-        of, told = self._told.get(spec.name, (None, None))
-        if told is None or of is not spec or told.load_time_s != load_time_s:
-            told = replace(spec.to_catalogue_model(), load_time_s=load_time_s)
-            self._told[spec.name] = spec, told
-        return told
+    def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
+        cached_spec, entry = self._reported.get(spec.name, (None, None))
+        if entry is None or cached_spec is not spec or entry.load_time_s != load_time_s:
+            entry = replace(spec.to_catalogue_model(), load_time_s=load_time_s)
+            self._reported[spec.name] = spec, entry
+        return entry
 
     def __repr__(self) -> str:
         return f"<Catalogue {len(self)} models, {sum(spec.is_simulated for spec in self)} simulated>"
@@ -167,7 +169,7 @@ class LiveCatalogue(Catalogue):
     def __iter__(self) -> Iterator[ModelSpec]:
         return (self.get(name) for name in self.names)
 
-    def become(self, catalogue: Catalogue, *, keep: Iterable[str] = ()) -> None:
+    def replace_with(self, catalogue: Catalogue, *, keep: Iterable[str] = ()) -> None:
         """Replace the entries with those of `catalogue`. Entries named in `keep` stay available, without their aliases."""
         kept = {name: self._specs[name] for name in keep if name in self._specs}
         self._specs = {**kept, **{spec.name: spec for spec in catalogue}}
@@ -224,24 +226,24 @@ def _read_entry(name: str, entry: Table) -> ModelSpec:
     if "source" not in entry and (dotted := _dotted(name, entry)):
         raise InvalidField(dotted.removeprefix(f"{name}."), f'a name with dots needs quotes: [models."{dotted}"]')
     _check_keys(entry, _ENTRY_KEYS, "a key of a model")
-    entry = entry_meant(name, entry)
+    entry = normalize_entry(name, entry)
     engine = _engine(entry)
     limits = _table(entry.get("limits", {}), "limits")
     _check_keys(limits, _LIMIT_KEYS, "a limit", "limits.")
-    context_tokens = _whole(limits, "context_tokens", 0 if engine == OPENAI else DEFAULT_CONTEXT_TOKENS)
-    max_tokens = _whole(limits, "max_tokens", context_tokens or MAX_CONTEXT_TOKENS)
+    context_tokens = _limit(limits, "context_tokens", 0 if engine == OPENAI else DEFAULT_CONTEXT_TOKENS)
+    max_tokens = _limit(limits, "max_tokens", context_tokens or MAX_CONTEXT_TOKENS)
     if context_tokens and max_tokens > context_tokens:
         raise InvalidField("limits.max_tokens", f"is {max_tokens}, which exceeds the context of {context_tokens} tokens")
     return ModelSpec(
         name=name,
         engine=engine,
-        source=_text(entry, "source"),
+        source=_string(entry, "source"),
         size_bytes=_size(entry, engine),
         context_tokens=context_tokens,
-        default_max_tokens=_whole(limits, "default_max_tokens", 0),
+        default_max_tokens=_limit(limits, "default_max_tokens", 0),
         max_tokens=max_tokens,
-        max_parallel=_whole(limits, "parallel", _DEFAULT_PARALLEL.get(engine, 1)),
-        sha256=_text(entry, "sha256") if "sha256" in entry else "",
+        max_parallel=_limit(limits, "parallel", _DEFAULT_PARALLEL.get(engine, 1)),
+        sha256=_string(entry, "sha256") if "sha256" in entry else "",
         idle_unload_s=_seconds(entry, "idle_unload_s"),
         cold_start_worth_s=_seconds(entry, "cold_start_worth_s"),
         aliases=_names(entry, "aliases", '["llama3"]'),
@@ -257,11 +259,11 @@ def _engine(entry: Table) -> str:
     is_exact = entry.get("exact", False)
     if not isinstance(is_exact, bool):
         raise InvalidField("exact", f"must be true or false (got {is_exact!r:.80})")
-    if "engine" not in entry and is_gguf(_text(entry, "source")):
+    if "engine" not in entry and is_gguf(_string(entry, "source")):
         return LLAMACPP if is_exact else LLAMA_SERVER
-    if "engine" not in entry and "exact" not in entry and is_server(_text(entry, "source")):
+    if "engine" not in entry and "exact" not in entry and is_server(_string(entry, "source")):
         return OPENAI
-    engine = _text(entry, "engine")
+    engine = _string(entry, "engine")
     if engine not in ENGINES:
         raise InvalidField("engine", f"{engine[:80]!r} is not an engine; use one of {', '.join(ENGINES)}")
     if "exact" in entry:
@@ -289,7 +291,7 @@ def _table(value: object, key: str) -> Table:
     return value
 
 
-def _text(entry: Table, key: str) -> str:
+def _string(entry: Table, key: str) -> str:
     value = entry.get(key)
     if value is None:
         raise InvalidField(key, "is missing")
@@ -298,14 +300,14 @@ def _text(entry: Table, key: str) -> str:
     return value
 
 
-def _names(entry: Table, key: str, such_as: str) -> tuple[str, ...]:
+def _names(entry: Table, key: str, example: str) -> tuple[str, ...]:
     names = entry.get(key, [])
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise InvalidField(key, f"must be a list of strings, such as {such_as} (got {names!r:.80})")
+        raise InvalidField(key, f"must be a list of strings, such as {example} (got {names!r:.80})")
     return tuple(names)
 
 
-def _whole(limits: Table, key: str, default: int) -> int:
+def _limit(limits: Table, key: str, default: int) -> int:
     return _number(limits.get(key, default), f"limits.{key}")
 
 

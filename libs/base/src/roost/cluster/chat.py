@@ -62,8 +62,8 @@ class Chat:
         size_bytes = len(self.options) + sum(_bytes_of(message.content) + len(message.more) for message in self.messages)
         if size_bytes > MAX_CHAT_BYTES:
             raise InvalidField("messages", f"total {size_bytes} bytes; at most {MAX_CHAT_BYTES} (8 MiB) are allowed")
-        if (copies := self.option_values().get("n")) not in (None, 1):
-            raise InvalidField("chat_options_json", f"n must be 1 (got {copies!r:.80}); make one call per completion")
+        if (choices := self.option_values().get("n")) not in (None, 1):
+            raise InvalidField("chat_options_json", f"n must be 1 (got {choices!r:.80}); make one call per completion")
 
     @property
     def text(self) -> str:

@@ -266,8 +266,8 @@ class NotLeading(RoostError):
     reason = "NOT_LEADING"
 
     def __init__(self, leader: str) -> None:
-        who = f"the leader is {leader}" if leader else "no leader is elected yet"
-        super().__init__(f"this coordinator is not the leader; {who}")
+        hint = f"the leader is {leader}" if leader else "no leader is elected yet"
+        super().__init__(f"this coordinator is not the leader; {hint}")
         self.leader = leader
 
 
@@ -320,7 +320,7 @@ class CommandFailed(RoostError):
         self.worker_reason = worker_reason
 
 
-def words_of(error: BaseException) -> str:
+def message_of(error: BaseException) -> str:
     """Return the exception's message, or the first non-empty message among its causes, or its class name."""
     cause: BaseException | None = error
     while cause is not None:

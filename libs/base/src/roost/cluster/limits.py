@@ -11,4 +11,4 @@ MAX_WAITED_S: Final = 86_400.0  # 1 day; a request has aged to the top priority 
 MAX_SIDECARS: Final = 64  # fallback schedulers that a client remembers; more would not improve availability
 # The attempts during which a queued request may be re-routed. In a burst several requests race for one free slot; with only 1 attempt, the
 # losers waited next to idle workers.
-HAND_ON_ATTEMPTS: Final = range(1, 5)  # excludes 0: a client that does not count attempts could loop forever
+REROUTE_ATTEMPTS: Final = range(1, 5)  # excludes 0: a client that does not count attempts could loop forever

@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.models.replica_bounds import ANY_NUMBER, ReplicaBounds
+from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.sources import file_name, is_fetched
 from roost.cluster.names import check_aliases, check_model_name, nearest_names
 from roost.cluster.sizes import MAX_SIZE_BYTES, format_size
@@ -157,7 +157,7 @@ class ModelSpec:
     idle_unload_s: float = 0.0
     cold_start_worth_s: float = 0.0
     aliases: tuple[str, ...] = ()
-    copies: ReplicaBounds = ANY_NUMBER
+    copies: ReplicaBounds = NO_REPLICA_BOUNDS
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")

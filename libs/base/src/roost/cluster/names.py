@@ -18,16 +18,16 @@ MAX_WORKER_NAME = 64
 MAX_REQUEST_ID = 128
 NEAREST_NAMES = 3
 MAX_COMPARED_NAMES = 250  # keeps a suggestion to a few milliseconds of the event loop
-MAX_SEEN = 16_384  # cache of valid names; reports repeat them, and a lookup is 4 times faster than a check
+NAME_CACHE_SIZE = 16_384  # cache of valid names; reports repeat them, and a lookup is 4 times faster than a check
 PRIORITIES = 10  # 0 (default, lowest) to 9 (highest)
 
-_COMMANDS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _WORKER_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_WORKER_NAME}}}")
 
 
 def printable(text: str) -> str:
     """Make untrusted text safe for a terminal by replacing control characters, except newlines and tabs."""
-    return _COMMANDS.sub("\ufffd", text)
+    return _CONTROL_CHARACTERS.sub("\ufffd", text)
 
 
 def check_model_name(name: str, field: str = "model") -> str:
@@ -49,7 +49,7 @@ def check_aliases(aliases: Sequence[str], field: str = "aliases") -> None:
         check_model_name(alias, field)
 
 
-@lru_cache(MAX_SEEN)
+@lru_cache(NAME_CACHE_SIZE)
 def check_worker_name(name: str, field: str = "node_id") -> str:
     """Return `name` if it is a valid worker name. Raises InvalidField."""
     if not _WORKER_NAME.fullmatch(name):
@@ -97,8 +97,8 @@ def _worth_comparing(name: str, known: list[str]) -> Iterator[str]:
         return
     folded = name.casefold()
     for length in (4, 1):
-        beginning = folded[:length]
-        alike = [candidate for candidate in known if candidate.casefold().startswith(beginning)]
+        prefix = folded[:length]
+        alike = [candidate for candidate in known if candidate.casefold().startswith(prefix)]
         if alike:
             yield from alike
             return

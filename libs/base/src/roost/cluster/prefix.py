@@ -14,8 +14,8 @@ MAX_BLOCKS: Final = 64  # 32 KiB; prompts that match this far are assumed to kee
 
 def prefix_blocks(parts: Iterable[str]) -> tuple[int, ...]:
     """Return a 64-bit hash per full block of the text. Each hash covers all preceding text, so equal prefixes give equal hashes."""
-    most = MAX_BLOCKS * BLOCK_BYTES
-    text = b"".join(part[:most].encode("utf-8", "replace") for part in islice(parts, most))[:most]
+    max_bytes = MAX_BLOCKS * BLOCK_BYTES
+    text = b"".join(part[:max_bytes].encode("utf-8", "replace") for part in islice(parts, max_bytes))[:max_bytes]
     running = hashlib.blake2b(digest_size=8)
     blocks = []
     for end in range(BLOCK_BYTES, len(text) + 1, BLOCK_BYTES):

@@ -16,4 +16,4 @@ class Victims(NamedTuple):
     evicts_no_other: bool = False
 
 
-BY_ITS_OWN_ORDER = Victims()
+NO_PREFERRED_VICTIMS = Victims()

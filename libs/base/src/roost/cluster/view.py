@@ -26,11 +26,11 @@ from roost.cluster.tracking.worker_entry import (
     WorkerEntry,
     earlier_epochs,
     fits,
-    is_later_life,
+    has_restarted,
+    has_visible_change,
     is_newer,
-    looks_different,
-    room_bytes,
     sum_of,
+    unpinned_memory,
 )
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ReportDelta, WorkerState
 
@@ -70,7 +70,7 @@ class ClusterView:
         self._settle_s = settle_s
         self._entries: dict[str, WorkerEntry] = {}
         self._models = KnownModels(catalogue)
-        self.namesakes = NameConflicts()
+        self.name_conflicts = NameConflicts()
         self._silence = SilenceTracker()
         self._counts = dict.fromkeys(Liveness, 0)
         self._unstreamed = 0  # entries from unary reports
@@ -83,11 +83,11 @@ class ClusterView:
 
     # --- updates ---
 
-    def take_catalogue(self, catalogue: tuple[CatalogueModel, ...]) -> bool:
+    def set_catalogue(self, catalogue: tuple[CatalogueModel, ...]) -> bool:
         """Replace the view's own catalogue. Return False if it is unchanged."""
         if catalogue == self._models.own():
             return False
-        self._models.become(catalogue)
+        self._models.set_own(catalogue)
         self.version += 1
         return True
 
@@ -102,13 +102,13 @@ class ClusterView:
             stream = 0
         before = self._entries.get(state.node_id)
         if before is None:
-            self._make_room(is_streamed=is_streamed)
+            self._ensure_capacity(is_streamed=is_streamed)
         elif not is_newer(state, before, stream) or (before.is_streamed and not is_streamed and before.liveness is _LIVE):
-            if is_streamed and before.liveness is _LIVE and is_later_life(state, before.state):
-                self.namesakes.refused(state, now)
+            if is_streamed and before.liveness is _LIVE and has_restarted(state, before.state):
+                self.name_conflicts.record_rejection(state, now)
             return ReportResult(is_accepted=False, is_new_epoch=False, became_live=False, entry=before, before=before)
-        said = None if before is None else state.changes_from(before.state)
-        is_new_epoch = before is None or (said is None and is_later_life(before.state, state))
+        delta = None if before is None else state.changes_from(before.state)
+        is_new_epoch = before is None or (delta is None and has_restarted(before.state, state))
         if before is None or is_new_epoch or state.catalogue is not None:
             catalogue, counted = (
                 self._catalogue_after(before, state, is_new_epoch=is_new_epoch),
@@ -121,11 +121,11 @@ class ClusterView:
         if became_live and state.sequence > 1 and not self._counts[_LIVE]:
             self.settled_at = now + self._settle_s
         entry = WorkerEntry(state, _LIVE, now, is_streamed, stream, catalogue, counted)
-        if said is None:
+        if delta is None:
             self._models.residents_changed(before.state.models if before else {}, state.models)
-        elif said.changed_models:
-            self._models.residents_changed(before.state.models if before else {}, state.models, said.changed_models)
-        self._replace(before, entry, said)
+        elif delta.changed_models:
+            self._models.residents_changed(before.state.models if before else {}, state.models, delta.changed_models)
+        self._replace(before, entry, delta)
         return ReportResult(True, is_new_epoch, became_live, entry, before)
 
     def stream_lost(self, node_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:
@@ -139,7 +139,7 @@ class ClusterView:
         self._replace(entry, replace(entry, liveness=Liveness.SUSPECT))
         return True
 
-    def judge(self, node_id: str, liveness: Liveness, now: float) -> bool:
+    def set_liveness(self, node_id: str, liveness: Liveness, now: float) -> bool:
         """Set a worker's liveness from an external failure detector. Return False if the worker is unknown or unchanged."""
         self._now = max(self._now, now)
         entry = self._entries.get(node_id)
@@ -175,11 +175,11 @@ class ClusterView:
         """
         self._now = max(self._now, now)
         silence, entries = self._silence, self._entries
-        silence.time_passed(now, expected_interval_s)
-        changes = [self._change(entries[node_id], Liveness.DEAD, now) for node_id in silence.alive_for(self._dead_after_s, now)]
-        quiet = [entries[node_id] for node_id in silence.alive_for(self._suspect_after_s, now)]
+        silence.tick(now, expected_interval_s)
+        changes = [self._change(entries[node_id], Liveness.DEAD, now) for node_id in silence.silent_alive(self._dead_after_s, now)]
+        quiet = [entries[node_id] for node_id in silence.silent_alive(self._suspect_after_s, now)]
         changes += [self._change(entry, Liveness.SUSPECT, now) for entry in quiet if entry.liveness is _LIVE]
-        for entry in [entries[node_id] for node_id in silence.dead_for(self._forget_after_s, now)]:
+        for entry in [entries[node_id] for node_id in silence.silent_dead(self._forget_after_s, now)]:
             self._forget(entry)
             changes.append(LivenessChange(entry.node_id, Liveness.DEAD, None, entry.age_s(now)))
         return changes
@@ -212,13 +212,13 @@ class ClusterView:
         return self._models.get(name)
 
     @property
-    def bounded(self) -> tuple[CatalogueModel, ...]:
+    def bounded_models(self) -> tuple[CatalogueModel, ...]:
         """The models that set `min_copies` or `max_copies`."""
         return self._models.bounded
 
-    def meant(self, name: str) -> str:
+    def resolve_alias(self, name: str) -> str:
         """Return the canonical name for an alias. Any other name is returned unchanged."""
-        return self._models.meant(name)
+        return self._models.resolve_alias(name)
 
     def check_known(self, model: str) -> None:
         """Raise UnknownModel if the model is unknown, or NoWorkers if a worker that has not reported yet may still have it."""
@@ -233,7 +233,7 @@ class ClusterView:
         if model in entry.state.models:
             return True
         known = self._models.get(model) if entry.catalogue is None else entry.catalogue.models.get(model)
-        return known is not None and fits(known.size_bytes, room_bytes(entry.state))
+        return known is not None and fits(known.size_bytes, unpinned_memory(entry.state))
 
     def totals(self) -> ClusterTotals:
         """Compute the totals over all live workers, in O(workers)."""
@@ -292,10 +292,10 @@ class ClusterView:
             catalogue=snapshot.own,
         )
         view._entries.update((entry.node_id, entry) for entry in snapshot.entries)
-        view._take_up(snapshot)
+        view._restore(snapshot)
         return view
 
-    def _take_up(self, snapshot: ViewSnapshot) -> None:
+    def _restore(self, snapshot: ViewSnapshot) -> None:
         self._models.restore(snapshot.shared, snapshot.seen, snapshot.resident_on())
         self._silence.restore(self._entries, snapshot.alive, snapshot.dead)
         for entry in snapshot.entries:
@@ -312,10 +312,10 @@ class ClusterView:
 
     # --- internal changes ---
 
-    def _replace(self, before: WorkerEntry | None, after: WorkerEntry, said: ReportDelta | None = None) -> None:
+    def _replace(self, before: WorkerEntry | None, after: WorkerEntry, delta: ReportDelta | None = None) -> None:
         """Replace a worker's entry and notify the listeners."""
         self._entries[after.state.node_id] = after
-        self._silence.placed(before, after)
+        self._silence.update(before, after)
         if before is None or before.liveness is not after.liveness:
             if before is not None:
                 self._counts[before.liveness] -= 1
@@ -324,16 +324,16 @@ class ClusterView:
             self._unstreamed += before is None or before.is_streamed
         elif before is not None and not before.is_streamed:
             self._unstreamed -= 1
-        if before is None or looks_different(before, after, said):
+        if before is None or has_visible_change(before, after, delta):
             self.version += 1
         for listener in self._listeners:
-            listener(before, after, said)
+            listener(before, after, delta)
 
     def _change(self, entry: WorkerEntry, liveness: Liveness, now: float) -> LivenessChange:
         self._replace(entry, replace(entry, liveness=liveness))
         return LivenessChange(entry.node_id, entry.liveness, liveness, entry.age_s(now))
 
-    def _make_room(self, *, is_streamed: bool) -> None:
+    def _ensure_capacity(self, *, is_streamed: bool) -> None:
         """Drop one entry if the table is full. Raises NoCapacity if none can be dropped.
 
         The longest-dead worker goes first. A streaming worker may also displace the longest-silent unary one, because unary reports can
@@ -350,7 +350,7 @@ class ClusterView:
 
     def _forget(self, entry: WorkerEntry) -> None:
         del self._entries[entry.node_id]
-        self._silence.dropped(entry)
+        self._silence.remove(entry)
         self._counts[entry.liveness] -= 1
         self._unstreamed -= not entry.is_streamed
         self._models.residents_changed(entry.state.models, {})

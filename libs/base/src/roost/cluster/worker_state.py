@@ -14,11 +14,11 @@ from roost.cluster.values import value
 
 MAX_RESIDENT_MODELS = 10_000  # more than any memory holds; a larger report is a bug or an attack
 MAX_FAILING = 256  # models; enough to show that a worker is broken
-MAX_WHY = 200  # characters
-SOONEST_READY_S = 0.05  # reported for an overdue or instant load, because 0 would mean ready or unknown
+MAX_FAILURE_TEXT = 200  # characters
+MIN_READY_IN_S = 0.05  # reported for an overdue or instant load, because 0 would mean ready or unknown
 MAX_OUTCOMES = 4_096  # per report; the rest go in the next one
-LONGEST_S = 1e12  # far above any real duration, yet sums and squares stay finite
-NO_DURATION = f"must be a finite number of seconds, 0 or more and at most {LONGEST_S:g}"
+MAX_DURATION_S = 1e12  # far above any real duration, yet sums and squares stay finite
+INVALID_DURATION = f"must be a finite number of seconds, 0 or more and at most {MAX_DURATION_S:g}"
 
 
 class ModelPhase(enum.Enum):
@@ -82,8 +82,8 @@ class ModelStatus:
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "models.name")
-        if not 0 <= self.ready_in_s <= LONGEST_S:  # also rejects NaN
-            raise InvalidField("models.ready_in_s", NO_DURATION)
+        if not 0 <= self.ready_in_s <= MAX_DURATION_S:  # also rejects NaN
+            raise InvalidField("models.ready_in_s", INVALID_DURATION)
 
     @property
     def is_ready(self) -> bool:
@@ -91,7 +91,7 @@ class ModelStatus:
 
 
 ENOUGH_SAMPLES = 20  # a mean of this many requests gets full weight
-SHORTEST_S = 1e-6  # smallest measured duration, because 0.0 means never measured
+MIN_DURATION_S = 1e-6  # smallest measured duration, because 0.0 means never measured
 
 
 @value
@@ -108,11 +108,15 @@ class ModelTiming:
     service_samples: int = 0
 
     def __post_init__(self) -> None:
-        if 0 <= self.service_time_s <= LONGEST_S and 0 <= self.load_time_s <= LONGEST_S and 0 <= self.prompt_token_s <= LONGEST_S:
+        if (
+            0 <= self.service_time_s <= MAX_DURATION_S
+            and 0 <= self.load_time_s <= MAX_DURATION_S
+            and 0 <= self.prompt_token_s <= MAX_DURATION_S
+        ):
             return  # NaN fails these comparisons
         for name in ("service_time_s", "load_time_s", "prompt_token_s"):
-            if not 0 <= getattr(self, name) <= LONGEST_S:
-                raise InvalidField(f"timings.{name}", NO_DURATION)
+            if not 0 <= getattr(self, name) <= MAX_DURATION_S:
+                raise InvalidField(f"timings.{name}", INVALID_DURATION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +143,8 @@ class CatalogueModel:
         check_model_name(self.name, "catalogue.name")
         if self.aliases:
             check_aliases(self.aliases, "catalogue.aliases")
-        if not 0 <= self.load_time_s <= LONGEST_S:
-            raise InvalidField("catalogue.load_time_s", NO_DURATION)
+        if not 0 <= self.load_time_s <= MAX_DURATION_S:
+            raise InvalidField("catalogue.load_time_s", INVALID_DURATION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,13 +157,13 @@ class ModelFailure:
     failed_loads: int = 0
     lost_calls: int = 0
     why: str = ""
-    may_be_well: bool = False
+    may_be_healthy: bool = False
 
     def __post_init__(self) -> None:
         if self.failed_loads < 0 or self.lost_calls < 0:
             raise InvalidField("failing", "counts must be 0 or more")
-        if len(self.why) > MAX_WHY:
-            raise InvalidField("failing.why", f"has {len(self.why)} characters; at most {MAX_WHY} are allowed")
+        if len(self.why) > MAX_FAILURE_TEXT:
+            raise InvalidField("failing.why", f"has {len(self.why)} characters; at most {MAX_FAILURE_TEXT} are allowed")
 
 
 @value
@@ -254,17 +258,17 @@ class WorkerState:
 
     def changes_from(self, before: WorkerState) -> ReportDelta | None:
         """Return this report's delta if it is relative to `before`, else None."""
-        said = self.changes
-        if said is None or said.since != before.sequence or self.epoch != before.epoch or self.epoch == 0:
+        delta = self.changes
+        if delta is None or delta.since != before.sequence or self.epoch != before.epoch or self.epoch == 0:
             return None
-        return said if said.models is self.models and said.timings is self.timings else None
+        return delta if delta.models is self.models and delta.timings is self.timings else None
 
     @property
     def pinned_bytes(self) -> int:
         """The memory used by pinned models, which are never evicted."""
-        said = self.changes
-        if said is not None and said.models is self.models:
-            return said.pinned_bytes
+        delta = self.changes
+        if delta is not None and delta.models is self.models:
+            return delta.pinned_bytes
         pinned = 0
         for status in self.models.values():
             if status.is_pinned:

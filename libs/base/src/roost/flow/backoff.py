@@ -15,14 +15,14 @@ class Backoff:
     """
 
     first_s: float = 0.05
-    most_s: float = 2.0
-    young_s: float = 10.0
-    young_most_s: float = 0.5
-    most_server_s: float = 10.0  # a longer hint is cut short, in case the server recovers sooner
+    max_s: float = 2.0
+    early_s: float = 10.0
+    early_max_s: float = 0.5
+    max_hint_s: float = 10.0  # a longer hint is cut short, in case the server recovers sooner
 
-    def wait_s(self, retry: int, rng: Rng, *, age_s: float = 0.0, server_wish_s: float = 0.0) -> float:
+    def wait_s(self, retry: int, rng: Rng, *, age_s: float = 0.0, retry_after_s: float = 0.0) -> float:
         """Return the delay before retry number `retry` (from 0), `age_s` into the outage. A server's hint gets up to 25% jitter added."""
-        most_s = self.young_most_s if age_s < self.young_s else self.most_s
-        jittered = min(most_s, self.first_s * 2.0 ** min(retry, 30)) * rng.random()
-        wish = min(self.most_server_s, server_wish_s)
-        return max(jittered, wish * (1.0 + rng.random() / 4)) if wish > 0 else jittered
+        max_s = self.early_max_s if age_s < self.early_s else self.max_s
+        jittered = min(max_s, self.first_s * 2.0 ** min(retry, 30)) * rng.random()
+        hint_s = min(self.max_hint_s, retry_after_s)
+        return max(jittered, hint_s * (1.0 + rng.random() / 4)) if hint_s > 0 else jittered

@@ -11,14 +11,14 @@ from roost.flow.backoff import Backoff
 from roost.flow.stream_events import ResumePolicy
 
 MAX_ATTEMPTS: Final = 4
-WHOLE_S: Final = 600.0  # for a generation or load whose caller sets none
+DEFAULT_TIMEOUT_S: Final = 600.0  # for a generation or load whose caller sets none
 REACH_TIMEOUT_S: Final = 4.5  # connect timeout; below the channel's own 5 s, so that it is recognized as a timeout
 SILENCE_S: Final = 3.0  # a worker responds at once and then sends a heartbeat every second
 MIN_SILENCE_S: Final = 1.5  # a lower limit would mistake healthy workers for lost ones
-PATIENCE_S: Final = 0.25  # a scheduler responds in milliseconds; after this, try the next one
+SCHEDULER_FAILOVER_S: Final = 0.25  # a scheduler responds in milliseconds; after this, try the next one
 WAITING_SILENCE_S: Final = 2.5  # a scheduler sends a heartbeat every second for a queued request
-RETURN_S: Final = 10.0  # how long a stream waits for a worker that can resume it, if the available ones cannot
-LONGEST_S: Final = 1e9  # 31 years; gRPC treats a timeout of 300 years as already expired
+RESUME_WAIT_S: Final = 10.0  # how long a stream waits for a worker that can resume it, if the available ones cannot
+MAX_TIMEOUT_S: Final = 1e9  # 31 years; gRPC treats a timeout of 300 years as already expired
 MAX_RESUMES: Final = 16  # extra attempts allowed after the first token
 
 
@@ -37,18 +37,18 @@ class FlowConfig:
     """
 
     timeout_s: float
-    is_told: bool = False
+    is_timeout_explicit: bool = False
     max_attempts: int = MAX_ATTEMPTS
     may_wait: bool = True
-    answer_s: float = 10.0
-    patience_s: float = PATIENCE_S
+    scheduler_timeout_s: float = 10.0
+    scheduler_failover_s: float = SCHEDULER_FAILOVER_S
     resume: ResumePolicy = ResumePolicy.FAST
     silence_s: float = SILENCE_S
     backoff: Backoff = field(default_factory=Backoff)
 
     def __post_init__(self) -> None:
-        if not 0 < self.timeout_s <= LONGEST_S:
-            raise InvalidField("timeout_s", f"must be a number of seconds above 0, at most {LONGEST_S:g} (got {self.timeout_s:g})")
+        if not 0 < self.timeout_s <= MAX_TIMEOUT_S:
+            raise InvalidField("timeout_s", f"must be a number of seconds above 0, at most {MAX_TIMEOUT_S:g} (got {self.timeout_s:g})")
         if self.max_attempts < 1:
             raise InvalidField("max_attempts", f"must be 1 or more (got {self.max_attempts})")
         if not MIN_SILENCE_S <= self.silence_s < math.inf:

@@ -38,10 +38,10 @@ class CallWorker(Generic[DecisionT]):
     attempt: int
     previous: str
     waited_s: float
-    answer_s: float
+    ack_timeout_s: float
     timeout_s: float
     seed: int | None = None
-    told: ResumeState | None = None
+    resume_state: ResumeState | None = None
 
 
 @value

@@ -49,8 +49,8 @@ class NoWorkerTookIt(RoostError):
     reason = "NO_WORKER_TOOK_IT"
 
     def __init__(self, failures: Sequence[Failure], last: str, retry_after_s: float = 0.0) -> None:
-        told = dict.fromkeys(map(str, failures))  # retries often repeat the same failure
-        super().__init__(f"no worker accepted the request ({'; '.join(told)}); {last}")
+        distinct = dict.fromkeys(map(str, failures))  # retries often repeat the same failure
+        super().__init__(f"no worker accepted the request ({'; '.join(distinct)}); {last}")
         self.failures = tuple(failures)
         self.retry_after_s = retry_after_s
 

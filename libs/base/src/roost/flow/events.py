@@ -47,8 +47,8 @@ class WorkerRejected:
     """The worker rejected or aborted the request. `kind` is None if every other worker would do the same."""
 
     error: RoostError
-    setback: FailureKind | None
-    wish_s: float = 0.0
+    kind: FailureKind | None
+    retry_after_s: float = 0.0
 
 
 @value
@@ -56,7 +56,7 @@ class WorkerLost:
     """The worker was unreachable, stopped responding, lost its connection, or violated the protocol."""
 
     why: str
-    setback: FailureKind = FailureKind.LOST
+    kind: FailureKind = FailureKind.LOST
 
 
 FlowEvent = (

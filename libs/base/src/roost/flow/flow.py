@@ -16,7 +16,7 @@ from typing import Final, Generic
 
 from roost.cluster.errors import HandedOver, NoCapacity, NoWorkers, RoostError
 from roost.cluster.limits import MAX_WAITED_S
-from roost.flow.config import MAX_RESUMES, MIN_SILENCE_S, RETURN_S, FlowConfig
+from roost.flow.config import MAX_RESUMES, MIN_SILENCE_S, RESUME_WAIT_S, FlowConfig
 from roost.flow.effects import CallScheduler, CallWorker, Continue, Effect, Emit, Fail, Pause, TargetT
 from roost.flow.errors import CallTimedOut, ClusterUnreachable, Failure, GenerationInterrupted
 from roost.flow.events import Decided, DecisionT, FlowEvent, SchedulerRejected, Unreachable, WorkerLost, WorkerRejected
@@ -29,16 +29,16 @@ from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures
 from roost.placement.rng import Rng
 
-LEAST_S: Final = 0.001  # no call gets a zero timeout
-LATEST_START: Final = 0.5  # the largest share of the remaining time that is set aside for the generation itself
-ATTEMPTS_KEPT: Final = 2  # attempts not spent on remembered workers, saved for when a scheduler is back
-_NOBODY: Final[frozenset[str]] = frozenset()
+MIN_TIMEOUT_S: Final = 0.001  # no call gets a zero timeout
+MAX_SERVICE_SHARE: Final = 0.5  # the largest share of the remaining time that is set aside for the generation itself
+RESERVED_ATTEMPTS: Final = 2  # attempts not spent on remembered workers, saved for when a scheduler is back
+_NO_WORKERS: Final[frozenset[str]] = frozenset()
 _OVER: Final = frozenset({FlowState.DONE, FlowState.FAILED})
 _PAUSES: Final = frozenset({FlowState.WAITING, FlowState.RESUMING})
 _TAKEN: Final = frozenset({FlowState.ACCEPTED, FlowState.STREAMING})
 _CALLED: Final = _TAKEN | {FlowState.CALLING}
 _METHODS: Final[Mapping[FlowAction, str]] = {act: f"_{act.name.lower()}" for act in FlowAction}  # action X runs method `_x`
-_HAPPENINGS: Final[Mapping[type, Trigger]] = {
+_TRIGGERS: Final[Mapping[type, Trigger]] = {
     Decided: Trigger.DECIDED,
     Unreachable: Trigger.UNREACHABLE,
     WorkerLost: Trigger.LOST,
@@ -58,24 +58,24 @@ class Flow(Generic[TargetT, DecisionT]):
     """
 
     __slots__ = (
-        "_asking",
-        "_asking_since",
         "_began_at",
         "_cause",
+        "_config",
         "_decision",
-        "_heard_at",
-        "_is_watched",
+        "_expects_heartbeats",
+        "_failures",
+        "_last_message_at",
         "_lost_worker",
         "_may_wait",
         "_pause_until",
         "_recall",
         "_retries",
         "_rng",
+        "_round",
+        "_searching_since",
         "_served_s",
-        "_setbacks",
         "_silence",
-        "_tale",
-        "_terms",
+        "_transcript",
         "attempt",
         "deadline",
         "state",
@@ -83,8 +83,8 @@ class Flow(Generic[TargetT, DecisionT]):
 
     def __init__(
         self,
-        terms: FlowConfig,
-        deciders: SchedulerPool[TargetT],
+        config: FlowConfig,
+        schedulers: SchedulerPool[TargetT],
         rng: Rng,
         now: float,
         *,
@@ -92,25 +92,25 @@ class Flow(Generic[TargetT, DecisionT]):
         recall: Callable[[frozenset[str]], DecisionT | None] = lambda _: None,
     ) -> None:
         self.state = FlowState.ASKING
-        self._terms = terms
-        self._asking = SchedulerRound(deciders, terms)
+        self._config = config
+        self._round = SchedulerRound(schedulers, config)
         self._rng = rng
         self._served_s = served_s
         self._recall = recall
         self._began_at = now
-        self.deadline = now + terms.timeout_s  # read-only
-        self._asking_since = now  # start of the current search for a worker
+        self.deadline = now + config.timeout_s  # read-only
+        self._searching_since = now  # start of the current search for a worker
         self._retries = 0  # pauses during that search
-        self._may_wait = terms.may_wait
+        self._may_wait = config.may_wait
         self._pause_until = 0.0
         self.attempt = 0  # workers called so far
-        self._setbacks: WorkerFailures | None = None
+        self._failures: WorkerFailures | None = None
         self._decision: DecisionT | None = None
-        self._tale = Transcript()
-        self._is_watched = False  # the current worker sends heartbeats, so silence means failure
+        self._transcript = Transcript()
+        self._expects_heartbeats = False  # the current worker sends heartbeats, so silence means failure
         self._lost_worker = ""  # the worker that the stream last failed over from
-        self._heard_at = now  # start of the current silence
-        self._silence = SilenceLimit(terms.silence_s)
+        self._last_message_at = now  # start of the current silence
+        self._silence = SilenceLimit(config.silence_s)
         self._cause: RoostError | None = None  # the scheduler error behind the last pause, if any
 
     @property
@@ -124,44 +124,44 @@ class Flow(Generic[TargetT, DecisionT]):
         return self.state in _PAUSES
 
     @property
-    def told(self) -> int:
+    def token_count(self) -> int:
         """The number of tokens emitted so far."""
-        return self._tale.tokens.count
+        return self._transcript.tokens.count
 
     def begin(self) -> Effect[TargetT, DecisionT]:
         """Return the first effect, a call to a scheduler."""
-        return self._ask(None, self._began_at)
+        return self._request_worker(None, self._began_at)
 
-    def hear(self, heard: FlowEvent[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
+    def handle_event(self, event: FlowEvent[DecisionT], now: float) -> Effect[TargetT, DecisionT]:
         """Apply an event and return the next effect. Raises InvalidTransition.
 
         The effect replaces the current call, except for `Emit` and `Continue`, which leave it running.
         """
-        if now - self._heard_at > MIN_SILENCE_S and self._is_watched and self.state in _CALLED:
-            self._silence.observe(now - self._heard_at)
-        self._heard_at = now
-        if self.state is FlowState.ASKING and type(heard) is not Unreachable:
-            self._asking.answered(now)
-        if type(heard) is Token:
-            if heard.index != self._tale.tokens.count:
-                heard = WorkerLost(f"sent token {heard.index}, expected token {self._tale.tokens.count}")
-        elif type(heard) is Accepted or type(heard) is Started:
-            misfit = self._tale.misfit(heard, self._terms.resume)
-            heard = WorkerLost(misfit, FailureKind.CANNOT_GO_ON) if misfit else heard
-        return self._step(_HAPPENINGS.get(type(heard)) or _judged(heard), heard, now)
+        if now - self._last_message_at > MIN_SILENCE_S and self._expects_heartbeats and self.state in _CALLED:
+            self._silence.observe(now - self._last_message_at)
+        self._last_message_at = now
+        if self.state is FlowState.ASKING and type(event) is not Unreachable:
+            self._round.record_success(now)
+        if type(event) is Token:
+            if event.index != self._transcript.tokens.count:
+                event = WorkerLost(f"sent token {event.index}, expected token {self._transcript.tokens.count}")
+        elif type(event) is Accepted or type(event) is Started:
+            mismatch = self._transcript.resume_mismatch(event, self._config.resume)
+            event = WorkerLost(mismatch, FailureKind.CANNOT_RESUME) if mismatch else event
+        return self._step(_TRIGGERS.get(type(event)) or _classify_rejection(event), event, now)
 
-    def listens(self, now: float) -> None:
+    def reset_silence(self, now: float) -> None:
         """Restart the silence timer, because the caller was busy and not reading the stream."""
-        self._heard_at = now
+        self._last_message_at = now
 
     def next_timer(self) -> float:
         """Return the time at which `handle_timer` is due. Only valid until the flow is over."""
         if self.state in _PAUSES:
             return self._pause_until
         if self.state is FlowState.ASKING:
-            return min(self.deadline, self._heard_at + self._asking.answer_s)
-        if (self._is_watched and self.state in _TAKEN) or self.state is FlowState.CALLING:
-            return min(self.deadline, self._heard_at + self._silence.seconds)
+            return min(self.deadline, self._last_message_at + self._round.response_timeout_s)
+        if (self._expects_heartbeats and self.state in _TAKEN) or self.state is FlowState.CALLING:
+            return min(self.deadline, self._last_message_at + self._silence.seconds)
         return self.deadline
 
     def handle_timer(self, now: float) -> Effect[TargetT, DecisionT]:
@@ -171,8 +171,8 @@ class Flow(Generic[TargetT, DecisionT]):
         if self.next_timer() >= self.deadline or now >= self.deadline:
             return self._step(Trigger.DEADLINE, None, now)
         if self.state is FlowState.ASKING:
-            return self._step(Trigger.UNREACHABLE, Unreachable(self._asking.silent), now)
-        silent_s = now - self._heard_at
+            return self._step(Trigger.UNREACHABLE, Unreachable(self._round.timeout_failure), now)
+        silent_s = now - self._last_message_at
         self._silence.observe(silent_s)  # the next worker may be just as busy
         return self._step(Trigger.LOST, WorkerLost(f"no response for {silent_s:.0f} s", FailureKind.SILENT), now)
 
@@ -191,205 +191,211 @@ class Flow(Generic[TargetT, DecisionT]):
     @property
     def give_up_at(self) -> float:
         """When to leave the silent worker even if no other worker can take the request."""
-        return min(self.deadline, self._heard_at + self._silence.last_worker_s)
+        return min(self.deadline, self._last_message_at + self._silence.last_worker_s)
 
     @property
     def can_fail_over(self) -> bool:
         """Whether the request would get another attempt if it left its worker now."""
-        setbacks, terms = self._setbacks, self._terms
-        made, most = (0, terms.max_attempts) if setbacks is None else (setbacks.made, setbacks.most)
+        failures, config = self._failures, self._config
+        failed, limit = (0, config.max_attempts) if failures is None else (failures.count, failures.limit)
         if self.state is FlowState.STREAMING:
-            return self._is_resumable and made + 1 < terms.max_attempts + MAX_RESUMES
-        return made + 1 < most
+            return self._is_resumable and failed + 1 < config.max_attempts + MAX_RESUMES
+        return failed + 1 < limit
 
     @property
     def _is_resumable(self) -> bool:
-        return self._terms.resume is not ResumePolicy.NEVER and self._tale.tokens.are_plain_text
+        return self._config.resume is not ResumePolicy.NEVER and self._transcript.tokens.are_plain_text
 
     def unfit_for_failover(self, now: float) -> frozenset[str]:
         """Return the silent worker and those that are no better. Other silent workers become eligible after RESUME_WAIT_S."""
         assert self._decision is not None  # noqa: S101  # a worker was called
-        others = _NOBODY if self._setbacks is None else self._setbacks.unfit(with_silent=now < self._heard_at + RETURN_S)
+        others = _NO_WORKERS if self._failures is None else self._failures.unfit(with_silent=now < self._last_message_at + RESUME_WAIT_S)
         return others | {self._decision.worker_id}
 
     def scheduler_round(self) -> SchedulerRound[TargetT]:
         """Return a new round through the schedulers, for calls outside the flow's own."""
-        return self._asking.another()
+        return self._round.another()
 
     def knows_worker(self, excluded: frozenset[str]) -> bool:
         """Whether a worker outside `excluded` could be called without a scheduler."""
-        made, most = (0, self._terms.max_attempts) if self._setbacks is None else (self._setbacks.made, self._setbacks.most)
-        return (self.state is FlowState.STREAMING or made + 1 + ATTEMPTS_KEPT < most) and self._recall(excluded) is not None
+        failed, limit = (0, self._config.max_attempts) if self._failures is None else (self._failures.count, self._failures.limit)
+        return (self.state is FlowState.STREAMING or failed + 1 + RESERVED_ATTEMPTS < limit) and self._recall(excluded) is not None
 
     # --- transition actions ---
 
-    def _step(self, happening: Trigger, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        row = transition_of(self.state, happening)
+    def _step(self, trigger: Trigger, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+        row = transition_of(self.state, trigger)
         self.state = row.to
-        effect: Effect[TargetT, DecisionT] = getattr(self, _METHODS[row.act])(heard, now)
+        effect: Effect[TargetT, DecisionT] = getattr(self, _METHODS[row.act])(event, now)
         return effect
 
-    def _ask(self, _: FlowEvent[DecisionT] | None, now: float) -> CallScheduler[TargetT]:
+    def _request_worker(self, _: FlowEvent[DecisionT] | None, now: float) -> CallScheduler[TargetT]:
         """Request a worker from the next scheduler.
 
         The request does not queue in the scheduler if it excludes workers or already got NoWorkers. It waits at a worker instead, where its
         time waited counts toward aging.
         """
-        terms, setbacks = self._terms, self._setbacks
-        excluded = _NOBODY if setbacks is None else setbacks.excluded
-        self._heard_at = now
-        left_s = max(LEAST_S, self.deadline - now)
-        deadline_s = left_s - min(self._served_s, LATEST_START * left_s) if terms.is_told else 0.0
-        return CallScheduler(self._asking.next(), excluded, self._may_wait and not excluded, deadline_s)
+        config, failures = self._config, self._failures
+        excluded = _NO_WORKERS if failures is None else failures.excluded
+        self._last_message_at = now
+        left_s = max(MIN_TIMEOUT_S, self.deadline - now)
+        deadline_s = left_s - min(self._served_s, MAX_SERVICE_SHARE * left_s) if config.is_timeout_explicit else 0.0
+        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s)
 
-    def _ask_next(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        assert isinstance(heard, Unreachable)  # noqa: S101  # guaranteed by TABLE
-        self._asking.failed(heard.failure, now)
-        if not self._asking.is_round_over:
-            return self._ask(None, now)
-        setbacks = self._setbacks
-        if setbacks is None or setbacks.made + ATTEMPTS_KEPT < setbacks.most:
-            decision = self._recall(_NOBODY if setbacks is None else setbacks.excluded)
+    def _try_next_scheduler(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+        assert isinstance(event, Unreachable)  # noqa: S101  # guaranteed by TABLE
+        self._round.record_failure(event.failure, now)
+        if not self._round.is_round_over:
+            return self._request_worker(None, now)
+        failures = self._failures
+        if failures is None or failures.count + RESERVED_ATTEMPTS < failures.limit:
+            decision = self._recall(_NO_WORKERS if failures is None else failures.excluded)
             if decision is not None:
-                self._asking.nobody_answered()
+                self._round.end_failed_round()
                 return self._step(Trigger.RECALLED, Decided(decision), now)
         return self._step(Trigger.ALL_TRIED, None, now)
 
-    def _call(self, heard: FlowEvent[DecisionT] | None, now: float) -> CallWorker[DecisionT]:
-        assert isinstance(heard, Decided)  # noqa: S101  # guaranteed by TABLE
-        self._decision = heard.decision
+    def _call(self, event: FlowEvent[DecisionT] | None, now: float) -> CallWorker[DecisionT]:
+        assert isinstance(event, Decided)  # noqa: S101  # guaranteed by TABLE
+        self._decision = event.decision
         self.attempt += 1
-        self._is_watched = False
-        previous = "" if self._setbacks is None else str(self._setbacks.failures[-1])
+        self._expects_heartbeats = False
+        previous = "" if self._failures is None else str(self._failures.failures[-1])
         waited_s = min(MAX_WAITED_S, max(0.0, now - self._began_at))
-        left_s = max(LEAST_S, self.deadline - now)
-        answer_s, tale = min(left_s, self._silence.seconds), self._tale
-        return CallWorker(heard.decision, self.attempt, previous, waited_s, answer_s, left_s, tale.seed, tale.told(now))
+        left_s = max(MIN_TIMEOUT_S, self.deadline - now)
+        ack_timeout_s, transcript = min(left_s, self._silence.seconds), self._transcript
+        return CallWorker(
+            event.decision, self.attempt, previous, waited_s, ack_timeout_s, left_s, transcript.seed, transcript.resume_state(now)
+        )
 
-    def _emit(self, heard: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
-        if type(heard) is Token:
-            self._tale.tokens.append(heard)
-            return Emit(heard)
-        assert isinstance(heard, (Accepted, Progress, Completed))  # noqa: S101  # guaranteed by TABLE
-        if type(heard) is Accepted:
-            self._tale.accepted(heard)
-            self._is_watched |= bool(heard.fingerprint) or heard.seed is not None  # older workers send neither, and no heartbeats
-        elif type(heard) is Progress:
-            self._asking.is_waiting = self._is_watched = True
-            if self.state is FlowState.CALLING and heard.phase is Phase.UNKNOWN:
+    def _emit(self, event: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
+        if type(event) is Token:
+            self._transcript.tokens.append(event)
+            return Emit(event)
+        assert isinstance(event, (Accepted, Progress, Completed))  # noqa: S101  # guaranteed by TABLE
+        if type(event) is Accepted:
+            self._transcript.on_accepted(event)
+            self._expects_heartbeats |= bool(event.fingerprint) or event.seed is not None  # older workers send neither, and no heartbeats
+        elif type(event) is Progress:
+            self._round.is_waiting = self._expects_heartbeats = True
+            if self.state is FlowState.CALLING and event.phase is Phase.UNKNOWN:
                 return Continue()  # only a heartbeat: the worker may still reject the request, so a gateway must not send status 200 yet
-        return Emit(heard)
+        return Emit(event)
 
-    def _begin(self, heard: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
-        assert isinstance(heard, Started)  # noqa: S101  # guaranteed by TABLE
+    def _record_start(self, event: FlowEvent[DecisionT] | None, _: float) -> Emit | Continue:
+        assert isinstance(event, Started)  # noqa: S101  # guaranteed by TABLE
         assert self._decision is not None  # noqa: S101  # a worker was called
-        self._is_watched = True
-        tale = self._tale
-        tale.started(heard)
-        if not tale.tokens.count:
+        self._expects_heartbeats = True
+        transcript = self._transcript
+        transcript.on_started(event)
+        if not transcript.tokens.count:
             return Continue()
-        to_worker, was_handed_over = self._decision.worker_id, tale.handed_over_at is not None
-        return Emit(Resumed(self._lost_worker, to_worker, tale.tokens.count, tale.exactness, tale.approximate_because, was_handed_over))
+        to_worker, was_handed_over = self._decision.worker_id, transcript.handed_over_at is not None
+        return Emit(
+            Resumed(
+                self._lost_worker, to_worker, transcript.tokens.count, transcript.exactness, transcript.approximate_because, was_handed_over
+            )
+        )
 
-    def _pause(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _pause(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         """Back off after NoWorkers or NoCapacity. If only excluded workers remain, make them eligible again."""
-        assert isinstance(heard, SchedulerRejected)  # noqa: S101  # guaranteed by TABLE
-        wish_s, setbacks, cause = getattr(heard.error, "retry_after_s", 0.0), self._setbacks, heard.error
-        if isinstance(heard.error, NoWorkers) and setbacks is not None and setbacks.left_out:
-            is_late = now >= self._asking_since + RETURN_S
-            will_try = heard.error.will_try and wish_s <= RETURN_S and not is_late
-            if (setbacks.is_hopeless and not will_try) or (self.told and setbacks.is_stuck and is_late):
+        assert isinstance(event, SchedulerRejected)  # noqa: S101  # guaranteed by TABLE
+        retry_after_s, failures, cause = getattr(event.error, "retry_after_s", 0.0), self._failures, event.error
+        if isinstance(event.error, NoWorkers) and failures is not None and failures.exclusions:
+            is_late = now >= self._searching_since + RESUME_WAIT_S
+            will_try = event.error.will_try and retry_after_s <= RESUME_WAIT_S and not is_late
+            if (failures.is_hopeless and not will_try) or (self.token_count and failures.is_stuck and is_late):
                 return self._step(Trigger.GAVE_UP, None, now)
-            wish_s = setbacks.let_in() or wish_s
-            cause = setbacks.nobody_took_it("no other worker is available")  # more detail than the scheduler has
-        elif isinstance(heard.error, NoWorkers):
+            retry_after_s = failures.readmit() or retry_after_s
+            cause = failures.no_worker_error("no other worker is available")  # more detail than the scheduler has
+        elif isinstance(event.error, NoWorkers):
             self._may_wait = False
         self._cause = cause
-        return self._rest(wish_s, now)
+        return self._back_off(retry_after_s, now)
 
     def _pause_unreached(self, _: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
-        self._cause = self._asking.nobody_answered()
-        return self._rest(0.0, now)
+        self._cause = self._round.end_failed_round()
+        return self._back_off(0.0, now)
 
-    def _resume(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _resume(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         """Fail over after the first token. The attempt limit rises by MAX_RESUMES, so the deadline is the practical bound."""
-        self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
-        self._setbacks.most = self._terms.max_attempts + MAX_RESUMES
+        self._failures = self._failures or WorkerFailures(self._config.max_attempts)
+        self._failures.limit = self._config.max_attempts + MAX_RESUMES
         assert self._decision is not None  # noqa: S101  # a worker was called
         self._lost_worker = self._decision.worker_id
-        is_handed_over = isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver)
-        self._tale.left(self._lost_worker, now if is_handed_over else None)
-        return self._leave_out(heard, now)
+        is_handed_over = isinstance(event, WorkerRejected) and isinstance(event.error, HandedOver)
+        self._transcript.on_worker_left(self._lost_worker, now if is_handed_over else None)
+        return self._exclude_worker(event, now)
 
-    def _leave_out(self, heard: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
+    def _exclude_worker(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert self._decision is not None  # noqa: S101  # a worker was called
-        setbacks = self._setbacks = self._setbacks or WorkerFailures(self._terms.max_attempts)
+        failures = self._failures = self._failures or WorkerFailures(self._config.max_attempts)
         worker_id = self._decision.worker_id
-        if isinstance(heard, WorkerRejected) and heard.setback is not None:
-            setbacks.worker_refused(worker_id, heard.error, heard.setback, heard.wish_s)
-            if isinstance(heard.error, HandedOver):  # a migration or re-route does not use up an attempt
-                setbacks.most = min(setbacks.most + 1, self._terms.max_attempts + MAX_RESUMES)
+        if isinstance(event, WorkerRejected) and event.kind is not None:
+            failures.record_rejection(worker_id, event.error, event.kind, event.retry_after_s)
+            if isinstance(event.error, HandedOver):  # a migration or re-route does not use up an attempt
+                failures.limit = min(failures.limit + 1, self._config.max_attempts + MAX_RESUMES)
         else:
-            assert isinstance(heard, WorkerLost)  # noqa: S101  # guaranteed by TABLE
-            setbacks.worker_failed(Failure(worker_id, heard.why), heard.setback)
+            assert isinstance(event, WorkerLost)  # noqa: S101  # guaranteed by TABLE
+            failures.record_failure(Failure(worker_id, event.why), event.kind)
         self._cause = None
-        self._asking_since, self._retries = now, setbacks.made - 1
-        return self._rest(0.0, now, is_planned=isinstance(heard, WorkerRejected) and isinstance(heard.error, HandedOver))
+        self._searching_since, self._retries = now, failures.count - 1
+        return self._back_off(0.0, now, is_planned=isinstance(event, WorkerRejected) and isinstance(event.error, HandedOver))
 
-    def _rest(self, wish_s: float, now: float, *, is_planned: bool = False) -> Effect[TargetT, DecisionT]:
+    def _back_off(self, retry_after_s: float, now: float, *, is_planned: bool = False) -> Effect[TargetT, DecisionT]:
         """Pause before the next try, or give up if no attempt or time is left. A planned migration needs no backoff."""
-        waited_for = now - self._asking_since
-        wait_s = 0.0 if is_planned else self._terms.backoff.wait_s(self._retries, self._rng, age_s=waited_for, server_wish_s=wish_s)
+        waited_for = now - self._searching_since
+        wait_s = 0.0 if is_planned else self._config.backoff.wait_s(self._retries, self._rng, age_s=waited_for, retry_after_s=retry_after_s)
         self._retries += 1
-        self._asking.rest()
+        self._round.restart()
         self._pause_until = now + wait_s
-        may_go_on = self._setbacks is None or not self._setbacks.is_over
+        may_retry = self._failures is None or not self._failures.is_over
         if self.state is FlowState.RESUMING and not self._is_resumable:
-            may_go_on = False
-        if may_go_on and self._pause_until < self.deadline:
+            may_retry = False
+        if may_retry and self._pause_until < self.deadline:
             return Pause(wait_s, self._cause)
         return self._step(Trigger.GAVE_UP, None, now)
 
     # --- failure ---
 
-    def _fail(self, heard: FlowEvent[DecisionT] | None, _: float) -> Fail:
-        assert isinstance(heard, SchedulerRejected | WorkerRejected)  # noqa: S101  # guaranteed by TABLE
-        return self._failed(heard.error)
+    def _fail(self, event: FlowEvent[DecisionT] | None, _: float) -> Fail:
+        assert isinstance(event, SchedulerRejected | WorkerRejected)  # noqa: S101  # guaranteed by TABLE
+        return self._failed(event.error)
 
     def _time_out(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         """Fail with CallTimedOut, or with ClusterUnreachable if no worker was called because no scheduler responded."""
         if self._decision is None and isinstance(self._cause, ClusterUnreachable):
             return Fail(self._cause)
-        return self._failed(CallTimedOut("the generation", self._terms.timeout_s))
+        return self._failed(CallTimedOut("the generation", self._config.timeout_s))
 
     def _give_up(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         """Fail with the scheduler's error if no worker was called, else with an error built from the workers' failures."""
-        error = self._cause if self._setbacks is None else self._setbacks.error(self._cause)
+        error = self._cause if self._failures is None else self._failures.error(self._cause)
         assert error is not None  # noqa: S101  # every pause has a cause
         return self._failed(error)
 
     def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
-        assert self._setbacks is not None  # noqa: S101  # a worker was lost
-        last = self._setbacks.failures[-1]
-        return Fail(GenerationInterrupted(last.who, last.why, self._tale.tokens.unpacked()))
+        assert self._failures is not None  # noqa: S101  # a worker was lost
+        last = self._failures.failures[-1]
+        return Fail(GenerationInterrupted(last.who, last.why, self._transcript.tokens.unpacked()))
 
     def _failed(self, error: RoostError) -> Fail:
         """Fail with `error`. After the first token, wrap it in GenerationInterrupted with the output so far."""
-        tale, decision = self._tale, self._decision
-        if decision is None or not tale.tokens.count:
+        transcript, decision = self._transcript, self._decision
+        if decision is None or not transcript.tokens.count:
             return Fail(error)
-        interrupted = GenerationInterrupted(decision.worker_id, str(error), tale.tokens.unpacked())
+        interrupted = GenerationInterrupted(decision.worker_id, str(error), transcript.tokens.unpacked())
         interrupted.__cause__ = error
         return Fail(interrupted)
 
     def __repr__(self) -> str:
         worker = "" if self._decision is None else f" {self._decision.worker_id}"
-        return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.told} tokens, {self._setbacks or 'no failures'}>"
+        return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.token_count} tokens, {self._failures or 'no failures'}>"
 
 
-def _judged(heard: object) -> Trigger:
+def _classify_rejection(event: object) -> Trigger:
     """Classify a rejection as retryable or final."""
-    if isinstance(heard, SchedulerRejected):
-        return Trigger.REFUSED if isinstance(heard.error, NoWorkers | NoCapacity) else Trigger.DENIED
-    assert isinstance(heard, WorkerRejected)  # noqa: S101  # all other events are in _TRIGGERS
-    return Trigger.DENIED if heard.setback is None else Trigger.DECLINED
+    if isinstance(event, SchedulerRejected):
+        return Trigger.REFUSED if isinstance(event.error, NoWorkers | NoCapacity) else Trigger.DENIED
+    assert isinstance(event, WorkerRejected)  # noqa: S101  # all other events are in _TRIGGERS
+    return Trigger.DENIED if event.kind is None else Trigger.DECLINED

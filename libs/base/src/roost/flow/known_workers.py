@@ -12,7 +12,7 @@ from roost.flow.events import DecisionT
 
 MAX_MODELS: Final = 256  # least recently used models are dropped first
 MAX_WORKERS: Final = 16  # per model
-LOST_AFTER: Final = 100  # requests served by other workers; 1 of 16 equal workers is skipped this often with probability 1/600
+STALE_AFTER: Final = 100  # requests served by other workers; 1 of 16 equal workers is skipped this often with probability 1/600
 _COLD_START = CacheResult.COLD_START  # cached: enum member lookup is slow
 
 
@@ -33,38 +33,38 @@ class KnownWorkers(Generic[DecisionT]):
     def __init__(self) -> None:
         self._by_model: OrderedDict[str, _Served[DecisionT]] = OrderedDict()
 
-    def served(self, model: str, decision: DecisionT, found: CacheResult | None) -> None:
+    def record(self, model: str, decision: DecisionT, cache_result: CacheResult | None) -> None:
         """Record a completed request. A cold start suggests that no other worker has the model, so the others are dropped."""
-        served = self._by_model.get(model)
-        if served is None:
-            served = self._by_model[model] = _Served()
-        workers = served.workers
-        if found is _COLD_START:
+        entry = self._by_model.get(model)
+        if entry is None:
+            entry = self._by_model[model] = _Served()
+        workers = entry.workers
+        if cache_result is _COLD_START:
             workers.clear()
         self._by_model.move_to_end(model)
-        served.requests += 1
+        entry.requests += 1
         worker_id = decision.worker_id
         if worker_id not in workers and len(workers) >= MAX_WORKERS:
             del workers[next(iter(workers))]
-        workers[worker_id] = decision, served.requests
+        workers[worker_id] = decision, entry.requests
         if len(self._by_model) > MAX_MODELS:
             self._by_model.popitem(last=False)
 
-    def know(self, model: str) -> bool:
+    def has_workers(self, model: str) -> bool:
         """Return whether any worker is remembered for the model."""
-        served = self._by_model.get(model)
-        return served is not None and bool(served.workers)
+        entry = self._by_model.get(model)
+        return entry is not None and bool(entry.workers)
 
-    def recall(self, model: str, left_out: Collection[str]) -> DecisionT | None:
+    def recall(self, model: str, excluded: Collection[str]) -> DecisionT | None:
         """Return the past decision for the model's next worker in rotation, or None if none is remembered.
 
         Excluded workers, and those unused for STALE_AFTER requests, are dropped until they serve the model again.
         """
-        served = self._by_model.get(model)
-        if served is None:
+        entry = self._by_model.get(model)
+        if entry is None:
             return None
-        workers = served.workers
-        for worker_id in [name for name, (_, last) in workers.items() if name in left_out or served.requests - last >= LOST_AFTER]:
+        workers = entry.workers
+        for worker_id in [name for name, (_, last) in workers.items() if name in excluded or entry.requests - last >= STALE_AFTER]:
             del workers[worker_id]
         if not workers:
             return None

@@ -16,71 +16,75 @@ from roost.flow.schedulers import SchedulerPool
 class SchedulerRound(Generic[TargetT]):
     """A cursor over the schedulers. `is_waiting` means that the current one has queued the request and sends heartbeats."""
 
-    __slots__ = ("_asked", "_deciders", "_failures", "_patience_s", "_round", "_terms", "is_waiting")
+    __slots__ = ("_config", "_failures", "_round", "_schedulers", "_timeout_s", "_tried", "is_waiting")
 
-    def __init__(self, deciders: SchedulerPool[TargetT], terms: FlowConfig) -> None:
-        self._deciders = deciders
-        self._terms = terms
+    def __init__(self, schedulers: SchedulerPool[TargetT], config: FlowConfig) -> None:
+        self._schedulers = schedulers
+        self._config = config
         self._failures: list[Failure] = []
         self.is_waiting = False
         self._begin()
-        self._patience_s = self._first_patience_s()
+        self._timeout_s = self._first_timeout_s()
 
     def another(self) -> SchedulerRound[TargetT]:
         """Return an independent round through the same schedulers."""
-        return SchedulerRound(self._deciders, self._terms)
+        return SchedulerRound(self._schedulers, self._config)
 
     def _begin(self) -> None:
-        self._round = self._deciders.order()
-        self._asked = 0
+        self._round = self._schedulers.order()
+        self._tried = 0
 
-    def _first_patience_s(self) -> float:
+    def _first_timeout_s(self) -> float:
         """Return the initial timeout: the long one if there is no other scheduler to fail over to."""
-        return self._terms.answer_s if len(self._round) == 1 else min(self._terms.answer_s, self._terms.patience_s)
+        return (
+            self._config.scheduler_timeout_s
+            if len(self._round) == 1
+            else min(self._config.scheduler_timeout_s, self._config.scheduler_failover_s)
+        )
 
     @property
-    def answer_s(self) -> float:
+    def response_timeout_s(self) -> float:
         """The time that the current scheduler may take until its next message."""
-        return max(WAITING_SILENCE_S, self._patience_s) if self.is_waiting else self._patience_s
+        return max(WAITING_SILENCE_S, self._timeout_s) if self.is_waiting else self._timeout_s
 
     @property
-    def silent(self) -> Failure:
+    def timeout_failure(self) -> Failure:
         """The failure to record if the current scheduler times out."""
-        return Failure(str(self._round[self._asked - 1]), f"no response within {self.answer_s:g} s")
+        return Failure(str(self._round[self._tried - 1]), f"no response within {self.response_timeout_s:g} s")
 
     @property
     def is_round_over(self) -> bool:
-        return self._asked >= len(self._round)
+        return self._tried >= len(self._round)
 
     def next(self) -> TargetT:
         """Advance to the next scheduler and return it, starting a new round if needed."""
-        if self._asked == 0 or self.is_round_over:
+        if self._tried == 0 or self.is_round_over:
             self._begin()
-        self._asked += 1
+        self._tried += 1
         self.is_waiting = False
-        return self._round[self._asked - 1]
+        return self._round[self._tried - 1]
 
-    def answered(self, now: float) -> None:
+    def record_success(self, now: float) -> None:
         """Record a response from the current scheduler."""
-        self._deciders.answered(self._round[self._asked - 1], now)
+        self._schedulers.record_success(self._round[self._tried - 1], now)
         self._failures.clear()
-        self._patience_s = self._first_patience_s()
+        self._timeout_s = self._first_timeout_s()
 
-    def rest(self) -> None:
+    def restart(self) -> None:
         """Make the next call start again from the preferred scheduler."""
-        self._asked = 0
+        self._tried = 0
 
-    def failed(self, failure: Failure, now: float) -> None:
+    def record_failure(self, failure: Failure, now: float) -> None:
         """Record that the current scheduler was unreachable, timed out, or is shutting down."""
         self._failures.append(failure)
-        self._deciders.failed(self._round[self._asked - 1], now)
+        self._schedulers.record_failure(self._round[self._tried - 1], now)
 
-    def nobody_answered(self) -> ClusterUnreachable:
+    def end_failed_round(self) -> ClusterUnreachable:
         """Return the error for a round without any response. The timeout doubles, in case the schedulers are only slow."""
         error = ClusterUnreachable(self._failures)
         self._failures.clear()
-        self._patience_s = min(self._terms.answer_s, 2 * self._patience_s)
+        self._timeout_s = min(self._config.scheduler_timeout_s, 2 * self._timeout_s)
         return error
 
     def __repr__(self) -> str:
-        return f"<SchedulerRound {self._asked}/{len(self._round)}, {self._patience_s:g} s each>"
+        return f"<SchedulerRound {self._tried}/{len(self._round)}, {self._timeout_s:g} s each>"

@@ -15,16 +15,16 @@ from roost.flow.effects import TargetT
 
 STEADY_S: Final = 2.0  # of responses before a failed scheduler counts as healthy again
 PROBE_S: Final = 0.25  # probe interval for a scheduler that has just failed or is recovering
-LATEST_PROBE_S: Final = 1.0  # probe interval after a long outage; each probe costs a connection attempt
+MAX_PROBE_S: Final = 1.0  # probe interval after a long outage; each probe costs a connection attempt
 
 
 @dataclass(slots=True)
-class _Fallen:
+class _Unhealthy:
     """A failed scheduler's probe schedule. `responding_since` is infinite while it is down."""
 
     probe_at: float
     pause_s: float = PROBE_S
-    answers_since: float = math.inf
+    responding_since: float = math.inf
 
 
 class SchedulerPool(Generic[TargetT]):
@@ -32,16 +32,16 @@ class SchedulerPool(Generic[TargetT]):
 
     def __init__(self, coordinators: Sequence[TargetT], sidecars: Iterable[TargetT] = ()) -> None:
         self._ranks = dict.fromkeys(coordinators, 0)
-        self._given = len(self._ranks)
-        self._good: TargetT | None = None
-        self._fallen: dict[TargetT, _Fallen] = {}
+        self._coordinator_count = len(self._ranks)
+        self._last_good: TargetT | None = None
+        self._unhealthy: dict[TargetT, _Unhealthy] = {}
         self._order: tuple[TargetT, ...] | None = None
-        self.learn(sidecars)
+        self.add_sidecars(sidecars)
 
-    def learn(self, sidecars: Iterable[TargetT]) -> None:
+    def add_sidecars(self, sidecars: Iterable[TargetT]) -> None:
         """Add newly discovered sidecars, up to MAX_SIDECARS."""
         for sidecar in sidecars:
-            if sidecar not in self._ranks and len(self._ranks) < self._given + MAX_SIDECARS:
+            if sidecar not in self._ranks and len(self._ranks) < self._coordinator_count + MAX_SIDECARS:
                 self._ranks[sidecar] = 1
                 self._order = None
 
@@ -52,39 +52,44 @@ class SchedulerPool(Generic[TargetT]):
         return self._order
 
     def _preference(self, target: TargetT) -> tuple[bool, float, int, bool]:
-        fallen = self._fallen.get(target)
-        return (fallen is not None, 0.0 if fallen is None else fallen.answers_since, self._ranks[target], target != self._good)
+        unhealthy = self._unhealthy.get(target)
+        return (
+            unhealthy is not None,
+            0.0 if unhealthy is None else unhealthy.responding_since,
+            self._ranks[target],
+            target != self._last_good,
+        )
 
-    def answered(self, target: TargetT, now: float) -> None:
+    def record_success(self, target: TargetT, now: float) -> None:
         """Record any response from the scheduler: a decision, a rejection or a probe reply."""
-        fallen = self._fallen.get(target)
-        if fallen is None:
-            if target != self._good:
-                self._good, self._order = target, None
+        unhealthy = self._unhealthy.get(target)
+        if unhealthy is None:
+            if target != self._last_good:
+                self._last_good, self._order = target, None
             return
-        if fallen.answers_since == math.inf:
-            fallen.answers_since, self._order = now, None
-        fallen.probe_at, fallen.pause_s = now + PROBE_S, PROBE_S
-        if now - fallen.answers_since >= STEADY_S:
-            del self._fallen[target]
+        if unhealthy.responding_since == math.inf:
+            unhealthy.responding_since, self._order = now, None
+        unhealthy.probe_at, unhealthy.pause_s = now + PROBE_S, PROBE_S
+        if now - unhealthy.responding_since >= STEADY_S:
+            del self._unhealthy[target]
             self._order = None
 
-    def failed(self, target: TargetT, now: float) -> None:
+    def record_failure(self, target: TargetT, now: float) -> None:
         """Record that the scheduler was unreachable, timed out, or is shutting down."""
-        fallen = self._fallen.get(target)
-        if fallen is None:
-            fallen = self._fallen[target] = _Fallen(now)
-        elif fallen.answers_since == math.inf:
-            fallen.pause_s = min(LATEST_PROBE_S, 2 * fallen.pause_s)
-        fallen.probe_at, fallen.answers_since, self._order = now + fallen.pause_s, math.inf, None
+        unhealthy = self._unhealthy.get(target)
+        if unhealthy is None:
+            unhealthy = self._unhealthy[target] = _Unhealthy(now)
+        elif unhealthy.responding_since == math.inf:
+            unhealthy.pause_s = min(MAX_PROBE_S, 2 * unhealthy.pause_s)
+        unhealthy.probe_at, unhealthy.responding_since, self._order = now + unhealthy.pause_s, math.inf, None
 
     def next_probe(self) -> float | None:
         """Return the time of the next probe; None if all schedulers are healthy or there is only 1."""
-        return min((fallen.probe_at for fallen in self._fallen.values()), default=None) if len(self._ranks) > 1 else None
+        return min((unhealthy.probe_at for unhealthy in self._unhealthy.values()), default=None) if len(self._ranks) > 1 else None
 
     def to_probe(self, now: float) -> tuple[TargetT, ...]:
         """Return the schedulers due for a probe. Report each result with `record_success` or `record_failure`."""
-        return tuple(target for target, fallen in self._fallen.items() if fallen.probe_at <= now)
+        return tuple(target for target, unhealthy in self._unhealthy.items() if unhealthy.probe_at <= now)
 
     def __iter__(self) -> Iterator[TargetT]:
         return iter(self.order())
@@ -93,4 +98,4 @@ class SchedulerPool(Generic[TargetT]):
         return len(self._ranks)
 
     def __repr__(self) -> str:
-        return f"<SchedulerPool {', '.join(f'{target} (down)' if target in self._fallen else str(target) for target in self)}>"
+        return f"<SchedulerPool {', '.join(f'{target} (down)' if target in self._unhealthy else str(target) for target in self)}>"

@@ -25,7 +25,7 @@ class ObservedServiceTimes:
     def __init__(self) -> None:
         self._seen: OrderedDict[Kind, tuple[float, float]] = OrderedDict()
 
-    def note(self, kind: Kind, served_s: float) -> None:
+    def record(self, kind: Kind, served_s: float) -> None:
         """Record the service time of a completed generation."""
         known = self._seen.pop(kind, None)
         if known is None:

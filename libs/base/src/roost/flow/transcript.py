@@ -90,12 +90,12 @@ class Transcript:
         self.handed_over_at: float | None = None
         self.handed_over_by = ""
 
-    def accepted(self, step: Accepted) -> None:
+    def on_accepted(self, step: Accepted) -> None:
         """Record the accepting worker's seed and fingerprint, unless tokens were already emitted."""
         if not self.tokens.count:
             self.seed, self.fingerprint = step.seed, step.fingerprint
 
-    def started(self, step: Started) -> None:
+    def on_started(self, step: Started) -> None:
         """Record that an engine has started or resumed the generation."""
         if not self.tokens.count:
             self.fingerprint = step.fingerprint or self.fingerprint
@@ -103,20 +103,20 @@ class Transcript:
             self.resumes += 1
         self.exactness, self.approximate_because = step.exactness, step.approximate_because
 
-    def left(self, worker_id: str, handed_over_at: float | None) -> None:
+    def on_worker_left(self, worker_id: str, handed_over_at: float | None) -> None:
         """Record that the stream left a worker. `handed_over_at` is None unless this was a migration."""
         self.handed_over_at, self.handed_over_by = handed_over_at, "" if handed_over_at is None else worker_id
 
-    def misfit(self, step: Accepted | Started, policy: ResumePolicy) -> str:
+    def resume_mismatch(self, step: Accepted | Started, policy: ResumePolicy) -> str:
         """Return why the worker's response is not a valid continuation under `policy`, or an empty string if it is."""
-        told = self.tokens.count
+        emitted = self.tokens.count
         if isinstance(step, Accepted):
-            return "" if step.resumed_from == told else f"would resume at token {step.resumed_from}, expected token {told}"
-        if told and policy is ResumePolicy.EXACT and step.exactness is not Exactness.EXACT:
+            return "" if step.resumed_from == emitted else f"would resume at token {step.resumed_from}, expected token {emitted}"
+        if emitted and policy is ResumePolicy.EXACT and step.exactness is not Exactness.EXACT:
             return f"cannot resume exactly: {step.approximate_because or 'no reason given'}"
         return ""
 
-    def told(self, now: float) -> ResumeState | None:
+    def resume_state(self, now: float) -> ResumeState | None:
         """Return the state to send to the next worker, or None before the first token."""
         if not self.tokens.count:
             return None

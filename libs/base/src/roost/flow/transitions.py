@@ -24,7 +24,7 @@ class FlowState(StrEnum):
     FAILED = "FAILED"
 
 
-MEANINGS: Final[Mapping[FlowState, str]] = {
+STATE_DESCRIPTIONS: Final[Mapping[FlowState, str]] = {
     FlowState.ASKING: "waiting for a scheduler to choose a worker",
     FlowState.WAITING: "backing off before the next scheduler call",
     FlowState.CALLING: "waiting for the worker to accept the request",
@@ -60,14 +60,14 @@ class Trigger(StrEnum):
 class FlowAction(StrEnum):
     """The action of a transition. Member `X` runs the method `Flow._x`; the values are labels for the generated docs."""
 
-    ASK = "call the first scheduler"
-    ASK_NEXT = "call the next scheduler"
+    REQUEST_WORKER = "call the first scheduler"
+    TRY_NEXT_SCHEDULER = "call the next scheduler"
     PAUSE = "back off"
     PAUSE_UNREACHED = "back off, then retry from the first scheduler"
-    LEAVE_OUT = "exclude the worker and back off"
+    EXCLUDE_WORKER = "exclude the worker and back off"
     CALL = "call the worker"
     EMIT = "deliver to the caller"
-    BEGIN = "record the fingerprint and report a resume"
+    RECORD_START = "record the fingerprint and report a resume"
     RESUME = "exclude the worker and back off, if the stream can resume"
     FAIL = "fail: the rejection"
     TIME_OUT = "fail: timed out"
@@ -82,80 +82,80 @@ class Transition(NamedTuple):
     act: FlowAction
 
 
-_S, _H, _A = FlowState, Trigger, FlowAction
+_S, _T, _A = FlowState, Trigger, FlowAction
 
 TABLE: Final[Mapping[tuple[FlowState, Trigger], Transition]] = {
-    (_S.ASKING, _H.DECIDED): Transition(_S.CALLING, _A.CALL),
-    (_S.ASKING, _H.PROGRESS): Transition(_S.ASKING, _A.EMIT),
-    (_S.ASKING, _H.REFUSED): Transition(_S.WAITING, _A.PAUSE),
-    (_S.ASKING, _H.DENIED): Transition(_S.FAILED, _A.FAIL),
-    (_S.ASKING, _H.UNREACHABLE): Transition(_S.ASKING, _A.ASK_NEXT),
-    (_S.ASKING, _H.ALL_TRIED): Transition(_S.WAITING, _A.PAUSE_UNREACHED),
-    (_S.ASKING, _H.RECALLED): Transition(_S.CALLING, _A.CALL),
-    (_S.ASKING, _H.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
-    (_S.WAITING, _H.PAUSE_OVER): Transition(_S.ASKING, _A.ASK),
-    (_S.WAITING, _H.GAVE_UP): Transition(_S.FAILED, _A.GIVE_UP),
-    (_S.CALLING, _H.ACCEPTED): Transition(_S.ACCEPTED, _A.EMIT),
-    (_S.CALLING, _H.STARTED): Transition(_S.CALLING, _A.BEGIN),
-    (_S.CALLING, _H.PROGRESS): Transition(_S.CALLING, _A.EMIT),
-    (_S.CALLING, _H.TOKEN): Transition(_S.STREAMING, _A.EMIT),
-    (_S.CALLING, _H.COMPLETED): Transition(_S.DONE, _A.EMIT),
-    (_S.CALLING, _H.DECLINED): Transition(_S.WAITING, _A.LEAVE_OUT),
-    (_S.CALLING, _H.LOST): Transition(_S.WAITING, _A.LEAVE_OUT),
-    (_S.CALLING, _H.DENIED): Transition(_S.FAILED, _A.FAIL),
-    (_S.CALLING, _H.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
-    (_S.ACCEPTED, _H.STARTED): Transition(_S.ACCEPTED, _A.BEGIN),
-    (_S.ACCEPTED, _H.PROGRESS): Transition(_S.ACCEPTED, _A.EMIT),
-    (_S.ACCEPTED, _H.TOKEN): Transition(_S.STREAMING, _A.EMIT),
-    (_S.ACCEPTED, _H.COMPLETED): Transition(_S.DONE, _A.EMIT),
-    (_S.ACCEPTED, _H.DECLINED): Transition(_S.WAITING, _A.LEAVE_OUT),
-    (_S.ACCEPTED, _H.LOST): Transition(_S.WAITING, _A.LEAVE_OUT),
-    (_S.ACCEPTED, _H.DENIED): Transition(_S.FAILED, _A.FAIL),
-    (_S.ACCEPTED, _H.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
-    (_S.STREAMING, _H.STARTED): Transition(_S.STREAMING, _A.BEGIN),
-    (_S.STREAMING, _H.PROGRESS): Transition(_S.STREAMING, _A.EMIT),
-    (_S.STREAMING, _H.TOKEN): Transition(_S.STREAMING, _A.EMIT),
-    (_S.STREAMING, _H.COMPLETED): Transition(_S.DONE, _A.EMIT),
-    (_S.STREAMING, _H.DECLINED): Transition(_S.RESUMING, _A.RESUME),
-    (_S.STREAMING, _H.LOST): Transition(_S.RESUMING, _A.RESUME),
-    (_S.STREAMING, _H.DENIED): Transition(_S.FAILED, _A.FAIL),
-    (_S.STREAMING, _H.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
-    (_S.RESUMING, _H.PAUSE_OVER): Transition(_S.ASKING, _A.ASK),
-    (_S.RESUMING, _H.GAVE_UP): Transition(_S.FAILED, _A.INTERRUPT),
+    (_S.ASKING, _T.DECIDED): Transition(_S.CALLING, _A.CALL),
+    (_S.ASKING, _T.PROGRESS): Transition(_S.ASKING, _A.EMIT),
+    (_S.ASKING, _T.REFUSED): Transition(_S.WAITING, _A.PAUSE),
+    (_S.ASKING, _T.DENIED): Transition(_S.FAILED, _A.FAIL),
+    (_S.ASKING, _T.UNREACHABLE): Transition(_S.ASKING, _A.TRY_NEXT_SCHEDULER),
+    (_S.ASKING, _T.ALL_TRIED): Transition(_S.WAITING, _A.PAUSE_UNREACHED),
+    (_S.ASKING, _T.RECALLED): Transition(_S.CALLING, _A.CALL),
+    (_S.ASKING, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
+    (_S.WAITING, _T.PAUSE_OVER): Transition(_S.ASKING, _A.REQUEST_WORKER),
+    (_S.WAITING, _T.GAVE_UP): Transition(_S.FAILED, _A.GIVE_UP),
+    (_S.CALLING, _T.ACCEPTED): Transition(_S.ACCEPTED, _A.EMIT),
+    (_S.CALLING, _T.STARTED): Transition(_S.CALLING, _A.RECORD_START),
+    (_S.CALLING, _T.PROGRESS): Transition(_S.CALLING, _A.EMIT),
+    (_S.CALLING, _T.TOKEN): Transition(_S.STREAMING, _A.EMIT),
+    (_S.CALLING, _T.COMPLETED): Transition(_S.DONE, _A.EMIT),
+    (_S.CALLING, _T.DECLINED): Transition(_S.WAITING, _A.EXCLUDE_WORKER),
+    (_S.CALLING, _T.LOST): Transition(_S.WAITING, _A.EXCLUDE_WORKER),
+    (_S.CALLING, _T.DENIED): Transition(_S.FAILED, _A.FAIL),
+    (_S.CALLING, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
+    (_S.ACCEPTED, _T.STARTED): Transition(_S.ACCEPTED, _A.RECORD_START),
+    (_S.ACCEPTED, _T.PROGRESS): Transition(_S.ACCEPTED, _A.EMIT),
+    (_S.ACCEPTED, _T.TOKEN): Transition(_S.STREAMING, _A.EMIT),
+    (_S.ACCEPTED, _T.COMPLETED): Transition(_S.DONE, _A.EMIT),
+    (_S.ACCEPTED, _T.DECLINED): Transition(_S.WAITING, _A.EXCLUDE_WORKER),
+    (_S.ACCEPTED, _T.LOST): Transition(_S.WAITING, _A.EXCLUDE_WORKER),
+    (_S.ACCEPTED, _T.DENIED): Transition(_S.FAILED, _A.FAIL),
+    (_S.ACCEPTED, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
+    (_S.STREAMING, _T.STARTED): Transition(_S.STREAMING, _A.RECORD_START),
+    (_S.STREAMING, _T.PROGRESS): Transition(_S.STREAMING, _A.EMIT),
+    (_S.STREAMING, _T.TOKEN): Transition(_S.STREAMING, _A.EMIT),
+    (_S.STREAMING, _T.COMPLETED): Transition(_S.DONE, _A.EMIT),
+    (_S.STREAMING, _T.DECLINED): Transition(_S.RESUMING, _A.RESUME),
+    (_S.STREAMING, _T.LOST): Transition(_S.RESUMING, _A.RESUME),
+    (_S.STREAMING, _T.DENIED): Transition(_S.FAILED, _A.FAIL),
+    (_S.STREAMING, _T.DEADLINE): Transition(_S.FAILED, _A.TIME_OUT),
+    (_S.RESUMING, _T.PAUSE_OVER): Transition(_S.ASKING, _A.REQUEST_WORKER),
+    (_S.RESUMING, _T.GAVE_UP): Transition(_S.FAILED, _A.INTERRUPT),
 }
 
 
 class InvalidTransition(Exception):
     """An event arrived that is impossible in the flow's current state. This indicates a bug in Roost."""
 
-    def __init__(self, state: FlowState, happening: Trigger) -> None:
-        super().__init__(f"no transition from state {state.value} on event {happening.value!r}")
+    def __init__(self, state: FlowState, trigger: Trigger) -> None:
+        super().__init__(f"no transition from state {state.value} on event {trigger.value!r}")
         self.state = state
-        self.happening = happening
+        self.trigger = trigger
 
 
-def transition_of(state: FlowState, happening: Trigger) -> Transition:
+def transition_of(state: FlowState, trigger: Trigger) -> Transition:
     """Look up the transition for a state and trigger. Raises InvalidTransition."""
-    row = TABLE.get((state, happening))
+    row = TABLE.get((state, trigger))
     if row is None:
-        raise InvalidTransition(state, happening)
+        raise InvalidTransition(state, trigger)
     return row
 
 
 def diagram() -> str:
     """Render the table as a Mermaid state diagram. Triggers with the same states and action share an arrow."""
     arrows: dict[tuple[FlowState, FlowState, FlowAction], list[str]] = {}
-    for (state, happening), row in TABLE.items():
-        arrows.setdefault((state, row.to, row.act), []).append(happening.value)
-    lines = ["stateDiagram-v2", *(f"    {state.value}: {state.value}<br/>{meaning}" for state, meaning in MEANINGS.items())]
-    lines.append(f"    [*] --> {FlowState.ASKING.value}: {FlowAction.ASK.value}")
-    for (state, to, act), happenings in arrows.items():
-        lines.append(f"    {state.value} --> {to.value}: {' | '.join(happenings)} / {act.value.replace(':', ',')}")
+    for (state, trigger), row in TABLE.items():
+        arrows.setdefault((state, row.to, row.act), []).append(trigger.value)
+    lines = ["stateDiagram-v2", *(f"    {state.value}: {state.value}<br/>{meaning}" for state, meaning in STATE_DESCRIPTIONS.items())]
+    lines.append(f"    [*] --> {FlowState.ASKING.value}: {FlowAction.REQUEST_WORKER.value}")
+    for (state, to, act), triggers in arrows.items():
+        lines.append(f"    {state.value} --> {to.value}: {' | '.join(triggers)} / {act.value.replace(':', ',')}")
     lines += [f"    {state.value} --> [*]" for state in (FlowState.DONE, FlowState.FAILED)]
     return "\n".join(["```mermaid", *lines, "```"])
 
 
 def rows_table() -> str:
     """Render the transition table as Markdown."""
-    rows = [f"| `{state.value}` | {happening.value} | `{row.to.value}` | {row.act.value} |" for (state, happening), row in TABLE.items()]
+    rows = [f"| `{state.value}` | {trigger.value} | `{row.to.value}` | {row.act.value} |" for (state, trigger), row in TABLE.items()]
     return "\n".join(["| State | Event | Next state | Action |", "| --- | --- | --- | --- |", *rows])

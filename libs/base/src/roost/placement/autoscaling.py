@@ -17,7 +17,7 @@ from roost.placement.cost.peaks import SlidingPeak
 from roost.placement.plans.plan import PlanContext
 
 PEAK_FOR_S: Final = 300.0
-LEAST_REQUESTS: Final = 0.1  # per demand window; a single request keeps its model in demand for about 1 minute
+MIN_REQUESTS: Final = 0.1  # per demand window; a single request keeps its model in demand for about 1 minute
 
 
 class WorkersWanted:
@@ -26,23 +26,23 @@ class WorkersWanted:
     def __init__(self) -> None:
         self._peak = SlidingPeak()
 
-    def look(self, ground: PlanContext, now: float) -> int:
+    def update(self, context: PlanContext, now: float) -> int:
         """Sample the demand and return the highest worker count recommended in the last PEAK_FOR_S; 0 if there is no demand."""
-        return self._peak.count(_wanted(ground, now), now, for_s=PEAK_FOR_S)
+        return self._peak.add(_workers_needed(context, now), now, for_s=PEAK_FOR_S)
 
     def __repr__(self) -> str:
-        return f"<WorkersWanted {self._peak.most}>"
+        return f"<WorkersWanted {self._peak.maximum}>"
 
 
-def _wanted(ground: PlanContext, now: float) -> int:
-    estimates = ground.costs.estimates
-    rates = estimates.demand.own_rates(now, LEAST_REQUESTS / WINDOW_S)
-    workers = tuple(ground.fleet.candidates())
+def _workers_needed(context: PlanContext, now: float) -> int:
+    estimates = context.costs.estimates
+    rates = estimates.demand.local_rates(now, MIN_REQUESTS / WINDOW_S)
+    workers = tuple(context.fleet.candidates())
     if not rates or not workers:
         return min(1, len(rates))
-    one = workers[0]  # any worker will do: measurements are pooled across workers
-    busy_slots = math.fsum(rate * estimates.own_service_s(one, model) for model, rate in rates.items())
+    any_worker = workers[0]  # any worker will do: measurements are pooled across workers
+    busy_slots = math.fsum(rate * estimates.model_service_s(any_worker, model) for model, rate in rates.items())
     by_slots = busy_slots / SPARE_SHARE / fmean([each.state.slots for each in workers]) if estimates.is_service_known else 0.0
     memory_bytes = fmean([each.state.memory_capacity_bytes for each in workers])
-    by_memory = sum(estimates.size_bytes(one, model) for model in rates) / memory_bytes if memory_bytes else 0.0
+    by_memory = sum(estimates.size_bytes(any_worker, model) for model in rates) / memory_bytes if memory_bytes else 0.0
     return max(1, math.ceil(max(by_slots, by_memory)))

@@ -29,15 +29,15 @@ class SchedulerConfig:
     - `aging_s`: a queued request gains 1 priority level per `aging_s`.
     """
 
-    decider: str
+    scheduler_id: str
     policy: str = DEFAULT_POLICY
     is_view_shared: bool = False
-    can_tell: bool = False
-    lets_wait: bool = True
+    can_send_commands: bool = False
+    allows_deferral: bool = True
     reservation_bound_s: float = 5.0
     aging_s: float = AGING_S
     longest_wait_s: float = LONGEST_WAIT_S
-    beside: str = ""
+    local_worker: str = ""
     capacity: int = MAX_WAITING
     waiting_per_slot: int = WAITING_PER_SLOT
     plans: tuple[str, ...] = DEFAULT_PLANS

@@ -29,7 +29,7 @@ from typing import NamedTuple, cast
 
 from roost.cluster.errors import NoCapacity, NoWorkers, RoostError, ServerStopping
 from roost.cluster.tracking.snapshot import ViewSnapshot
-from roost.cluster.tracking.worker_entry import is_later_life, room_bytes
+from roost.cluster.tracking.worker_entry import has_restarted, unpinned_memory
 from roost.cluster.view import ClusterView, LivenessChange, WorkerEntry
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.placement import inputs
@@ -47,7 +47,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 
 _LIVE = Liveness.LIVE
-_LIVES: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
+_LIVENESS_EFFECTS: Mapping[Liveness | None, LivenessEffect] = MappingProxyType(
     {
         Liveness.LIVE: LivenessEffect.RETURNED,
         Liveness.SUSPECT: LivenessEffect.SUSPECTED,
@@ -62,8 +62,8 @@ class DeciderSnapshot(NamedTuple):
 
     view: ViewSnapshot
     placer: PlacerSnapshot
-    lines: tuple[ModelQueueSnapshot, ...]
-    given: int
+    queues: tuple[ModelQueueSnapshot, ...]
+    last_ticket: int
 
 
 class Decider:
@@ -75,7 +75,7 @@ class Decider:
     def __init__(
         self,
         view: ClusterView,
-        terms: SchedulerConfig,
+        config: SchedulerConfig,
         *,
         rng: Rng,
         records: DecisionRecords | None = None,
@@ -83,72 +83,72 @@ class Decider:
     ) -> None:
         self.view = view
         self._aliases = view.aliases  # cached: read on every request
-        self.terms = terms
+        self.config = config
         self.records = records
         self.placer = Placer(
             view,
-            terms.policy,
+            config.policy,
             rng=rng,
-            decider=terms.decider,
-            reservation_bound_s=terms.reservation_bound_s,
-            is_view_shared=terms.is_view_shared,
-            beside=terms.beside,
-            lets_wait=terms.lets_wait,
+            scheduler_id=config.scheduler_id,
+            reservation_bound_s=config.reservation_bound_s,
+            is_view_shared=config.is_view_shared,
+            local_worker=config.local_worker,
+            allows_deferral=config.allows_deferral,
             records=records,
             make_policy=make_policy,
         )
         self._effects: list[Effect] = []
-        self.planning = Planner(self.placer, terms, self._effects.append)
-        self._handing_on = self._begin_handing_on()
-        self.waiting = Dispatcher(
+        self.planner = Planner(self.placer, config, self._effects.append)
+        self._rerouter = self._make_rerouter()
+        self.dispatcher = Dispatcher(
             self.placer,
-            capacity=terms.capacity,
-            per_slot=terms.waiting_per_slot,
-            aging_s=terms.aging_s,
-            waits=self.planning.waits if self.planning.has_plans else None,
-            longest_wait_s=terms.longest_wait_s,
+            capacity=config.capacity,
+            per_slot=config.waiting_per_slot,
+            aging_s=config.aging_s,
+            on_deferred=self.planner.on_deferred if self.planner.has_plans else None,
+            longest_wait_s=config.longest_wait_s,
         )
-        self._ends: list[tuple[float, int, Ticket]] = []  # min-heap of queue timeouts
+        self._timeouts: list[tuple[float, int, Ticket]] = []  # min-heap of queue timeouts
         self._stopping: ServerStopping | None = None
-        self._hears: Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]] = cast(
-            "Mapping[type[inputs.Fact], Callable[[inputs.Fact, float], bool]]",
+        self._handlers: Mapping[type[inputs.SchedulerInput], Callable[[inputs.SchedulerInput, float], bool]] = cast(
+            "Mapping[type[inputs.SchedulerInput], Callable[[inputs.SchedulerInput, float], bool]]",
             MappingProxyType(
                 {
-                    inputs.Gossiped: self._told,
-                    inputs.StreamLost: self._stream_lost,
-                    inputs.StreamEnded: self._stream_ended,
-                    inputs.LivenessJudged: self._judged,
-                    inputs.Forgotten: self._forgotten,
-                    inputs.RemoteDemand: self._asked_elsewhere,
-                    inputs.TimePassed: self._time_passed,
-                    inputs.SilenceJudged: self._silence_judged,
-                    inputs.CatalogueChanged: self._catalogued,
-                    inputs.Stopping: self._stop,
+                    inputs.Gossiped: self._on_gossip,
+                    inputs.StreamLost: self._on_stream_lost,
+                    inputs.StreamEnded: self._on_stream_ended,
+                    inputs.LivenessJudged: self._on_liveness,
+                    inputs.Forgotten: self._on_forgotten,
+                    inputs.RemoteDemand: self._on_remote_demand,
+                    inputs.TimePassed: self._on_tick,
+                    inputs.SilenceJudged: self._on_silence_check,
+                    inputs.CatalogueChanged: self._on_catalogue,
+                    inputs.Stopping: self._on_stopping,
                 }
             ),
         )
 
     # --- requests ---
 
-    def ask(self, request: PlacementRequest, now: float) -> Decision | Ticket:
+    def schedule(self, request: PlacementRequest, now: float) -> Decision | Ticket:
         """Place the request and return the decision, or queue it and return a ticket if no worker can take it or waiting is cheaper.
 
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (if the request may not queue), NoCapacity (queue full) or
         ServerStopping.
         """
         if request.model in self._aliases:
-            request = self.placer.named(request)
+            request = self.placer.resolve_alias(request)
         try:
-            decision = self.waiting.place(request, now)
+            decision = self.dispatcher.place(request, now)
             if decision is None:
-                return self._wait(request, now)
-        except RoostError as refusal:
-            self._refused(request, refusal, now)
+                return self._enqueue(request, now)
+        except RoostError as error:
+            self._record_rejection(request, error, now)
             raise
         if decision.moves:
-            self.planning.make_way(decision)
-        elif now >= self.planning.samples_at and decision.action is Action.SERVE:
-            self.planning.served(request, now)
+            self.planner.start_migrations(decision)
+        elif now >= self.planner.next_sample_at and decision.action is Action.SERVE:
+            self.planner.on_hit(request, now)
         return decision
 
     def preview(self, request: PlacementRequest, now: float) -> Decision:
@@ -156,7 +156,7 @@ class Decider:
 
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible or NoWorkers.
         """
-        request = self.placer.named(request)
+        request = self.placer.resolve_alias(request)
         try:
             return self.placer.preview(request, now)
         except RoostError as error:
@@ -164,62 +164,66 @@ class Decider:
                 self.records.dry_run_rejected(request, error, now)
             raise
 
-    def give_up(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # `now` is for recordings
+    def cancel(self, ticket: Ticket, now: float) -> bool:  # noqa: ARG002  # `now` is for recordings
         """Remove a queued request. Return False if it was already bound or rejected."""
-        return self.waiting.take_out(ticket)
+        return self.dispatcher.remove(ticket)
 
-    def _wait(self, request: PlacementRequest, now: float) -> Ticket:
+    def _enqueue(self, request: PlacementRequest, now: float) -> Ticket:
         if self._stopping is not None:
             raise self._stopping
-        ticket = self.waiting.wait(request, now)
-        heapq.heappush(self._ends, (now + self._longest_wait_s(request), ticket.number, ticket))
+        ticket = self.dispatcher.enqueue(request, now)
+        heapq.heappush(self._timeouts, (now + self._longest_wait_s(request), ticket.number, ticket))
         return ticket
 
     def _longest_wait_s(self, request: PlacementRequest) -> float:
-        return min(request.deadline_s or math.inf, self.terms.longest_wait_s)
+        return min(request.deadline_s or math.inf, self.config.longest_wait_s)
 
-    def _waited_in_vain(self, request: PlacementRequest, *, is_moving: bool) -> RoostError:
+    def _timeout_error(self, request: PlacementRequest, *, is_servable: bool) -> RoostError:
         """Build the error for a request that timed out in the queue.
 
         A tenant's request in a queue that is being served gets NoCapacity, so that the client queues again. After NoWorkers the client
         would go straight to a worker and bypass the other tenants.
         """
         waited_s = self._longest_wait_s(request)
-        if request.tenant is not None and is_moving:
+        if request.tenant is not None and is_servable:
             return NoCapacity(f"queued for {waited_s:.3g} s behind other requests for {request.model}", RETRY_S)
         return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s ")
 
-    def _begin_handing_on(self) -> Rerouter | None:
-        terms = self.terms
-        return Rerouter(self.placer, terms.beside) if terms.can_tell and terms.is_view_shared and terms.beside else None
+    def _make_rerouter(self) -> Rerouter | None:
+        config = self.config
+        return (
+            Rerouter(self.placer, config.local_worker)
+            if config.can_send_commands and config.is_view_shared and config.local_worker
+            else None
+        )
 
-    def _refused(self, request: PlacementRequest, refusal: RoostError, now: float) -> None:
+    def _record_rejection(self, request: PlacementRequest, error: RoostError, now: float) -> None:
         if self.records is not None:
-            self.records.refused(request, refusal, now, self.placer.failures.passed_over(request, self.placer.fleet, now))
+            self.records.record_rejection(request, error, now, self.placer.failures.skipped_workers(request, self.placer.fleet, now))
 
     @property
-    def awaits_news(self) -> bool:
+    def needs_prompt_updates(self) -> bool:
         """Whether requests are queued here or at the local worker, so that worker updates should be delivered without delay."""
-        return self.waiting.count > 0 or (self._handing_on is not None and self._handing_on.is_looking)
+        return self.dispatcher.count > 0 or (self._rerouter is not None and self._rerouter.has_queued_requests)
 
     # --- time and effects -------------------------------------------------------------------------
 
     def next_timer(self) -> float | None:
         """Return the time at which `handle_timer` is due, or None if no request is queued."""
-        ends = self._ends
-        while ends and ends[0][2] not in self.waiting:
-            heapq.heappop(ends)
-        at = min(self.waiting.next_timer(), ends[0][0] if ends else math.inf)
+        timeouts = self._timeouts
+        while timeouts and timeouts[0][2] not in self.dispatcher:
+            heapq.heappop(timeouts)
+        at = min(self.dispatcher.next_timer(), timeouts[0][0] if timeouts else math.inf)
         return None if at == math.inf else at
 
     def handle_timer(self, now: float) -> None:
         """Reject the queued requests that have timed out, and retry the others."""
-        ends = self._ends
-        while ends and ends[0][0] <= now:
-            ticket = heapq.heappop(ends)[2]
-            is_moving = self.waiting.is_moving(ticket)
-            if self.waiting.take_out(ticket):
-                self._answer(ticket, self._waited_in_vain(ticket.request, is_moving=is_moving), now)
+        timeouts = self._timeouts
+        while timeouts and timeouts[0][0] <= now:
+            ticket = heapq.heappop(timeouts)[2]
+            is_servable = self.dispatcher.is_servable(ticket)
+            if self.dispatcher.remove(ticket):
+                self._resolve(ticket, self._timeout_error(ticket.request, is_servable=is_servable), now)
         self._bind("", now)
 
     def effects(self) -> tuple[Effect, ...]:
@@ -230,155 +234,155 @@ class Decider:
         self._effects.clear()  # clear in place: the planner appends to this list
         return effects
 
-    def _bind(self, node_id: str, now: float, *, has_opened: bool = False) -> None:
+    def _bind(self, node_id: str, now: float, *, gained_capability: bool = False) -> None:
         """Bind the queued requests that can be placed after a change to worker `node_id`."""
-        for ticket, result in self.waiting.bind(now, node_id, has_opened=has_opened):
-            self._answer(ticket, result, now)
+        for ticket, result in self.dispatcher.bind(now, node_id, gained_capability=gained_capability):
+            self._resolve(ticket, result, now)
 
-    def _answer(self, ticket: Ticket, result: Decision | RoostError, now: float) -> None:
+    def _resolve(self, ticket: Ticket, result: Decision | RoostError, now: float) -> None:
         if self.records is not None:
-            self.records.waited(ticket.request.request_id, now - ticket.since, now)
+            self.records.record_wait(ticket.request.request_id, now - ticket.since, now)
         if isinstance(result, RoostError):
-            self._refused(ticket.request, result, now)
+            self._record_rejection(ticket.request, result, now)
         elif result.moves:
-            self.planning.make_way(result)
+            self.planner.start_migrations(result)
         self._effects.append(AnswerEffect(ticket, result))
 
     # --- events ---
 
-    def hear(self, fact: inputs.Fact, now: float) -> bool:
+    def handle_event(self, event: inputs.SchedulerInput, now: float) -> bool:
         """Apply an event. Return False if it was a duplicate or stale, such as a late report or one from a replaced stream.
 
         Raises NoCapacity if a report from a new worker would exceed the worker limit.
         """
-        return self._reported(fact, now) if isinstance(fact, inputs.Reported) else self._hears[type(fact)](fact, now)
+        return self._on_report(event, now) if isinstance(event, inputs.Reported) else self._handlers[type(event)](event, now)
 
-    def later_epoch(self, state: WorkerState) -> int:
+    def newer_epoch(self, state: WorkerState) -> int:
         """Return the worker's known epoch if it is newer than the report's, else 0."""
         entry = self.view.entries.get(state.node_id)
         return 0 if entry is None or entry.state.epoch <= state.epoch else entry.state.epoch
 
-    def _reported(self, fact: inputs.Reported, now: float) -> bool:
-        state = fact.state
-        applied = self.view.apply(state, now, is_streamed=fact.is_streamed, stream=fact.stream)
+    def _on_report(self, event: inputs.Reported, now: float) -> bool:
+        state = event.state
+        applied = self.view.apply(state, now, is_streamed=event.is_streamed, stream=event.stream)
         if not applied.is_accepted:
             return False
         self.placer.settle(state.node_id, state.outcomes, now)
-        if self.terms.is_view_shared:
-            self.placer.statistics.told(applied.entry.counters)
-        self._took_in(applied.before, applied.entry, now)
+        if self.config.is_view_shared:
+            self.placer.statistics.set_counters(applied.entry.counters)
+        self._on_entry_changed(applied.before, applied.entry, now)
         return True
 
-    def _told(self, fact: inputs.Gossiped, now: float) -> bool:
-        state, liveness, written_at = fact.state, fact.liveness, fact.written_at
+    def _on_gossip(self, event: inputs.Gossiped, now: float) -> bool:
+        state, liveness, written_at = event.state, event.liveness, event.written_at
         name, view = state.node_id, self.view
         before = view.entries.get(name)
         if before is not None and state.epoch < before.state.epoch:  # the worker's own sidecar sent this, so its clock was set back
-            view.judge(name, Liveness.DEAD, written_at)
+            view.set_liveness(name, Liveness.DEAD, written_at)
         applied = view.apply(state, written_at, is_streamed=True)
         if applied.is_accepted and liveness is _LIVE:
-            self.placer.seen(name, fact.arrived_before)
-        view.judge(name, liveness, now)
-        self._took_in(before, view.entries[name], now)
+            self.placer.confirm_reservations(name, event.arrived_before)
+        view.set_liveness(name, liveness, now)
+        self._on_entry_changed(before, view.entries[name], now)
         return applied.is_accepted
 
-    def _took_in(self, before: WorkerEntry | None, after: WorkerEntry, now: float) -> None:
+    def _on_entry_changed(self, before: WorkerEntry | None, after: WorkerEntry, now: float) -> None:
         """React to a new report or liveness change: emit liveness effects, bind queued requests and consider re-routing."""
         if before is None or before.liveness is not after.liveness or before.state.epoch != after.state.epoch:
-            self._lived(before, after)
-        if self.waiting.count:
-            self._bind(after.state.node_id, now, has_opened=_has_opened(before, after))
-        if self._handing_on is not None and (errand := self._handing_on.look(now)) is not None:
-            self._effects.append(errand)
+            self._emit_liveness(before, after)
+        if self.dispatcher.count:
+            self._bind(after.state.node_id, now, gained_capability=_gained_capability(before, after))
+        if self._rerouter is not None and (command := self._rerouter.poll(now)) is not None:
+            self._effects.append(command)
 
-    def _lived(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
-        life = _LIVES[after.liveness]
+    def _emit_liveness(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
+        change = _LIVENESS_EFFECTS[after.liveness]
         if before is None:
-            life = LivenessEffect.JOINED
-        elif after.liveness is _LIVE and is_later_life(before.state, after.state):
-            life = LivenessEffect.RESTARTED
+            change = LivenessEffect.JOINED
+        elif after.liveness is _LIVE and has_restarted(before.state, after.state):
+            change = LivenessEffect.RESTARTED
         elif before.liveness is after.liveness:
             return
-        self._effects.append(ChangedEffect(after.node_id, life))
+        self._effects.append(ChangedEffect(after.node_id, change))
 
-    def _stream_lost(self, fact: inputs.StreamLost, now: float) -> bool:
-        is_changed = self.view.stream_lost(fact.node_id, fact.epoch, now, stream=fact.stream)
+    def _on_stream_lost(self, event: inputs.StreamLost, now: float) -> bool:
+        is_changed = self.view.stream_lost(event.node_id, event.epoch, now, stream=event.stream)
         if is_changed:
-            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.SUSPECTED))
+            self._effects.append(ChangedEffect(event.node_id, LivenessEffect.SUSPECTED))
         return is_changed
 
-    def _stream_ended(self, fact: inputs.StreamEnded, now: float) -> bool:
-        if self.view.leave(fact.node_id, fact.epoch, fact.stream):
-            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.LEFT))
+    def _on_stream_ended(self, event: inputs.StreamEnded, now: float) -> bool:
+        if self.view.leave(event.node_id, event.epoch, event.stream):
+            self._effects.append(ChangedEffect(event.node_id, LivenessEffect.LEFT))
             return True
-        return self._stream_lost(inputs.StreamLost(*fact), now)
+        return self._on_stream_lost(inputs.StreamLost(*event), now)
 
-    def _judged(self, fact: inputs.LivenessJudged, now: float) -> bool:
-        before = self.view.entries.get(fact.node_id)
-        if before is None or not self.view.judge(fact.node_id, fact.liveness, now):
+    def _on_liveness(self, event: inputs.LivenessJudged, now: float) -> bool:
+        before = self.view.entries.get(event.node_id)
+        if before is None or not self.view.set_liveness(event.node_id, event.liveness, now):
             return False
-        self._took_in(before, self.view.entries[fact.node_id], now)
+        self._on_entry_changed(before, self.view.entries[event.node_id], now)
         return True
 
-    def _asked_elsewhere(self, fact: inputs.RemoteDemand, now: float) -> bool:
+    def _on_remote_demand(self, event: inputs.RemoteDemand, now: float) -> bool:
         del now
-        return self.placer.demand.told(fact.node_id, fact.rates)
+        return self.placer.demand.set_remote_rates(event.node_id, event.rates)
 
-    def _forgotten(self, fact: inputs.Forgotten, now: float) -> bool:
+    def _on_forgotten(self, event: inputs.Forgotten, now: float) -> bool:
         del now
-        self.placer.demand.told(fact.node_id, ())
-        is_changed = self.view.forget(fact.node_id)
+        self.placer.demand.set_remote_rates(event.node_id, ())
+        is_changed = self.view.forget(event.node_id)
         if is_changed:
-            self._effects.append(ChangedEffect(fact.node_id, LivenessEffect.FORGOTTEN))
+            self._effects.append(ChangedEffect(event.node_id, LivenessEffect.FORGOTTEN))
         return is_changed
 
-    def _time_passed(self, fact: inputs.TimePassed, now: float) -> bool:
-        del fact
+    def _on_tick(self, event: inputs.TimePassed, now: float) -> bool:
+        del event
         self.placer.advance(now)
-        self.planning.look(self.waiting.models, now)
+        self.planner.poll(self.dispatcher.models, now)
         return True
 
-    def _silence_judged(self, fact: inputs.SilenceJudged, now: float) -> bool:
+    def _on_silence_check(self, event: inputs.SilenceJudged, now: float) -> bool:
         self.placer.advance(now)
-        changes: list[LivenessChange] = self.view.advance(now, expected_interval_s=fact.expected_interval_s)
-        self._effects += [ChangedEffect(each.node_id, _LIVES[each.after], each.silent_s) for each in changes]
-        self.planning.look(self.waiting.models, now)
+        changes: list[LivenessChange] = self.view.advance(now, expected_interval_s=event.expected_interval_s)
+        self._effects += [ChangedEffect(each.node_id, _LIVENESS_EFFECTS[each.after], each.silent_s) for each in changes]
+        self.planner.poll(self.dispatcher.models, now)
         return bool(changes)
 
-    def _catalogued(self, fact: inputs.CatalogueChanged, now: float) -> bool:
+    def _on_catalogue(self, event: inputs.CatalogueChanged, now: float) -> bool:
         del now
-        return self.view.take_catalogue(fact.catalogue)
+        return self.view.set_catalogue(event.catalogue)
 
-    def _stop(self, fact: inputs.Stopping, now: float) -> bool:
-        self._stopping = ServerStopping(fact.name)
-        for ticket in self.waiting.waiting():
-            self.waiting.take_out(ticket)
-            self._answer(ticket, self._stopping, now)
+    def _on_stopping(self, event: inputs.Stopping, now: float) -> bool:
+        self._stopping = ServerStopping(event.name)
+        for ticket in self.dispatcher.tickets():
+            self.dispatcher.remove(ticket)
+            self._resolve(ticket, self._stopping, now)
         return True
 
     # --- snapshot and restore ---
 
     def snapshot(self) -> DeciderSnapshot:
         """Return an immutable copy of the state that `restore` needs."""
-        return DeciderSnapshot(self.view.snapshot(), self.placer.snapshot(), self.waiting.snapshot(), self.waiting.given)
+        return DeciderSnapshot(self.view.snapshot(), self.placer.snapshot(), self.dispatcher.snapshot(), self.dispatcher.last_ticket)
 
-    def go_on(self, snapshot: DeciderSnapshot, rng: Rng) -> None:
+    def restore(self, snapshot: DeciderSnapshot, rng: Rng) -> None:
         """Restore from a snapshot, keeping the current view. Equal snapshots, views and `rng` states yield identical decisions."""
-        self.placer.go_on(snapshot.placer, rng)
-        self.planning.begin_anew()
-        self._handing_on = self._begin_handing_on()
-        self.waiting.go_on(snapshot.lines, snapshot.given)
-        self._ends = [(each.since + self._longest_wait_s(each.request), each.number, each) for each in self.waiting.waiting()]
-        heapq.heapify(self._ends)
+        self.placer.restore(snapshot.placer, rng)
+        self.planner.reset()
+        self._rerouter = self._make_rerouter()
+        self.dispatcher.restore(snapshot.queues, snapshot.last_ticket)
+        self._timeouts = [(each.since + self._longest_wait_s(each.request), each.number, each) for each in self.dispatcher.tickets()]
+        heapq.heapify(self._timeouts)
 
     def __repr__(self) -> str:
-        return f"<Decider {self.placer!r}, {self.waiting!r}>"
+        return f"<Decider {self.placer!r}, {self.dispatcher!r}>"
 
 
-def _has_opened(before: WorkerEntry | None, after: WorkerEntry) -> bool:
+def _gained_capability(before: WorkerEntry | None, after: WorkerEntry) -> bool:
     """Return whether the worker can take requests that it could not before: it became available or can load more models."""
     if not after.is_available:
         return False
     if before is None or not before.is_available or after.catalogue is not before.catalogue:
         return True
-    return len(after.state.failing) < len(before.state.failing) or room_bytes(after.state) > room_bytes(before.state)
+    return len(after.state.failing) < len(before.state.failing) or unpinned_memory(after.state) > unpinned_memory(before.state)

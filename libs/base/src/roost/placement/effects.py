@@ -6,7 +6,7 @@ import enum
 from typing import NamedTuple
 
 from roost.cluster.errors import RoostError
-from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
+from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.placement.decision import Decision
 from roost.placement.queueing.model_queue import Ticket
 
@@ -27,7 +27,7 @@ class LoadEffect(NamedTuple):
     node_id: str
     model: str
     why: str = ""
-    leaving: Victims = BY_ITS_OWN_ORDER
+    victims: Victims = NO_PREFERRED_VICTIMS
 
 
 class MigrateEffect(NamedTuple):
@@ -63,10 +63,10 @@ class ChangedEffect(NamedTuple):
     """A worker's liveness changed. `silent_s` is the time since its last report if that caused the change, else 0.0."""
 
     node_id: str
-    life: LivenessEffect
+    change: LivenessEffect
     silent_s: float = 0.0
 
 
-Errand = LoadEffect | MigrateEffect | RerouteEffect
+CommandEffect = LoadEffect | MigrateEffect | RerouteEffect
 """A command to send to a worker."""
-Effect = AnswerEffect | Errand | ChangedEffect
+Effect = AnswerEffect | CommandEffect | ChangedEffect

@@ -93,7 +93,7 @@ class Stopping(NamedTuple):
     name: str
 
 
-Fact = (
+SchedulerInput = (
     Reported
     | Gossiped
     | StreamLost

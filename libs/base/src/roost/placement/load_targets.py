@@ -37,42 +37,42 @@ class LoadTargets:
     to_load: tuple[str, ...]
 
 
-def load_targets(view: ClusterView, wish: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
+def load_targets(view: ClusterView, request: LoadRequest, reserved: Callable[[str], int], can_reach: Callable[[str], bool]) -> LoadTargets:
     """Choose workers for a load: first those with the model ready, then those loading it, then the least loaded.
 
     `reserved(worker)` returns the worker's open reservations; `can_reach(worker)` returns whether it can be sent commands. Raises
     UnknownModel, UnknownWorker, ModelTooLarge or NoWorkers.
     """
-    view.check_known(wish.model)
-    if wish.worker_id:
-        return _on_one(view.entry(wish.worker_id), wish)
+    view.check_known(request.model)
+    if request.worker_id:
+        return _single_target(view.entry(request.worker_id), request)
     available = [entry for entry in view.entries.values() if entry.is_available]
-    ready = [entry for entry in available if entry.state.has_ready(wish.model)]
-    others = [entry for entry in available if not entry.state.has_ready(wish.model)]
-    able = [entry for entry in others if can_reach(entry.node_id) and view.can_load(entry.node_id, wish.model)]
-    if len(ready) + len(able) < wish.replicas:
-        raise _too_few(view, wish, ready=len(ready), able=len(able), available=available)
-    ready.sort(key=lambda entry: (not _is_as_wished(entry, wish), entry.node_id))
-    able.sort(key=lambda entry: _effort(entry, wish.model, reserved(entry.node_id)))
-    chosen = (ready + able)[: wish.replicas]
-    unchanged = {entry.node_id for entry in chosen if _is_as_wished(entry, wish)}
+    ready = [entry for entry in available if entry.state.has_ready(request.model)]
+    others = [entry for entry in available if not entry.state.has_ready(request.model)]
+    able = [entry for entry in others if can_reach(entry.node_id) and view.can_load(entry.node_id, request.model)]
+    if len(ready) + len(able) < request.replicas:
+        raise _too_few_workers_error(view, request, ready=len(ready), able=len(able), available=available)
+    ready.sort(key=lambda entry: (not _is_satisfied(entry, request), entry.node_id))
+    able.sort(key=lambda entry: _load_preference(entry, request.model, reserved(entry.node_id)))
+    chosen = (ready + able)[: request.replicas]
+    unchanged = {entry.node_id for entry in chosen if _is_satisfied(entry, request)}
     return LoadTargets(
         unchanged=tuple(sorted(unchanged)),
         to_load=tuple(sorted(entry.node_id for entry in chosen if entry.node_id not in unchanged)),
     )
 
 
-def _on_one(entry: WorkerEntry, wish: LoadRequest) -> LoadTargets:
-    is_done = entry.is_available and _is_as_wished(entry, wish)
+def _single_target(entry: WorkerEntry, request: LoadRequest) -> LoadTargets:
+    is_done = entry.is_available and _is_satisfied(entry, request)
     return LoadTargets((entry.node_id,), ()) if is_done else LoadTargets((), (entry.node_id,))
 
 
-def _is_as_wished(entry: WorkerEntry, wish: LoadRequest) -> bool:
-    status = entry.state.models.get(wish.model)
-    return status is not None and status.is_ready and (status.is_pinned or not wish.is_pinned)
+def _is_satisfied(entry: WorkerEntry, request: LoadRequest) -> bool:
+    status = entry.state.models.get(request.model)
+    return status is not None and status.is_ready and (status.is_pinned or not request.is_pinned)
 
 
-def _effort(entry: WorkerEntry, model: str, reserved: int) -> tuple[bool, float, int, str]:
+def _load_preference(entry: WorkerEntry, model: str, reserved: int) -> tuple[bool, float, int, str]:
     """Return a sort key that prefers a load in progress, then fewer requests per slot, then more free memory, then the name."""
     state = entry.state
     requests = state.queue_depth + state.busy_slots + reserved
@@ -80,12 +80,14 @@ def _effort(entry: WorkerEntry, model: str, reserved: int) -> tuple[bool, float,
     return (model not in state.models, requests / state.slots, -free_bytes, state.node_id)
 
 
-def _too_few(view: ClusterView, wish: LoadRequest, *, ready: int, able: int, available: list[WorkerEntry]) -> ModelTooLarge | NoWorkers:
-    known = view.model(wish.model)
+def _too_few_workers_error(
+    view: ClusterView, request: LoadRequest, *, ready: int, able: int, available: list[WorkerEntry]
+) -> ModelTooLarge | NoWorkers:
+    known = view.model(request.model)
     capacities = [entry.state.memory_capacity_bytes for entry in available]
     if known is not None and capacities and not any(fits(known.size_bytes, capacity) for capacity in capacities):
-        return ModelTooLarge(wish.model, known.size_bytes, max(capacities))
+        return ModelTooLarge(request.model, known.size_bytes, max(capacities))
     return NoWorkers(
-        f"{wish.model} was requested on {wish.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
+        f"{request.model} was requested on {request.replicas} worker(s): {ready} of {len(available)} available worker(s) have it ready and "
         f"{able} more can load it"
     )

@@ -20,7 +20,7 @@ MakePolicy = Callable[[Fleet, Rng, CostModel], Policy]
 DEFAULT_POLICY = "expected-wait"
 
 
-def _found() -> Iterator[type[Policy]]:
+def _discover_policies() -> Iterator[type[Policy]]:
     for file in pkgutil.walk_packages(policies.__path__, f"{policies.__name__}."):
         module = importlib.import_module(file.name)
         for _, kind in inspect.getmembers(module, inspect.isclass):
@@ -29,7 +29,7 @@ def _found() -> Iterator[type[Policy]]:
                 yield policy
 
 
-def _maker(policy: type[Policy]) -> MakePolicy:
+def _factory_for(policy: type[Policy]) -> MakePolicy:
     """Return a factory for the policy. The cost model is passed only if the constructor has a `costs` parameter."""
     if "costs" in inspect.signature(policy).parameters:
         return cast("MakePolicy", policy)
@@ -38,7 +38,10 @@ def _maker(policy: type[Policy]) -> MakePolicy:
 
 
 POLICIES: Mapping[str, MakePolicy] = MappingProxyType(
-    {policy.name: _maker(policy) for policy in sorted(_found(), key=lambda policy: (policy.name != DEFAULT_POLICY, policy.name))}
+    {
+        policy.name: _factory_for(policy)
+        for policy in sorted(_discover_policies(), key=lambda policy: (policy.name != DEFAULT_POLICY, policy.name))
+    }
 )
 
 

@@ -9,10 +9,10 @@ from roost.cluster.errors import ModelTooLarge, NoWorkers
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.cluster.worker_state import Liveness
 from roost.placement.request import PlacementRequest
-from roost.placement.state.failures import SkippedWorker, soonest_s
+from roost.placement.state.failures import SkippedWorker, earliest_retry_s
 from roost.placement.state.fleet import Fleet
 
-SOONEST_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
+MIN_RETRY_S: Final = 0.1  # minimum retry hint, used while another request is probing the worker
 
 
 class WorkersStarting(NoWorkers):
@@ -22,8 +22,8 @@ class WorkersStarting(NoWorkers):
         super().__init__("some workers have not reported yet, and one of them may have the model", within_s)
 
 
-def refusal(
-    view: ClusterView, fleet: Fleet, request: PlacementRequest, passed_over: Sequence[SkippedWorker], now: float
+def rejection_for(
+    view: ClusterView, fleet: Fleet, request: PlacementRequest, skipped: Sequence[SkippedWorker], now: float
 ) -> NoWorkers | ModelTooLarge:
     """Return ModelTooLarge if no known worker has enough memory for the model, else NoWorkers with a count of workers by cause.
 
@@ -32,10 +32,10 @@ def refusal(
     if not view.entries:
         return NoWorkers("no worker is known yet")
     excluded = {node_id for node_id in request.excluded if fleet.get(node_id) is not None}
-    failing = {each.node_id for each in passed_over}
+    failing = {each.node_id for each in skipped}
     left = [member.entry for group in fleet.groups() for member in group.members if member.node_id not in excluded]
     unable = [entry for entry in left if entry.node_id not in failing]
-    sizes = [(entry, _size_there(view, entry, request.model)) for entry in unable]
+    sizes = [(entry, _size_on_worker(view, entry, request.model)) for entry in unable]
     small = [(entry, size) for entry, size in sizes if size and not fits(size, entry.state.memory_capacity_bytes)]
     pinned = [entry for entry, size in sizes if size is not None and fits(size, entry.state.memory_capacity_bytes)]
     if small and not pinned and not failing and not _could_be_loaded(view, request):
@@ -53,14 +53,14 @@ def refusal(
         f"without {request.model} in its catalogue": len(unable) - len(small) - len(pinned),
     }
     known = len(view.entries)
-    told = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
-    why = f"{known} worker{'s' if known != 1 else ''} known: {told}"
-    if not passed_over:
+    summary = ", ".join(f"{count} {cause}" for cause, count in causes.items() if count)
+    why = f"{known} worker{'s' if known != 1 else ''} known: {summary}"
+    if not skipped:
         return NoWorkers(why)
-    soonest = min(passed_over, key=lambda each: each.until)
-    wait_s = soonest_s((soonest,), now)
+    soonest = min(skipped, key=lambda each: each.until)
+    wait_s = earliest_retry_s((soonest,), now)
     when = f"will be retried in {wait_s:.1f} s" if wait_s else "is being retried now"
-    return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(SOONEST_RETRY_S, wait_s), will_try=True)
+    return NoWorkers(f"{why}; {soonest.node_id} {when}: {soonest.why}", max(MIN_RETRY_S, wait_s), will_try=True)
 
 
 def check_may_be_loaded(view: ClusterView, fleet: Fleet, model: str, now: float) -> None:
@@ -74,13 +74,13 @@ def _could_be_loaded(view: ClusterView, request: PlacementRequest) -> bool:
     """Return whether an unavailable or excluded worker has the model or enough total memory for it."""
     for node_id, entry in view.entries.items():
         if not entry.is_available or node_id in request.excluded:
-            size = _size_there(view, entry, request.model)
+            size = _size_on_worker(view, entry, request.model)
             if request.model in entry.state.models or (size is not None and fits(size, entry.state.memory_capacity_bytes)):
                 return True
     return False
 
 
-def _size_there(view: ClusterView, entry: WorkerEntry, model: str) -> int | None:
+def _size_on_worker(view: ClusterView, entry: WorkerEntry, model: str) -> int | None:
     """Return the model's size on this worker: 0 if unknown, None if the worker's catalogue lacks the model."""
     known = view.model(model) if entry.catalogue is None else entry.catalogue.models.get(model)
     return None if known is None else known.size_bytes

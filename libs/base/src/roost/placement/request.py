@@ -34,7 +34,7 @@ class PlacementRequest:
     may_queue: bool = False
     prefix: tuple[int, ...] = ()
     tenant: Tenant | None = None
-    asked_priority: int = 0
+    requested_priority: int = 0
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -49,9 +49,9 @@ class PlacementRequest:
             raise InvalidField("prefix_blocks", f"has {len(self.prefix)} entries; at most {MAX_BLOCKS} are allowed")
 
     @property
-    def own_priority(self) -> int:
+    def priority_within_tenant(self) -> int:
         """The priority among the same tenant's requests. Between tenants, and on workers, `priority` applies."""
-        return self.asked_priority or self.priority
+        return self.requested_priority or self.priority
 
     def excluding(self, workers: Iterable[str]) -> PlacementRequest:
         """Return a copy that also excludes these workers. 3 times faster than `dataclasses.replace`."""
@@ -66,5 +66,5 @@ class PlacementRequest:
             self.may_queue,
             self.prefix,
             self.tenant,
-            self.asked_priority,
+            self.requested_priority,
         )

@@ -42,7 +42,7 @@ class PlacementStatistics:
         """The share of requests that were cache hits; 0.0 before the first request."""
         return self.hits / self.total_requests if self.total_requests else 0.0
 
-    def decided(self, number: int, action: Action, *, is_join: bool = False) -> None:
+    def record_decision(self, number: int, action: Action, *, is_join: bool = False) -> None:
         """Count a decision by its expected result. `is_join` means that the request waits for a load already in progress."""
         self.total_requests += 1
         if action is _SERVE:
@@ -59,20 +59,20 @@ class PlacementStatistics:
         self._provisional[number % self._recent_decisions] = expected
         self._last = number
 
-    def waited_for_load(self, decision_id: str) -> None:
+    def recount_as_join(self, decision_id: str) -> None:
         """Recount a hit as a join, because the request was queued in the scheduler until its model was loaded.
 
         The worker's outcome can still correct the result.
         """
-        place = self._place_of(decision_id)
-        if self._taken(place) is not None:
+        index = self._ring_index(decision_id)
+        if self._pop_provisional(index) is not None:
             self._count(_HIT, -1)
             self.joins += 1
-            self._provisional[place] = _AS_JOIN
+            self._provisional[index] = _AS_JOIN
 
-    def settled(self, outcome: DecisionOutcome) -> None:
+    def record_outcome(self, outcome: DecisionOutcome) -> None:
         """Correct a decision's count from its reported outcome. Duplicates and other schedulers' decisions are ignored."""
-        expected = self._taken(self._place_of(outcome.decision_id))
+        expected = self._pop_provisional(self._ring_index(outcome.decision_id))
         if expected is not None and expected is not outcome.cache_result:
             self._count(expected, -1)
             if outcome.cache_result is CacheResult.REFUSED:
@@ -80,12 +80,12 @@ class PlacementStatistics:
             else:
                 self._count(outcome.cache_result, 1)
 
-    def told(self, counters: CacheCounters) -> None:
+    def set_counters(self, counters: CacheCounters) -> None:
         """Replace the counts with a worker's own counters."""
         self.hits, self.cold_starts, self.joins = counters.hits, counters.cold_starts, counters.joins
         self.total_requests = counters.hits + counters.cold_starts + counters.joins
 
-    def _place_of(self, decision_id: str) -> int:
+    def _ring_index(self, decision_id: str) -> int:
         """Return the decision's index in the ring, or -1 if it is not a recent decision of this scheduler."""
         if not decision_id.startswith(self._prefix):
             return -1
@@ -95,11 +95,11 @@ class PlacementStatistics:
         number = int(digits)
         return number % self._recent_decisions if self._provisional and 0 <= self._last - number < self._recent_decisions else -1
 
-    def _taken(self, place: int) -> CacheResult | None:
+    def _pop_provisional(self, index: int) -> CacheResult | None:
         """Return the provisional result at a ring index and mark it settled; None if it was already settled."""
-        if place < 0:
+        if index < 0:
             return None
-        expected, self._provisional[place] = self._provisional[place], _SETTLED
+        expected, self._provisional[index] = self._provisional[index], _SETTLED
         if expected == _SETTLED:
             return None
         return _HIT if expected == _AS_HIT else _JOIN if expected == _AS_JOIN else _COLD_START

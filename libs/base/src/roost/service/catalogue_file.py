@@ -48,44 +48,44 @@ class CatalogueFile:
         """Read the file, or the built-in catalogue if `path` is None. Raises CannotStart, which names the environment `variable`."""
         self._path = path
         self._variable = variable
-        self._version = self._seen = self._version_now()
+        self._version = self._seen = self._current_version()
         self._is_pipe = path is not None and path.expanduser().is_fifo()
         self._written = read_catalogue(path, variable)
         self.catalogue = LiveCatalogue(self._written)
-        self._timed = _timed(self._written)
+        self._scheduled_models = _timed(self._written)
 
     @property
-    def timed(self) -> tuple[ModelSpec, ...]:
+    def scheduled_models(self) -> tuple[ModelSpec, ...]:
         """The entries that have a `keep_warm` schedule."""
-        return self._timed
+        return self._scheduled_models
 
-    def is_changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether the file has changed since the last read, and has been stable since the previous call.
 
         A missing file is assumed to be in the middle of being replaced.
         """
-        seen, self._seen = self._seen, self._version_now()
+        seen, self._seen = self._seen, self._current_version()
         return self._seen == seen and seen not in (None, self._version)
 
-    def _version_now(self) -> Version | None:
+    def _current_version(self) -> Version | None:
         return None if self._path is None else version_of(self._path.expanduser())
 
     def read(self) -> tuple[Catalogue, CatalogueChanges]:
         """Read the file and diff it against the active catalogue, without applying it. Raises CannotStart."""
         if self._is_pipe:
             raise CannotStart(f"{self._path} is a pipe, which can be read only once; use a regular file to enable reloading")
-        self._version = self._version_now()
+        self._version = self._current_version()
         if self._version is not None and self._version.size_bytes == 0:
             raise CannotStart(f"{self._path} is empty (is the disk full?); to serve no models, put a comment in the file")
         found = read_catalogue(self._path, self._variable)
         return found, changes_between(self._written, found)
 
-    def take_over(self, found: Catalogue, *, keep: Iterable[str] = ()) -> None:
+    def apply(self, found: Catalogue, *, keep: Iterable[str] = ()) -> None:
         """Make `found` the active catalogue. Entries named in `keep` stay even if `found` does not list them."""
         kept = (replace(self._written.get(name), aliases=()) for name in keep if name in self._written)
         self._written = Catalogue([*kept, *found])
-        self.catalogue.become(found, keep=keep)
-        self._timed = _timed(self._written)
+        self.catalogue.replace_with(found, keep=keep)
+        self._scheduled_models = _timed(self._written)
 
 
 def _timed(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
@@ -95,7 +95,7 @@ def _timed(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
 def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
     """Diff two catalogues by name. An entry has changed if any of its fields has, or the model that it is quantized from."""
 
-    def whole(catalogue: Catalogue, name: str) -> tuple[str | ModelSpec, ...]:
+    def fingerprint(catalogue: Catalogue, name: str) -> tuple[str | ModelSpec, ...]:
         spec = catalogue.get(name)
         if spec.quantized_from is None:
             return (spec,)
@@ -105,7 +105,7 @@ def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
     return CatalogueChanges(
         added=tuple(name for name in new.names if name not in old),
         removed=tuple(name for name in old.names if name not in new),
-        changed=tuple(name for name in new.names if name in old and whole(new, name) != whole(old, name)),
+        changed=tuple(name for name in new.names if name in old and fingerprint(new, name) != fingerprint(old, name)),
     )
 
 
@@ -134,7 +134,7 @@ def _content(path: Path) -> bytes:
     return content
 
 
-def shown(names: Iterable[str], limit: int = 20) -> list[str]:
+def truncate_names(names: Iterable[str], limit: int = 20) -> list[str]:
     """Truncate a list of names for a log line."""
     listed = list(names)
     return listed if len(listed) <= limit else [*listed[:limit], f"and {len(listed) - limit} more"]

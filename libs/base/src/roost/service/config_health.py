@@ -44,7 +44,7 @@ def with_config_health(check: Behaviour, kinds: Collection[str]) -> Behaviour:
         try:
             # Behind grpcio, `roost.service.rpc.receive_limit` receives unary requests as streams, and reads them inside `check`.
             return await check(intercept_stream(request) if isinstance(request, AsyncIterable) else intercept(request), context)
-        except _ConfigCheck as asked:
-            return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(asked.kind) else "SERVING")
+        except _ConfigCheck as config_check:
+            return health_pb2.HealthCheckResponse(status="NOT_SERVING" if broken_files().get(config_check.kind) else "SERVING")
 
     return checked if kinds else check

@@ -13,7 +13,7 @@ from roost.service.files import Version, version_of
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 
-LOOK_AGAIN_S: Final = 1.0
+RELOAD_INTERVAL_S: Final = 1.0
 SETTLE_S: Final = 0.05  # until the next check after a change: the file may have been read half written
 
 T = TypeVar("T")
@@ -45,20 +45,20 @@ class ReloadedFile(Generic[T]):
         self._content = read(path)
         self._error = ""
         self._clock = clock
-        self._check_at = clock() + LOOK_AGAIN_S
+        self._check_at = clock() + RELOAD_INTERVAL_S
         self._lock = threading.Lock()
         _readers[:] = [*(status for status in _readers if status() is not None), weakref.WeakMethod(self.status)]
 
-    def now(self) -> T:
+    def current(self) -> T:
         """Return the current content."""
-        if (now := self._clock()) >= self._check_at:
+        if (current := self._clock()) >= self._check_at:
             with self._lock:
-                self._check_at = now + (SETTLE_S if self._reload() else LOOK_AGAIN_S)
+                self._check_at = current + (SETTLE_S if self._reload() else RELOAD_INTERVAL_S)
         return self._content
 
     def status(self) -> tuple[str, bool]:
         """Reload the file if that is due. Return its name in logs and metrics, and whether it is broken."""
-        self.now()
+        self.current()
         return self._what, bool(self._error)
 
     def _reload(self) -> bool:

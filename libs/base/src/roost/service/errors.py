@@ -30,8 +30,8 @@ def _names(joined: str) -> tuple[str, ...]:
     return tuple(joined.split(_NAMES_SEPARATOR)) if joined else ()
 
 
-def _is_true(word: str) -> bool:
-    return word == str(True)
+def _is_true(text: str) -> bool:
+    return text == str(True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,10 +183,10 @@ class RemoteError(RoostError):
     reason = "REMOTE_ERROR"
 
     def __init__(self, code: grpc.StatusCode, message: str, remote_reason: str = "", retry_after_s: float = 0.0) -> None:
-        said = f"{code.name}: {message}" if message else code.name
+        description = f"{code.name}: {message}" if message else code.name
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            said = f"the server does not implement this call; it may be a worker, an older Roost or another service ({said})"
-        super().__init__(said)
+            description = f"the server does not implement this call; it may be a worker, an older Roost or another service ({description})"
+        super().__init__(description)
         self.code = code
         self.remote_reason = remote_reason
         self.retry_after_s = retry_after_s
@@ -195,7 +195,7 @@ class RemoteError(RoostError):
 # --- domain to wire -------------------------------------------------------------------------------
 
 
-def row_of(error: RoostError) -> StatusMapping:
+def mapping_for(error: RoostError) -> StatusMapping:
     """Return the error's entry in STATUS. An unlisted error type is a bug, and maps to INTERNAL."""
     for kind in type(error).__mro__:
         if kind in STATUS:
@@ -210,7 +210,7 @@ def status_of(error: RoostError) -> grpc.StatusCode:
     if isinstance(error, CommandFailed):
         code = _CODE_BY_NUMBER.get(error.code, _CODE.UNKNOWN)
         return _CODE.UNKNOWN if code is _CODE.OK else code
-    return row_of(error).status
+    return mapping_for(error).status
 
 
 def retry_after_s(error: RoostError) -> float:
@@ -221,17 +221,17 @@ def retry_after_s(error: RoostError) -> float:
 
 def to_rpc_status(error: RoostError) -> status_pb2.Status:
     """Build a Status with ErrorInfo, plus BadRequest for an invalid field and RetryInfo if a retry may help."""
-    status = status_pb2.Status(code=status_of(error).value[0], message=cut(str(error), MAX_TEXT_BYTES))
-    _add(status, error_details_pb2.ErrorInfo(reason=_reason(error), domain=DOMAIN, metadata=_metadata(error)))
+    status = status_pb2.Status(code=status_of(error).value[0], message=truncate_utf8(str(error), MAX_TEXT_BYTES))
+    _add_detail(status, error_details_pb2.ErrorInfo(reason=_reason(error), domain=DOMAIN, metadata=_metadata(error)))
     if isinstance(error, InvalidField):
         violation = error_details_pb2.BadRequest.FieldViolation(
-            field=cut(error.field, 128), description=cut(error.problem, MAX_VALUE_BYTES)
+            field=truncate_utf8(error.field, 128), description=truncate_utf8(error.problem, MAX_VALUE_BYTES)
         )
-        _add(status, error_details_pb2.BadRequest(field_violations=[violation]))
+        _add_detail(status, error_details_pb2.BadRequest(field_violations=[violation]))
     if seconds := retry_after_s(error):
         delay = Duration()
         delay.FromNanoseconds(round(seconds * 1e9))
-        _add(status, error_details_pb2.RetryInfo(retry_delay=delay))
+        _add_detail(status, error_details_pb2.RetryInfo(retry_delay=delay))
     return status
 
 
@@ -247,7 +247,7 @@ def to_trailers(status: status_pb2.Status) -> tuple[tuple[str, str | bytes], ...
 def internal_status(error_id: str) -> status_pb2.Status:
     """Build the status for an unexpected exception. It reveals only the id of the log entry."""
     status = status_pb2.Status(code=_CODE.INTERNAL.value[0], message=f"internal error {error_id}; the server's log has the details")
-    _add(status, error_details_pb2.ErrorInfo(reason=RoostError.reason, domain=DOMAIN, metadata={"error_id": error_id}))
+    _add_detail(status, error_details_pb2.ErrorInfo(reason=RoostError.reason, domain=DOMAIN, metadata={"error_id": error_id}))
     return status
 
 
@@ -255,7 +255,7 @@ def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
     """Encode an error for a scheduling stream, where a rejection does not end the stream."""
     return scheduler_pb2.Refusal(
         code=status_of(error).value[0],
-        message=cut(str(error), MAX_TEXT_BYTES),
+        message=truncate_utf8(str(error), MAX_TEXT_BYTES),
         reason=error.reason,
         retry_after_s=retry_after_s(error),
         metadata=_metadata(error),
@@ -263,10 +263,10 @@ def to_refusal(error: RoostError) -> scheduler_pb2.Refusal:
 
 
 def _metadata(error: RoostError) -> dict[str, str]:
-    return {name: cut(_written(getattr(error, name)), MAX_VALUE_BYTES) for name in row_of(error).attributes}
+    return {name: truncate_utf8(_format_value(getattr(error, name)), MAX_VALUE_BYTES) for name in mapping_for(error).attributes}
 
 
-def _add(
+def _add_detail(
     status: status_pb2.Status, detail: error_details_pb2.ErrorInfo | error_details_pb2.BadRequest | error_details_pb2.RetryInfo
 ) -> None:
     packed = AnyMessage()
@@ -274,11 +274,11 @@ def _add(
     status.details.append(packed)
 
 
-def _written(value: object) -> str:
+def _format_value(value: object) -> str:
     return _NAMES_SEPARATOR.join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 
-def cut(text: str, max_bytes: int) -> str:
+def truncate_utf8(text: str, max_bytes: int) -> str:
     encoded = text.encode("utf-8", "replace")
     return encoded.decode() if len(encoded) <= max_bytes else encoded[: max_bytes - 3].decode("utf-8", "ignore") + "…"
 
@@ -302,7 +302,7 @@ def from_refusal(refusal: scheduler_pb2.Refusal) -> RoostError:
     """Rebuild the error in a scheduling stream's rejection, or return RemoteError if its type is unknown."""
     remote = RemoteError(_CODE_BY_NUMBER.get(refusal.code, _CODE.UNKNOWN), refusal.message, refusal.reason, refusal.retry_after_s)
     # Older schedulers send `retry_after_s` but no metadata.
-    return _typed(remote, refusal.message, {"retry_after_s": str(refusal.retry_after_s), **refusal.metadata})
+    return _to_typed_error(remote, refusal.message, {"retry_after_s": str(refusal.retry_after_s), **refusal.metadata})
 
 
 def _from_status(code: grpc.StatusCode, status: status_pb2.Status) -> RoostError:
@@ -311,10 +311,10 @@ def _from_status(code: grpc.StatusCode, status: status_pb2.Status) -> RoostError
         detail.Unpack(info)
         detail.Unpack(retry)
     remote = RemoteError(code, status.message, info.reason, retry.retry_delay.ToTimedelta().total_seconds())
-    return _typed(remote, status.message, info.metadata) if info.domain == DOMAIN else remote
+    return _to_typed_error(remote, status.message, info.metadata) if info.domain == DOMAIN else remote
 
 
-def _typed(remote: RemoteError, message: str, metadata: Mapping[str, str]) -> RoostError:
+def _to_typed_error(remote: RemoteError, message: str, metadata: Mapping[str, str]) -> RoostError:
     """Return the typed error if the reason is known and `metadata` has all its required attributes, else `remote`."""
     kind = _KIND_BY_REASON.get(remote.remote_reason)
     if kind is None:
@@ -323,11 +323,11 @@ def _typed(remote: RemoteError, message: str, metadata: Mapping[str, str]) -> Ro
         attributes = {name: parse(metadata[name]) for name, parse in STATUS[kind].attributes.items() if name in metadata}
     except ValueError:  # unparsable number, probably from another version
         return remote
-    is_whole = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
-    return _rebuilt(kind, message, attributes) if is_whole else remote
+    is_complete = all(name in attributes or hasattr(kind, name) for name in STATUS[kind].attributes)
+    return _rebuild(kind, message, attributes) if is_complete else remote
 
 
-def _rebuilt(kind: type[RoostError], message: str, attributes: Mapping[str, object]) -> RoostError:
+def _rebuild(kind: type[RoostError], message: str, attributes: Mapping[str, object]) -> RoostError:
     """Create the error without calling its constructor, which would format the message again."""
     error = kind.__new__(kind, message)
     for name, value in attributes.items():

@@ -29,10 +29,10 @@ def check_health(target: str, *, service: str = "", tls: TlsFiles | None = None,
             response_deserializer=health_pb2.HealthCheckResponse.FromString,
         )
         try:
-            answer = check(health_pb2.HealthCheckRequest(service=service), timeout=deadline_s)
+            response = check(health_pb2.HealthCheckRequest(service=service), timeout=deadline_s)
         except grpc.RpcError as error:
             return Health(is_serving=False, status=error.code().name)
-    return Health(is_serving=answer.status == SERVING, status=health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status))
+    return Health(is_serving=response.status == SERVING, status=health_pb2.HealthCheckResponse.ServingStatus.Name(response.status))
 
 
 def _channel(target: str, tls: TlsFiles | None) -> grpc.Channel:

@@ -23,33 +23,33 @@ _END_STREAM, _ACK, _END_HEADERS, _PADDED = 1, 1, 4, 8
 _FRAME = struct.Struct(">BHBBL")  # length (24 bits), type, flags, stream
 _MESSAGE = struct.Struct(">BL")  # compressed flag, length
 _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
-_MOST_BYTES = 64 * 1024  # limit on the frames read while waiting for the 2-byte response
+_MAX_BYTES = 64 * 1024  # limit on the frames read while waiting for the 2-byte response
 
 
 def is_serving(target: str, service: str, timeout_s: float, tls: ProbeFiles | None = None) -> bool:
     """Return whether the server at HOST:PORT reports SERVING for `service`. Any other status or error gives False."""
     host, _, port = target.rpartition(":")
     try:
-        with _connected(host.strip("[]"), int(port), timeout_s, tls) as connection:
+        with _connect(host.strip("[]"), int(port), timeout_s, tls) as connection:
             connection.sendall(_request(target, service.encode(), has_tls=tls is not None))
             with connection.makefile("rwb") as stream:
-                answer = bytearray()
-                for _ in range(_MOST_BYTES // _FRAME.size):
-                    high, low, kind, flags, number = _FRAME.unpack(_exactly(stream, _FRAME.size))
-                    payload = _exactly(stream, min(high << 16 | low, _MOST_BYTES))
+                response = bytearray()
+                for _ in range(_MAX_BYTES // _FRAME.size):
+                    high, low, kind, flags, number = _FRAME.unpack(_read_exactly(stream, _FRAME.size))
+                    payload = _read_exactly(stream, min(high << 16 | low, _MAX_BYTES))
                     if kind == _SETTINGS and not flags & _ACK:
                         stream.write(_frame(_SETTINGS, _ACK, 0, b""))
                         stream.flush()
                     if number == 1 and kind == _DATA and not flags & _PADDED:
-                        answer += payload
+                        response += payload
                     if kind in (_RESET, _GOAWAY) or (number == 1 and flags & _END_STREAM and kind in (_DATA, _HEADERS)):
                         break
-                return bytes(answer[_MESSAGE.size :]) == _SERVING
+                return bytes(response[_MESSAGE.size :]) == _SERVING
     except (OSError, ValueError, struct.error):
         return False
 
 
-def _connected(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -> socket.socket:
+def _connect(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -> socket.socket:
     """Connect, with TLS if given. Raises OSError, which includes ssl.SSLError."""
     connection = socket.create_connection((host, port), timeout_s)
     if tls is None:
@@ -68,7 +68,7 @@ def _connected(host: str, port: int, timeout_s: float, tls: ProbeFiles | None) -
         raise
 
 
-def _exactly(stream: io.BufferedIOBase, size: int) -> bytes:
+def _read_exactly(stream: io.BufferedIOBase, size: int) -> bytes:
     """Read exactly `size` bytes. Raises ValueError if the stream ends first."""
     read = stream.read(size)
     if len(read) < size:

@@ -28,10 +28,10 @@ DEADLINE_S = 20.0  # a healthy server responds in milliseconds, but may take sec
 
 def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ) -> int:
     """Run the check, print one line for the container engine's health log, and return the exit code."""
-    words = sys.argv[1:] if arguments is None else arguments
-    is_plain = len(words) == 1 and not words[0].startswith("-") and not any(map(environment.get, map(_variable, TLS_FILES)))
+    args = sys.argv[1:] if arguments is None else arguments
+    has_no_options = len(args) == 1 and not args[0].startswith("-") and not any(map(environment.get, map(_variable, TLS_FILES)))
     # Most checks have no options, and importing argparse takes longer than the check itself.
-    target, service, files = (words[0], "", None) if is_plain else _parsed(words, environment)
+    target, service, files = (args[0], "", None) if has_no_options else _parse_args(args, environment)
     if is_serving(target, service, DEADLINE_S, files):
         sys.stdout.write(f"{target} SERVING\n")
         return 0
@@ -49,20 +49,20 @@ def _variable(name: str) -> str:
     return f"ROOST_TLS_{name.upper()}"
 
 
-def _parsed(words: Sequence[str], environment: Mapping[str, str]) -> tuple[str, str, ProbeFiles | None]:
+def _parse_args(args: Sequence[str], environment: Mapping[str, str]) -> tuple[str, str, ProbeFiles | None]:
     """Parse the arguments into target, service and TLS files. Exits 2 if they are invalid."""
     import argparse  # noqa: PLC0415
     from pathlib import Path  # noqa: PLC0415
 
-    from roost.service.environment import bare  # noqa: PLC0415
+    from roost.service.environment import strip_quotes  # noqa: PLC0415
 
     parser = argparse.ArgumentParser(prog="python -m roost.service.healthcheck", description="Exit 0 if a gRPC server is serving.")
     parser.add_argument("target", metavar="HOST:PORT")
     parser.add_argument("--service", default="", help="fully qualified service name; default: the whole server")
-    for name, says in TLS_FILES.items():
-        given = bare(environment.get(_variable(name), ""))
-        parser.add_argument(f"--tls-{name}", type=Path, default=Path(given) if given else None, help=f"{says} ({_variable(name)})")
-    options = parser.parse_args(words)
+    for name, help_text in TLS_FILES.items():
+        given = strip_quotes(environment.get(_variable(name), ""))
+        parser.add_argument(f"--tls-{name}", type=Path, default=Path(given) if given else None, help=f"{help_text} ({_variable(name)})")
+    options = parser.parse_args(args)
     authority: Path | None = options.tls_authority
     return options.target, options.service, None if authority is None else (authority, options.tls_certificate, options.tls_key)
 

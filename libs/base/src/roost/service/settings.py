@@ -14,7 +14,7 @@ from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSetti
 
 from roost.cluster.errors import InvalidField
 from roost.service.auth.guard import AccessConfig
-from roost.service.environment import LINK_VALUE, bare, misspelt
+from roost.service.environment import LINK_VALUE, find_misspelt, strip_quotes
 from roost.service.process.addresses import plain_host
 from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
@@ -22,8 +22,8 @@ from roost.service.telemetry.exposition import MetricsEndpoint
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 
-MAX_SHOWN = 80  # characters of an invalid value to include in an error
-_BOUND_WORDS = (
+MAX_VALUE_CHARS = 80  # characters of an invalid value to include in an error
+_BOUND_TEMPLATES = (
     ("gt", "above {}"),
     ("ge", "{} or more"),
     ("lt", "below {}"),
@@ -43,8 +43,8 @@ class Environment(EnvSettingsSource):
     def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
         value, key, is_complex = super().get_field_value(field, field_name)
         if isinstance(value, str):
-            value = bare(value)
-            may_be_empty = _kind(field) is str and not any(getattr(bound, "min_length", 0) for bound in field.metadata)
+            value = strip_quotes(value)
+            may_be_empty = _field_type(field) is str and not any(getattr(bound, "min_length", 0) for bound in field.metadata)
             if not may_be_empty and (not value or LINK_VALUE.match(value)):
                 value = None
         return value, key, is_complex
@@ -121,22 +121,22 @@ class ServiceSettings(BaseSettings):
     @classmethod
     def _expand_home(cls, value: object) -> object:
         """Expand `~`, because no shell has expanded a path that comes from the environment or a unit file."""
-        return _at_home(value) if isinstance(value, Path) else value
+        return _expand_user(value) if isinstance(value, Path) else value
 
     @model_validator(mode="after")
-    def _keep_tokens_secret(self) -> Self:
+    def _require_tls_for_tokens(self) -> Self:
         if self.tokens is not None and self.tls is None:
             raise InvalidField("tokens", "would be sent in plain text: also set tls_certificate and tls_key")
         return self
 
     @model_validator(mode="after")
-    def _have_what_metrics_need(self) -> Self:
+    def _require_tls_for_metrics(self) -> Self:
         if self.metrics_tls and self.tls is None:
             raise InvalidField("metrics_tls", "needs a certificate: also set tls_certificate and tls_key")
         return self
 
     @property
-    def metrics_door(self) -> MetricsEndpoint:
+    def metrics_endpoint(self) -> MetricsEndpoint:
         return MetricsEndpoint(self.metrics_host, self.metrics_port, self.tls if self.metrics_tls else None, self.access)
 
     @property
@@ -159,7 +159,7 @@ class ServiceSettings(BaseSettings):
         return TlsFiles(certificate=self.tls_certificate, key=self.tls_key, authority=self.tls_authority)
 
 
-def _at_home(path: Path) -> Path:
+def _expand_user(path: Path) -> Path:
     try:
         return path.expanduser()
     except RuntimeError as error:
@@ -188,7 +188,7 @@ def read_settings(cls: type[S], overrides: Mapping[str, object]) -> S:
 def warn_of_misspelt(cls: type[BaseSettings], environment: Mapping[str, str]) -> None:
     """Log a warning for each environment variable that seems meant for this program but matches no setting."""
     known = {_variable(cls, name) for name in cls.model_fields}
-    for name, nearest in misspelt(environment, str(cls.model_config.get("env_prefix", "")), known):
+    for name, nearest in find_misspelt(environment, str(cls.model_config.get("env_prefix", "")), known):
         get_logger().warning("unknown_variable", name=name, **({"did_you_mean": nearest} if nearest else {}))
 
 
@@ -252,14 +252,14 @@ def _problem(cls: type[BaseSettings], details: ErrorDetails) -> str:
     if details["type"] == "extra_forbidden":
         return f"{name}: is not a known setting"
     message = details["msg"].removeprefix("Value error, ")
-    return f"{_sources(cls, name)}: {message[:1].lower()}{message[1:]} (got {str(details['input'])[:MAX_SHOWN]!r})"
+    return f"{_sources(cls, name)}: {message[:1].lower()}{message[1:]} (got {str(details['input'])[:MAX_VALUE_CHARS]!r})"
 
 
 def _add_flag(parser: argparse.ArgumentParser, cls: type[BaseSettings], name: str, field: FieldInfo) -> None:
     default = _default(field)
-    shown = f"default {default}, " if default else ""
-    text = f"{field.description or ''} ({shown}environment {_variable(cls, name)})".replace("%", "%%")
-    flag, kind = _flag(name, field), _kind(field)
+    default_note = f"default {default}, " if default else ""
+    text = f"{field.description or ''} ({default_note}environment {_variable(cls, name)})".replace("%", "%%")
+    flag, kind = _flag(name, field), _field_type(field)
     metavar = name.rpartition("_")[2].upper()
     if kind is bool:
         parser.add_argument(flag, dest=name, action=argparse.BooleanOptionalAction, help=text)
@@ -271,7 +271,7 @@ def _add_flag(parser: argparse.ArgumentParser, cls: type[BaseSettings], name: st
         parser.add_argument(flag, dest=name, metavar=metavar, help=text)
 
 
-def _kind(field: FieldInfo) -> object:
+def _field_type(field: FieldInfo) -> object:
     """Return the field's type without `| None`."""
     kinds = [kind for kind in get_args(field.annotation) if kind is not type(None)]
     is_optional = type(None) in get_args(field.annotation)
@@ -279,7 +279,7 @@ def _kind(field: FieldInfo) -> object:
 
 
 def _choices(field: FieldInfo) -> tuple[str, ...]:
-    kind = _kind(field)
+    kind = _field_type(field)
     return tuple(map(str, get_args(kind))) if get_origin(kind) is Literal else ()
 
 
@@ -300,7 +300,7 @@ def _bounds(field: FieldInfo) -> str:
 
 def _limits(field: FieldInfo) -> Iterator[str]:
     for constraint in field.metadata:
-        for attribute, word in _BOUND_WORDS:
+        for attribute, template in _BOUND_TEMPLATES:
             limit = getattr(constraint, attribute, None)
             if limit is not None:
-                yield word.format(limit)
+                yield template.format(limit)

@@ -54,45 +54,45 @@ class TlsFiles:
     token: Path | None = None
 
 
-def explained(why: str, *, has_tls: bool) -> str:
+def explain_connection_error(why: str, *, has_tls: bool) -> str:
     """Prefix gRPC's connection error `why` with its likely cause, if known."""
-    meaning = next((meaning for words, meaning in _FAILURES if words in why), "")
-    if not meaning and any(words in why for words in _CLOSED):
-        wanted = "it may require a client certificate, or one from another CA" if has_tls else "it may use TLS, which is off here"
-        meaning = f"the server closed the connection immediately: {wanted}"
+    meaning = next((meaning for marker, meaning in _FAILURES if marker in why), "")
+    if not meaning and any(marker in why for marker in _CLOSED):
+        hint = "it may require a client certificate, or one from another CA" if has_tls else "it may use TLS, which is off here"
+        meaning = f"the server closed the connection immediately: {hint}"
     return f"{meaning} ({why})" if meaning else why
 
 
-def last_right(read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
+def keep_last_good(read: Callable[[TlsFiles], T]) -> Callable[[TlsFiles], T]:
     """Decorate a credentials loader to return its last good result on failure, e.g. while the files are being rotated.
 
     Raises CannotStart if the files have never been valid in this process.
     """
-    kept: dict[TlsFiles, T] = {}
+    last_good: dict[TlsFiles, T] = {}
 
     @wraps(read)
-    def made(tls: TlsFiles) -> T:
+    def load(tls: TlsFiles) -> T:
         try:
-            kept[tls] = read(tls)
+            last_good[tls] = read(tls)
         except CannotStart:
-            if tls not in kept:
+            if tls not in last_good:
                 raise
-        return kept[tls]
+        return last_good[tls]
 
-    return made
+    return load
 
 
-@last_right
+@keep_last_good
 def channel_credentials(tls: TlsFiles) -> grpc.ChannelCredentials:
     """Build a client's gRPC credentials. Raises CannotStart if a file is unreadable or invalid."""
-    key, certificate, authority = checked(tls)
+    key, certificate, authority = read_validated(tls)
     credentials = grpc.ssl_channel_credentials(authority, key, certificate)
     if tls.token is None:
         return credentials
     return grpc.composite_channel_credentials(credentials, grpc.metadata_call_credentials(BearerToken(tls.token), "roost"))
 
 
-def checked(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
+def read_validated(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
     """Read the key, certificate and CA, and validate them with `ssl` because gRPC's errors are vague. Raises CannotStart."""
     contents = _read(tls.key, is_secret=True), _read(tls.certificate), _read(tls.authority)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -106,8 +106,8 @@ def checked(tls: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
             context.load_verify_locations(tls.authority)
     except ssl.SSLError as error:
         raise CannotStart(f"TLS authority {tls.authority} contains no certificate: {error}") from error
-    is_as_read = contents == (_read(tls.key), _read(tls.certificate), _read(tls.authority))
-    return contents if is_as_read else checked(tls)  # retry if the files changed during validation
+    is_unchanged = contents == (_read(tls.key), _read(tls.certificate), _read(tls.authority))
+    return contents if is_unchanged else read_validated(tls)  # retry if the files changed during validation
 
 
 def _no_password() -> str:

@@ -68,8 +68,8 @@ class Teller:
             "d",
             words.get("policy", "expected-wait"),
             is_view_shared="is_view_shared" in words,
-            can_tell="can_tell" in words,
-            lets_wait=words.get("lets_wait") != "no",
+            can_send_commands="can_tell" in words,
+            allows_deferral=words.get("lets_wait") != "no",
             aging_s=float(words.get("aging", 10.0)),
             longest_wait_s=float(words.get("longest_wait", 30.0)),
             capacity=int(words.get("capacity", 1000)),
@@ -139,8 +139,8 @@ class Teller:
     def _stop(self, name: str, words: Words) -> Iterator[str]:
         yield from self._hear(inputs.Stopping("the coordinator"))
 
-    def _hear(self, fact: inputs.Fact) -> Iterator[str]:
-        if not self._decider.hear(fact, self._now):
+    def _hear(self, fact: inputs.SchedulerInput) -> Iterator[str]:
+        if not self._decider.handle_event(fact, self._now):
             yield "nothing new"
         yield from self._effects()
 
@@ -157,7 +157,7 @@ class Teller:
             may_queue="at-once" not in words,
         )
         try:
-            answer = self._decider.ask(request, self._now)
+            answer = self._decider.schedule(request, self._now)
         except RoostError as refusal:
             yield f"{name} {_told_of(refusal)}"
             return
@@ -169,7 +169,7 @@ class Teller:
         yield from self._effects()
 
     def _give_up(self, name: str, words: Words) -> Iterator[str]:
-        if not self._decider.give_up(self._tickets.pop(name), self._now):
+        if not self._decider.cancel(self._tickets.pop(name), self._now):
             yield "it was answered before"
 
     def _timer(self, name: str, words: Words) -> Iterator[str]:
@@ -197,7 +197,7 @@ class Teller:
         if isinstance(effect, RerouteEffect):
             return f"{effect.node_id} hands {effect.requests} on that wait for {effect.model}"
         silent = f" after {effect.silent_s:.1f} s of silence" if effect.silent_s else ""
-        return f"{effect.node_id} {effect.life.value}{silent}"
+        return f"{effect.node_id} {effect.change.value}{silent}"
 
     def _decided(self, name: str, decision: Decision) -> str:
         self._decisions[name] = decision

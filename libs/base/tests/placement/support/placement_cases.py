@@ -35,7 +35,7 @@ class Case:
 
     def __init__(self, policy: str, workers: Iterable[WorkerState], seed: int = 7) -> None:
         self.view = ClusterView(catalogue=MODELS)
-        self.placer = Placer(self.view, policy, rng=random.Random(seed), decider="d")
+        self.placer = Placer(self.view, policy, rng=random.Random(seed), scheduler_id="d")
         for state in workers:
             self.view.apply(state, 0.0, is_streamed=state.epoch > 0)
 

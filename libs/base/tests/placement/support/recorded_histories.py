@@ -28,12 +28,12 @@ from roost.placement.decision import Decision
 from roost.placement.effects import AnswerEffect, Effect
 from roost.placement.inputs import (
     CatalogueChanged,
-    Fact,
     Forgotten,
     Gossiped,
     LivenessJudged,
     RemoteDemand,
     Reported,
+    SchedulerInput,
     SilenceJudged,
     Stopping,
     StreamEnded,
@@ -81,8 +81,8 @@ class History:
             "d",
             policy,
             is_view_shared=is_view_shared,
-            can_tell=can_tell,
-            beside="worker-1" if is_view_shared else "",
+            can_send_commands=can_tell,
+            local_worker="worker-1" if is_view_shared else "",
             reservation_bound_s=2.0,
             aging_s=3.0,
             longest_wait_s=4.0,
@@ -167,11 +167,11 @@ class History:
         written_at = self.now - self.rng.choice((0.0, 0.2, 2.0))
         self._hear(Gossiped(self._state(), self.rng.choice(list(Liveness)), written_at, written_at - 0.5))
 
-    def _hear(self, fact: Fact) -> None:
+    def _hear(self, fact: SchedulerInput) -> None:
         with suppress(RoostError):
-            self.decider.hear(fact, self.now)
+            self.decider.handle_event(fact, self.now)
         effects = self.decider.effects()
-        self.journal.heard(fact, self.now, effects)
+        self.journal.record_event(fact, self.now, effects)
         self._were_answered(effects)
 
     def _were_answered(self, effects: Sequence[Effect]) -> None:
@@ -201,26 +201,26 @@ class History:
             answer = self.decider.preview(request, self.now)
         except RoostError as refusal:
             answer = refusal
-        self.journal.previewed(request, self.now, answer)
+        self.journal.record_dry_run(request, self.now, answer)
 
     def _ask(self) -> None:
         request = self._request(may_queue=self._may_queue)
         answer: Decision | Ticket | RoostError
         try:
-            answer = self.decider.ask(request, self.now)
+            answer = self.decider.schedule(request, self.now)
         except RoostError as refusal:
             answer = refusal
         if isinstance(answer, Ticket):
             self._tickets.append(answer)
         elif isinstance(answer, Decision):
             self._decisions.append(answer)
-        self.journal.asked(request, self.now, answer)
+        self.journal.record_request(request, self.now, answer)
 
     def _ring(self) -> None:
         self.decider.handle_timer(self.now)
         effects = self.decider.effects()
         self._were_answered(effects)
-        self.journal.rang(self.now, effects)
+        self.journal.record_timer(self.now, effects)
 
     def _time(self) -> None:
         self._hear(TimePassed())
@@ -238,8 +238,8 @@ class History:
     def _give_up(self) -> None:
         if self._tickets:
             ticket = self._tickets.pop(self.rng.randrange(len(self._tickets)))
-            if self.decider.give_up(ticket, self.now):
-                self.journal.gave_up(ticket, self.now)
+            if self.decider.cancel(ticket, self.now):
+                self.journal.record_cancel(ticket, self.now)
 
     def stop(self) -> None:
         self._hear(Stopping("the decider"))

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.worker_state import CacheCounters, Liveness, ModelPhase, ModelStatus, WorkerState
-from roost.service.console.changes import happened
+from roost.service.console.changes import diff_snapshots
 from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
-from roost.service.console.view_model import MOST_MODELS, MOST_ROWS, Json, Scope, picture
+from roost.service.console.view_model import MAX_MODELS, MAX_ROWS, Json, Scope, build_frame
 
 
 def worker(name: str, *models: ModelStatus, liveness: Liveness = Liveness.LIVE, draining: bool = False, epoch: int = 1) -> ConsoleWorker:
@@ -29,7 +29,7 @@ def rows(drawn: dict[str, Json]) -> list[dict[str, Json]]:
 
 def test_a_cell_counts_what_a_worker_holds_and_does() -> None:
     loading = ModelStatus("b", ModelPhase.LOADING)
-    drawn = picture(
+    drawn = build_frame(
         look(worker("w-1", ready("a", in_flight=2, queued=3, is_pinned=True), loading), worker("w-2", ready("a"), draining=True))
     )
     assert drawn["models"] == ["a", "b"]
@@ -39,17 +39,17 @@ def test_a_cell_counts_what_a_worker_holds_and_does() -> None:
 
 
 def test_what_a_dead_worker_held_is_nowhere() -> None:
-    [row] = rows(picture(look(worker("w-1", ready("a"), liveness=Liveness.DEAD))))
+    [row] = rows(build_frame(look(worker("w-1", ready("a"), liveness=Liveness.DEAD))))
     assert (row["cells"], row["lives"]) == ([], {"dead": 1})
 
 
-@pytest.mark.parametrize("count", [1, MOST_ROWS, MOST_ROWS + 1, 1_000, 10_000])
+@pytest.mark.parametrize("count", [1, MAX_ROWS, MAX_ROWS + 1, 1_000, 10_000])
 def test_a_screen_shows_any_number_of_workers_and_each_can_be_reached_by_opening_rows(count: int) -> None:
     all_of_them = look(*(worker(f"w-{number}") for number in range(count)))
     scope, opened = Scope(), 0
     while True:
-        shown = rows(picture(all_of_them, scope))
-        assert len(shown) <= MOST_ROWS
+        shown = rows(build_frame(all_of_them, scope))
+        assert len(shown) <= MAX_ROWS
         row = shown[-1]
         if row["workers"] == 1:
             break
@@ -59,13 +59,13 @@ def test_a_screen_shows_any_number_of_workers_and_each_can_be_reached_by_opening
 
 
 def test_workers_stand_in_the_order_of_people() -> None:
-    drawn = picture(look(*(worker(name) for name in ("gpu-10", "gpu-9", "cpu-1", "9"))))
+    drawn = build_frame(look(*(worker(name) for name in ("gpu-10", "gpu-9", "cpu-1", "9"))))
     assert [row["first"] for row in rows(drawn)] == ["9", "cpu-1", "gpu-9", "gpu-10"]
 
 
 def test_of_many_models_those_are_shown_that_most_is_asked_of() -> None:
-    idle = [ready(f"idle-{number:02}") for number in range(MOST_MODELS + 5)]
-    drawn = picture(look(worker("w-1", *idle, ready("z-busy", in_flight=1))))
+    idle = [ready(f"idle-{number:02}") for number in range(MAX_MODELS + 5)]
+    drawn = build_frame(look(worker("w-1", *idle, ready("z-busy", in_flight=1))))
     assert drawn["more_models"] == 6
     assert "z-busy" in str(drawn["models"])
 
@@ -80,7 +80,7 @@ def test_what_happened_between_two_looks_is_told() -> None:
         worker("w-4", loading, epoch=2),
         worker("w-6"),
     )
-    assert [(each.text, each.is_bad) for each in happened(before, after)] == [
+    assert [(each.text, each.is_bad) for each in diff_snapshots(before, after)] == [
         ("b is ready on w-1", False),
         ("a left w-1", False),
         ("w-2 is dead", True),
@@ -90,4 +90,4 @@ def test_what_happened_between_two_looks_is_told() -> None:
         ("w-6 joined", False),
         ("w-5 is forgotten", False),
     ]
-    assert list(happened(after, after)) == []
+    assert list(diff_snapshots(after, after)) == []

@@ -49,4 +49,4 @@ class Attempts:
         return None if self.made >= self._most else self._wait_s(self.made - 1, retry_s)
 
     def _wait_s(self, retry: int, retry_s: float) -> float:
-        return self._backoff.wait_s(retry, self._rng, age_s=self._backoff.young_s, server_wish_s=retry_s)
+        return self._backoff.wait_s(retry, self._rng, age_s=self._backoff.early_s, retry_after_s=retry_s)

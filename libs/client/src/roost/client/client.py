@@ -15,7 +15,7 @@ from typing import Self, Unpack
 
 import grpc
 
-from roost.client.codec import decision_from_wire, forecast_from_wire, outcome_from_wire, planned_from_wire, state_of_cluster_from_wire
+from roost.client.codec import cluster_state_from_wire, decision_from_wire, forecast_from_wire, outcome_from_wire, planned_from_wire
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision, explained_from_wire
@@ -36,13 +36,13 @@ from roost.client.transport.channels import ChannelCache
 from roost.client.transport.cluster_caller import WATCH_CALL_S, ClusterCaller
 from roost.client.transport.prober import SchedulerProber
 from roost.client.transport.schedule_stream import PendingSchedule, ScheduleStreams
-from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_deciders, parse_target
+from roost.client.transport.targets import LOCAL_CLUSTER, Target, parse_schedulers, parse_target
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.prefix import prefix_blocks
-from roost.flow.config import MAX_ATTEMPTS, PATIENCE_S, SILENCE_S, WAITING_SILENCE_S, WHOLE_S, FlowConfig
+from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler, Pause
 from roost.flow.flow import Flow
 from roost.flow.known_workers import KnownWorkers
@@ -79,14 +79,14 @@ class RoostClient:
         targets: Sequence[str] | str = LOCAL_CLUSTER,
         *,
         timeout_s: float = 10.0,
-        long_timeout_s: float = WHOLE_S,
+        long_timeout_s: float = DEFAULT_TIMEOUT_S,
         tls: TlsFiles | None = None,
         rng: Rng | None = None,
         draw_id: Callable[[], bytes] = lambda: secrets.token_bytes(GENERATION_ID_BYTES),
         dial_worker: Callable[[str], grpc.aio.Channel] | None = None,
         dial_decider: Callable[[str], grpc.aio.Channel] | None = None,
     ) -> None:
-        self._deciders = parse_deciders(targets)
+        self._schedulers = parse_schedulers(targets)
         self._timeout_s = timeout_s
         self._long_timeout_s = long_timeout_s
         self._rng: Rng = rng or random.Random()  # noqa: S311 - only retry jitter
@@ -94,11 +94,11 @@ class RoostClient:
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls))
         # No retries on an unavailable worker: getting another worker from the scheduler is faster.
         self._worker_channels = ChannelCache(dial_worker or (lambda address: open_channel(address, tls=tls, has_retries=False)))
-        self._prober = SchedulerProber(self._deciders, self._channels)
-        self._caller = ClusterCaller(self._deciders, self._channels, self._prober.look)
-        self._question_channels = self._channels if dial_decider is None else ChannelCache(dial_decider)
-        self._questions = ScheduleStreams(self._question_channels, self._learn)
-        self._served_times = ObservedServiceTimes()
+        self._prober = SchedulerProber(self._schedulers, self._channels)
+        self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing)
+        self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider)
+        self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
+        self._service_times = ObservedServiceTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
 
     async def __aenter__(self) -> Self:
@@ -110,8 +110,8 @@ class RoostClient:
     async def close(self) -> None:
         """Close all channels, which ends any running calls."""
         await self._prober.close()
-        await self._questions.close()
-        await self._question_channels.close()
+        await self._schedule_streams.close()
+        await self._stream_channels.close()
         await self._worker_channels.close()
         await self._channels.close()
 
@@ -145,13 +145,13 @@ class RoostClient:
             excluded=frozenset(excluded),
             may_queue=allow_queueing,
         )
-        question = request_to_wire(request)
-        question.dry_run = dry_run
+        schedule_request = request_to_wire(request)
+        schedule_request.dry_run = dry_run
         wire = await self._caller.call(
             lambda channel: SchedulerStub(channel).Schedule,
-            question,
+            schedule_request,
             timeout_s=self._long_timeout_s if allow_queueing and not deadline_s else self._timeout_s + deadline_s,
-            patience_s=math.inf if allow_queueing else PATIENCE_S,
+            attempt_timeout_s=math.inf if allow_queueing else SCHEDULER_FAILOVER_S,
         )
         return decision_from_wire(wire)
 
@@ -170,54 +170,54 @@ class RoostClient:
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
         timeout_s = options.get("timeout_s")
-        terms = FlowConfig(
+        config = FlowConfig(
             timeout_s or self._long_timeout_s,
-            is_told=bool(timeout_s),
+            is_timeout_explicit=bool(timeout_s),
             max_attempts=options.get("max_attempts", MAX_ATTEMPTS),
             may_wait=options.get("allow_queueing", True),
-            answer_s=min(self._timeout_s, WAITING_SILENCE_S) if self._known_workers.know(model) else self._timeout_s,
+            scheduler_timeout_s=min(self._timeout_s, WAITING_SILENCE_S) if self._known_workers.has_workers(model) else self._timeout_s,
             resume=options.get("resume", ResumePolicy.FAST),
             silence_s=options.get("silence_s", SILENCE_S),
         )
 
-        def recall(left_out: frozenset[str]) -> Decision | None:
-            known = self._known_workers.recall(model, left_out)
+        def recall(excluded: frozenset[str]) -> Decision | None:
+            known = self._known_workers.recall(model, excluded)
             return None if known is None else known.again(request.request_id)
 
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
 
-        def ask(asked: CallScheduler[Target]) -> PendingSchedule:
-            self._prober.look()
-            question = _schedule_request(request, asked)
-            question.tenant, question.asked_priority = tenant, asked_priority
-            return self._questions.ask(asked.target, question)
+        def call_scheduler(effect: CallScheduler[Target]) -> PendingSchedule:
+            self._prober.ensure_probing()
+            schedule_request = _schedule_request(request, effect)
+            schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
+            return self._schedule_streams.submit(effect.target, schedule_request)
 
         kind, now = (model, request.max_tokens), asyncio.get_running_loop().time()
         flow = Flow[Target, Decision](
-            terms,
-            self._deciders,
+            config,
+            self._schedulers,
             self._rng,
             now,
-            served_s=self._served_times.expected_s(kind),
+            served_s=self._service_times.expected_s(kind),
             recall=recall,
         )
-        run = GenerationRun(flow, ask, self._worker_channels, options.get("on_pause", _keep_quiet))
+        run = GenerationRun(flow, call_scheduler, self._worker_channels, options.get("on_pause", _ignore_pause))
 
-        def ended(completed: Completed) -> None:
+        def on_completed(completed: Completed) -> None:
             if run.decision is not None:
-                self._known_workers.served(model, run.decision, completed.cache)
+                self._known_workers.record(model, run.decision, completed.cache)
             if not completed.resumes:  # a resumed generation's timings cover only its last part
-                self._served_times.note(kind, completed.timings.served_s)
+                self._service_times.record(kind, completed.timings.served_s)
 
-        return run.events(request, ended)
+        return run.events(request, on_completed)
 
     async def generate_text(self, model: str, prompt: Prompt, **options: Unpack[GenerateOptions]) -> Generation:
         """Run a generation to completion, and return its text and metadata. Takes the options and raises the errors of `generate`."""
-        gathering = EventCollector()
+        collector = EventCollector()
         async with aclosing(self.generate(model, prompt, **options)) as events:
             async for event in events:
-                gathering.add(event)
-        return gathering.generation()
+                collector.add(event)
+        return collector.generation()
 
     async def state(self) -> ClusterState:
         """Return the scheduler's current view of the cluster. Raises ClusterUnreachable."""
@@ -228,16 +228,16 @@ class RoostClient:
         wire = await self._caller.call(
             lambda channel: SchedulerStub(channel).GetClusterState, scheduler_pb2.GetClusterStateRequest(), timeout_s=self._timeout_s
         )
-        return partial(state_of_cluster_from_wire, wire)
+        return partial(cluster_state_from_wire, wire)
 
     async def watch(self, interval_s: float = 1.0) -> AsyncGenerator[ClusterState, None]:
         """Yield the cluster state now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = scheduler_pb2.WatchClusterStateRequest(interval_s=interval_s)
         while True:
-            answers = self._caller.stream(lambda channel: SchedulerStub(channel).WatchClusterState, request, timeout_s=WATCH_CALL_S)
-            async with aclosing(answers):
-                async for answer in answers:
-                    yield state_of_cluster_from_wire(answer.state)
+            responses = self._caller.stream(lambda channel: SchedulerStub(channel).WatchClusterState, request, timeout_s=WATCH_CALL_S)
+            async with aclosing(responses):
+                async for response in responses:
+                    yield cluster_state_from_wire(response.state)
             await asyncio.sleep(interval_s)  # avoids a tight loop if the server ends the stream immediately
 
     async def models(self) -> tuple[ModelSnapshot, ...]:
@@ -247,7 +247,7 @@ class RoostClient:
             scheduler_pb2.GetClusterStateRequest(models_only=True),
             timeout_s=self._timeout_s,
         )
-        return state_of_cluster_from_wire(wire).models
+        return cluster_state_from_wire(wire).models
 
     async def explain(self, request_id: str = "") -> tuple[ExplainedDecision, ...]:
         """Return the recorded decisions for a request from all targets, oldest first.
@@ -262,11 +262,11 @@ class RoostClient:
         found: list[scheduler_pb2.DecisionRecord] = []
         unknown: UnknownRequest | None = None
         failures: list[Failure] = []
-        has_answer = False
-        for target in self._deciders.order():
+        has_response = False
+        for target in self._schedulers.order():
             caller = ClusterCaller(SchedulerPool([target]), self._channels)
             try:
-                answer = await caller.call(
+                response = await caller.call(
                     lambda channel: SchedulerStub(channel).ExplainDecision,
                     scheduler_pb2.ExplainDecisionRequest(request_id=request_id),
                     timeout_s=self._timeout_s,
@@ -277,9 +277,9 @@ class RoostClient:
             except ClusterUnreachable as error:
                 failures += error.tried
             else:
-                found += answer.records
-                has_answer = True
-        if not has_answer:
+                found += response.records
+                has_response = True
+        if not has_response:
             raise unknown or ClusterUnreachable(failures)
         return sorted(found, key=lambda record: record.decided_at)
 
@@ -365,39 +365,39 @@ class RoostClient:
         )
         return tuple(map(forecast_from_wire, wire.models))
 
-    def _learn(self, sidecars: Sequence[str]) -> None:
+    def _add_sidecars(self, sidecars: Sequence[str]) -> None:
         """Add the sidecars that a coordinator advertises for failover, ignoring invalid addresses."""
         for sidecar in sidecars:
             with suppress(InvalidField):
-                self._deciders.learn([parse_target(sidecar, "sidecar")])
+                self._schedulers.add_sidecars([parse_target(sidecar, "sidecar")])
 
     def __repr__(self) -> str:
-        return f"<RoostClient {self._deciders!r} {self._worker_channels!r}>"
+        return f"<RoostClient {self._schedulers!r} {self._worker_channels!r}>"
 
 
-def _schedule_request(request: worker_pb2.GenerateRequest, asked: CallScheduler[Target]) -> scheduler_pb2.ScheduleRequest:
+def _schedule_request(request: worker_pb2.GenerateRequest, effect: CallScheduler[Target]) -> scheduler_pb2.ScheduleRequest:
     """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
-    question = PlacementRequest(
+    schedule_request = PlacementRequest(
         request_id=request.request_id,
         model=request.model,
         priority=request.priority,
         max_tokens=request.max_tokens,
-        deadline_s=asked.deadline_s,
-        excluded=asked.excluded,
-        may_queue=asked.may_wait,
-        prefix=prefix_blocks(_read_first(request)),
+        deadline_s=effect.deadline_s,
+        excluded=effect.excluded,
+        may_queue=effect.may_wait,
+        prefix=prefix_blocks(_prompt_parts(request)),
     )
-    wire = request_to_wire(question)
+    wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent
     return wire
 
 
-def _read_first(request: worker_pb2.GenerateRequest) -> Iterator[str]:
+def _prompt_parts(request: worker_pb2.GenerateRequest) -> Iterator[str]:
     """Yield the prompt's text in approximately the order of prefill, for prefix hashing."""
     yield request.prompt
     for message in request.messages:
         yield f"\0{message.role}\0{message.content}{message.more_json}"
 
 
-def _keep_quiet(_: Pause) -> None:
+def _ignore_pause(_: Pause) -> None:
     """Do nothing: the default `on_pause` callback."""

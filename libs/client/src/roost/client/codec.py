@@ -109,18 +109,18 @@ def progress_from_wire(wire: worker_pb2.Progress) -> Progress:
     return Progress(_PHASES.get(wire.phase, Phase.UNKNOWN), wire.ahead, wire.fraction, wire.eta_s)
 
 
-def told_to_wire(told: ResumeState) -> worker_pb2.Generated:
+def resume_state_to_wire(state: ResumeState) -> worker_pb2.Generated:
     """Encode the output generated so far, for resuming on another worker. The worker validates it."""
     return worker_pb2.Generated(
-        ids=told.ids,
-        text=told.text,
-        tokens=len(told.tokens),
-        fingerprint=told.fingerprint,
-        resumes=told.resumes,
-        exactness=_EXACTNESS_TO_WIRE.get(told.exactness, worker_pb2.EXACTNESS_UNSPECIFIED),
-        approximate_because=told.approximate_because,
-        handed_over_s=told.handed_over_s,
-        handed_over_by=told.handed_over_by,
+        ids=state.ids,
+        text=state.text,
+        tokens=len(state.tokens),
+        fingerprint=state.fingerprint,
+        resumes=state.resumes,
+        exactness=_EXACTNESS_TO_WIRE.get(state.exactness, worker_pb2.EXACTNESS_UNSPECIFIED),
+        approximate_because=state.approximate_because,
+        handed_over_s=state.handed_over_s,
+        handed_over_by=state.handed_over_by,
     )
 
 
@@ -149,14 +149,14 @@ def _worker_from_wire(wire: scheduler_pb2.WorkerView) -> WorkerSnapshot:
 def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
     entry = wire.model
     model = CatalogueModel(entry.name, entry.engine, entry.size_bytes, entry.simulated, entry.context_tokens, aliases=tuple(entry.aliases))
-    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(passed_over_from_wire, wire.passed_over)))
+    return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(skipped_worker_from_wire, wire.passed_over)))
 
 
-def passed_over_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWorker:
+def skipped_worker_from_wire(wire: scheduler_pb2.PassedOverWorker) -> PassedOverWorker:
     return PassedOverWorker(wire.worker_id, wire.why, wire.retry_in_s)
 
 
-def state_of_cluster_from_wire(wire: scheduler_pb2.GetClusterStateResponse) -> ClusterState:
+def cluster_state_from_wire(wire: scheduler_pb2.GetClusterStateResponse) -> ClusterState:
     """Decode the cluster state. Raises InvalidField if a worker's report is invalid."""
     return ClusterState(
         cache_hit_rate=wire.cache_hit_rate,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from roost.client.codec import decision_from_wire, passed_over_from_wire
+from roost.client.codec import decision_from_wire, skipped_worker_from_wire
 from roost.client.results import Decision, PassedOverWorker
 from roost.cluster.worker_state import CacheResult, ModelPhase
 from roost.placement.decision import Cost
@@ -81,7 +81,7 @@ def explained_from_wire(wire: scheduler_pb2.DecisionRecord) -> ExplainedDecision
         considered=tuple(map(_considered, wire.considered)),
         outcome=_OUTCOMES.get(wire.outcome),
         settled_after_s=wire.settled_after_s,
-        passed_over=tuple(map(passed_over_from_wire, wire.passed_over)),
+        passed_over=tuple(map(skipped_worker_from_wire, wire.passed_over)),
         waited_s=wire.waited_s,
         tenant=wire.request.tenant,
         asked_priority=wire.request.asked_priority,

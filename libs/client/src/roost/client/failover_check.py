@@ -27,12 +27,12 @@ RECHECK_S: Final = 1.0
 class FailoverCheck:
     """The check for one generation. `pending` is its latest scheduling request, which the dry runs copy."""
 
-    __slots__ = ("_channels", "_flow", "question", "task")
+    __slots__ = ("_channels", "_flow", "pending", "task")
 
     def __init__(self, flow: Flow[Target, Decision], channels: ChannelCache) -> None:
         self._flow = flow
         self._channels = channels
-        self.question: PendingSchedule | None = None
+        self.pending: PendingSchedule | None = None
         self.task: asyncio.Task[None] | None = None
 
     def start(self, interrupt: Callable[[], None]) -> None:
@@ -53,30 +53,30 @@ class FailoverCheck:
         await asyncio.sleep(min(clock() - flow.next_timer(), SILENCE_S, flow.deadline - clock()))
         if flow.decision is not None:  # the connection may be dead, so later calls open a new one
             self._channels.forget(flow.decision.worker_address)
-        asking = flow.scheduler_round()
+        scheduler_round = flow.scheduler_round()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(flow.give_up_at):
-                while not (flow.can_fail_over and await self._has_other_worker(asking)):  # noqa: ASYNC110 - polls a remote scheduler
+                while not (flow.can_fail_over and await self._has_other_worker(scheduler_round)):  # noqa: ASYNC110 - polls a remote scheduler
                     await asyncio.sleep(RECHECK_S)
         interrupt()
 
-    async def _has_other_worker(self, asking: SchedulerRound[Target]) -> bool:
+    async def _has_other_worker(self, scheduler_round: SchedulerRound[Target]) -> bool:
         """Return whether the first responding scheduler finds another worker. If none responds, check the workers used before."""
-        assert self.question is not None  # noqa: S101 - a worker is called only after a scheduling request
+        assert self.pending is not None  # noqa: S101 - a worker is called only after a scheduling request
         clock = asyncio.get_running_loop().time
         excluded = self._flow.unfit_for_failover(clock())
-        asking.rest()
-        while not asking.is_round_over:
-            async with aclosing(self.question.dry_run(asking.next(), excluded)) as question:
+        scheduler_round.restart()
+        while not scheduler_round.is_round_over:
+            async with aclosing(self.pending.dry_run(scheduler_round.next(), excluded)) as pending:
                 try:
-                    async with asyncio.timeout(asking.answer_s):
-                        response = await anext(question)
+                    async with asyncio.timeout(scheduler_round.response_timeout_s):
+                        response = await anext(pending)
                 except TimeoutError:
-                    question.was_silent()
-                    response = Unreachable(asking.silent)
+                    pending.handle_timeout()
+                    response = Unreachable(scheduler_round.timeout_failure)
             if not isinstance(response, Unreachable):
-                asking.answered(clock())
+                scheduler_round.record_success(clock())
                 return isinstance(response, Decided)
-            asking.failed(response.failure, clock())
-        asking.nobody_answered()
+            scheduler_round.record_failure(response.failure, clock())
+        scheduler_round.end_failed_round()
         return self._flow.knows_worker(excluded)

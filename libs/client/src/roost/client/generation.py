@@ -9,11 +9,24 @@ from typing import Final, Protocol
 
 import grpc
 
-from roost.client.codec import accepted_from_wire, completed_from_wire, progress_from_wire, started_from_wire, token_from_wire, told_to_wire
+from roost.client.codec import (
+    accepted_from_wire,
+    completed_from_wire,
+    progress_from_wire,
+    resume_state_to_wire,
+    started_from_wire,
+    token_from_wire,
+)
 from roost.client.failover_check import FailoverCheck
 from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
-from roost.client.transport.cluster_caller import accepts_connections, has_details, is_token_rejected, is_transport_failure, why
+from roost.client.transport.cluster_caller import (
+    accepts_connections,
+    describe_transport_error,
+    has_details,
+    is_token_rejected,
+    is_transport_failure,
+)
 from roost.client.transport.deadline_timer import DeadlineTimer
 from roost.client.transport.schedule_stream import PendingSchedule
 from roost.client.transport.targets import Target
@@ -34,32 +47,32 @@ CONNECT_POLL_S: Final = 0.05
 END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completion message
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
-AskTarget = Callable[[CallScheduler[Target]], PendingSchedule]
-_ClientHeard = FlowEvent[Decision]
+StartSchedule = Callable[[CallScheduler[Target]], PendingSchedule]
+_ClientEvent = FlowEvent[Decision]
 _ClientEffect = Effect[Target, Decision]
 
 
-class _Doing(Protocol):
+class _ActiveCall(Protocol):
     """A scheduler or worker call in progress, which yields events for a flow."""
 
-    def __anext__(self) -> Awaitable[_ClientHeard]: ...
+    def __anext__(self) -> Awaitable[_ClientEvent]: ...
 
     async def aclose(self) -> None: ...
 
 
-_SETBACKS = {grpc.StatusCode.RESOURCE_EXHAUSTED: FailureKind.BUSY, grpc.StatusCode.UNAVAILABLE: FailureKind.REFUSED}
+_FAILURE_KINDS = {grpc.StatusCode.RESOURCE_EXHAUSTED: FailureKind.BUSY, grpc.StatusCode.UNAVAILABLE: FailureKind.REFUSED}
 
 
-def heard_of(error: grpc.aio.AioRpcError) -> WorkerLost | WorkerRejected:
+def event_from_error(error: grpc.aio.AioRpcError) -> WorkerLost | WorkerRejected:
     """Convert a worker's gRPC error into a flow event."""
     if is_transport_failure(error):
-        return WorkerLost(why(error))
+        return WorkerLost(describe_transport_error(error))
     typed = from_rpc_error(error)
-    setback = failure_kind_of(typed)
-    if setback is None and isinstance(typed, RemoteError):  # an unknown reason, or none
+    failure_kind = failure_kind_of(typed)
+    if failure_kind is None and isinstance(typed, RemoteError):  # an unknown reason, or none
         is_too_large = not has_details(error) and "larger than max" in (error.details() or "")
-        setback = None if is_too_large else _SETBACKS.get(error.code())
-    return WorkerRejected(typed, setback, retry_after_s(typed))
+        failure_kind = None if is_too_large else _FAILURE_KINDS.get(error.code())
+    return WorkerRejected(typed, failure_kind, retry_after_s(typed))
 
 
 class WorkerCall:
@@ -71,27 +84,27 @@ class WorkerCall:
         self._address = call.decision.worker_address
         self._request = request
 
-    async def heard(self) -> AsyncGenerator[_ClientHeard, None]:
+    async def events(self) -> AsyncGenerator[_ClientEvent, None]:
         """Yield the call's events. The last is Completed, WorkerRejected or WorkerLost."""
         if not self._address:
             yield WorkerLost("it has no advertised address")
             return
         async with self._channels.lease(self._address) as channel:
             call: GenerateCall | None = None
-            answer: object = None
+            response: object = None
             try:
                 await self._connect(channel)
                 call = WorkerStub(channel).Generate(self._request, timeout=self._call.timeout_s + GRACE_S)
-                answer = await call.read()
-                while isinstance(answer, worker_pb2.GenerateResponse):
-                    step = _step_of(answer)
+                response = await call.read()
+                while isinstance(response, worker_pb2.GenerateResponse):
+                    step = _decode_event(response)
                     if type(step) is Completed:
-                        await _end(call)
+                        await _wait_for_end(call)
                         yield step
                         return
                     if step is not None:
                         yield step
-                    answer = await call.read()
+                    response = await call.read()
                 yield WorkerLost("it ended the call without a completion")
             except CannotConnect as error:
                 self._channels.forget(self._address)
@@ -99,8 +112,8 @@ class WorkerCall:
             except grpc.aio.AioRpcError as error:
                 if is_transport_failure(error) and error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._channels.forget(self._address)
-                may_be_rotated = answer is not None and is_token_rejected(error)
-                yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else heard_of(error)
+                may_be_rotated = response is not None and is_token_rejected(error)
+                yield WorkerLost("the token that opened the call was revoked") if may_be_rotated else event_from_error(error)
             finally:
                 if call is not None:
                     call.cancel()
@@ -126,7 +139,7 @@ class WorkerCall:
             raise
 
 
-def _step_of(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | Completed | None:
+def _decode_event(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | Completed | None:
     match response.WhichOneof("event"):
         case "token":
             return token_from_wire(response.token)
@@ -141,7 +154,7 @@ def _step_of(response: worker_pb2.GenerateResponse) -> Accepted | Started | Prog
     return None  # an event type from a newer worker
 
 
-async def _end(call: GenerateCall) -> None:
+async def _wait_for_end(call: GenerateCall) -> None:
     """Wait for the worker to end the call, so that it does not count a finished request as cancelled."""
     with suppress(TimeoutError, grpc.aio.AioRpcError):
         async with asyncio.timeout(END_TIMEOUT_S):
@@ -151,17 +164,19 @@ async def _end(call: GenerateCall) -> None:
 class GenerationRun:
     """Runs one flow. At most one scheduler or worker call is active, and it is closed before the next starts."""
 
-    def __init__(self, flow: Flow[Target, Decision], ask: AskTarget, channels: ChannelCache, on_pause: Callable[[Pause], None]) -> None:
+    def __init__(
+        self, flow: Flow[Target, Decision], start_schedule: StartSchedule, channels: ChannelCache, on_pause: Callable[[Pause], None]
+    ) -> None:
         self._flow = flow
-        self._ask = ask
+        self._start_schedule = start_schedule
         self._channels = channels
         self._on_pause = on_pause
-        self._doing: _Doing | None = None
+        self._active_call: _ActiveCall | None = None
         self.decision: Decision | None = None  # the latest
         self._failover = FailoverCheck(flow, channels)
-        self._alarm = DeadlineTimer(self._failover.start)
+        self._timer = DeadlineTimer(self._failover.start)
 
-    async def events(self, request: worker_pb2.GenerateRequest, ended: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
+    async def events(self, request: worker_pb2.GenerateRequest, on_completed: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
         """Yield Scheduled per attempt, and the flow's events. Call `on_completed` with the last. Raises like `RoostClient.generate`."""
         flow, failover, clock = self._flow, self._failover, asyncio.get_running_loop().time
         effect = flow.begin()
@@ -170,64 +185,64 @@ class GenerationRun:
                 if type(effect) is Emit:
                     step = effect.step
                     if type(step) is Completed:
-                        ended(step)
+                        on_completed(step)
                         yield step
                         return
                     yield step
-                    flow.listens(clock())
+                    flow.reset_silence(clock())
                 elif not isinstance(effect, Continue):
-                    await self._end_doing()
+                    await self._close_active_call()
                     if isinstance(effect, CallWorker):
                         yield Scheduled(effect.decision, effect.attempt, effect.previous)
-                        flow.listens(clock())
-                    self._doing = self._begun(effect, request)
+                        flow.reset_silence(clock())
+                    self._active_call = self._start_call(effect, request)
                 at = flow.next_timer()
-                if self._doing is None:
+                if self._active_call is None:
                     await asyncio.sleep(max(0.0, at - clock()))
                     effect = flow.handle_timer(clock())
                     continue
                 try:  # inlined, to save a coroutine call per token
-                    with self._alarm.until(at):
-                        heard = await self._doing.__anext__()
+                    with self._timer.until(at):
+                        event = await self._active_call.__anext__()
                 except TimeoutError:
-                    effect = self._silent(at, clock())
+                    effect = self._on_timeout(at, clock())
                 else:
-                    effect = flow.hear(heard, clock())
+                    effect = flow.handle_event(event, clock())
                 if failover.task is not None:
                     await failover.stop()
         finally:
-            self._alarm.close()
+            self._timer.close()
             await failover.stop()
-            await self._end_doing()
+            await self._close_active_call()
 
-    async def _end_doing(self) -> None:
-        if self._doing is not None:
-            await self._doing.aclose()
-            self._doing = None
+    async def _close_active_call(self) -> None:
+        if self._active_call is not None:
+            await self._active_call.aclose()
+            self._active_call = None
 
-    def _begun(self, effect: _ClientEffect, request: worker_pb2.GenerateRequest) -> _Doing | None:
+    def _start_call(self, effect: _ClientEffect, request: worker_pb2.GenerateRequest) -> _ActiveCall | None:
         """Start the call that `effect` requests, if any. Raises the flow's error for Fail."""
         match effect:
             case CallScheduler():
-                question = self._failover.question = self._ask(effect)
-                return question
+                pending = self._failover.pending = self._start_schedule(effect)
+                return pending
             case CallWorker(decision):
                 self.decision = decision
                 _write_attempt(request, effect)
-                return WorkerCall(self._channels, effect, request).heard()
+                return WorkerCall(self._channels, effect, request).events()
             case Fail(error):
                 raise error
             case Pause():
                 self._on_pause(effect)
         return None
 
-    def _silent(self, until: float, now: float) -> _ClientEffect:
+    def _on_timeout(self, until: float, now: float) -> _ClientEffect:
         """Handle the expiry of the flow's timer, and return the next effect."""
-        if isinstance(self._doing, PendingSchedule):
-            if now - until > LAG_S and now < self._flow.deadline and self._doing.forgive():
-                self._flow.listens(now)
+        if isinstance(self._active_call, PendingSchedule):
+            if now - until > LAG_S and now < self._flow.deadline and self._active_call.grant_extension():
+                self._flow.reset_silence(now)
                 return Continue()
-            self._doing.was_silent()
+            self._active_call.handle_timeout()
             return self._flow.handle_timer(now)
         return self._flow.handle_timer(now)
 
@@ -241,5 +256,5 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decisio
     request.attempt = call.attempt
     if call.seed is not None:
         request.seed = call.seed
-    if call.told is not None:
-        request.generated.CopyFrom(told_to_wire(call.told))
+    if call.resume_state is not None:
+        request.generated.CopyFrom(resume_state_to_wire(call.resume_state))

@@ -14,7 +14,7 @@ from grpc_health.v1 import health_pb2
 
 from roost.client.transport.channels import ChannelCache
 from roost.client.transport.cluster_caller import WATCH_CALL_S, ClusterCaller
-from roost.client.transport.targets import DEFAULT_SIDECAR, parse_deciders
+from roost.client.transport.targets import DEFAULT_SIDECAR, parse_schedulers
 from roost.cluster.errors import NotServedHere, RoostError
 from roost.service.errors import RemoteError
 from roost.service.rpc.channels import open_channel
@@ -22,7 +22,7 @@ from roost.service.tls import TlsFiles
 from roost.v1 import gossip_pb2
 from roost.v1.gossip_pb2_grpc import GossipStub
 
-_OTHERS = (
+_OTHER_SERVICES = (
     (
         "roost.v1.Coordinator",
         "this is a coordinator: it has no gossip members (use `roost state` to list its workers)",
@@ -111,7 +111,7 @@ class GossipClient:
     def __init__(self, targets: Sequence[str] | str = DEFAULT_SIDECAR, *, timeout_s: float = 10.0, tls: TlsFiles | None = None) -> None:
         self._timeout_s = timeout_s
         self._channels = ChannelCache(lambda address: open_channel(address, tls=tls))
-        self._caller = ClusterCaller(parse_deciders(targets), self._channels)
+        self._caller = ClusterCaller(parse_schedulers(targets), self._channels)
 
     async def __aenter__(self) -> Self:
         return self
@@ -131,12 +131,12 @@ class GossipClient:
         except RemoteError as error:
             if error.code is not grpc.StatusCode.UNIMPLEMENTED:
                 raise
-            raise await self._what_answers(error) from error
+            raise await self._identify_server(error) from error
         return membership_from_wire(found)
 
-    async def _what_answers(self, error: RemoteError) -> RoostError:
+    async def _identify_server(self, error: RemoteError) -> RoostError:
         """Return an error that names the kind of Roost process at the target, or `error` if it is not recognized."""
-        for service, what, fix in _OTHERS:
+        for service, what, fix in _OTHER_SERVICES:
             with suppress(RoostError):
                 request = health_pb2.HealthCheckRequest(service=service)
                 await self._caller.call(_health_check, request, timeout_s=self._timeout_s)
@@ -147,10 +147,10 @@ class GossipClient:
         """Yield the members now and after each change, at most once per `interval_s` (0.05-60). Raises ClusterUnreachable."""
         request = gossip_pb2.WatchMembersRequest(interval_s=interval_s)
         while True:
-            answers = self._caller.stream(lambda channel: GossipStub(channel).WatchMembers, request, timeout_s=WATCH_CALL_S)
-            async with aclosing(answers):
-                async for answer in answers:
-                    yield membership_from_wire(answer.state)
+            responses = self._caller.stream(lambda channel: GossipStub(channel).WatchMembers, request, timeout_s=WATCH_CALL_S)
+            async with aclosing(responses):
+                async for response in responses:
+                    yield membership_from_wire(response.state)
 
     async def keys(self) -> tuple[KeySnapshot, ...]:
         """Return the sidecar's key ids, the active key first. Empty if gossip is not encrypted."""

@@ -21,16 +21,16 @@ from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, server_of_pod
 from roost.coordinator.lease.leadership import Leadership
 from roost.coordinator.metrics import CoordinatorMetrics
-from roost.coordinator.plane import NAME, CentralPlane, LivenessObserver, ends_streams
+from roost.coordinator.plane import NAME, CentralPlane, LivenessObserver, stream_closer
 from roost.coordinator.servicers.coordinator import CoordinatorServicer
 from roost.coordinator.settings import CoordinatorSettings
 from roost.coordinator.shadow_decisions import ShadowDecisions
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
-from roost.placement.effects import Errand
+from roost.placement.effects import CommandEffect
 from roost.placement.explain.records import DecisionRecords
-from roost.placement.plans.registry import plans_named
+from roost.placement.plans.registry import parse_plans
 from roost.service.admin.dispatch import CommandDispatcher
 from roost.service.admin.operations import Operations
 from roost.service.auth.tenants import Tenants
@@ -48,14 +48,14 @@ from roost.service.scheduler.sidecars import Sidecars
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.telemetry.tracing import Spans, exporting
+from roost.service.telemetry.tracing import Spans, export_spans
 from roost.v1 import coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 SCHEDULER: Final = "roost.v1.Scheduler"
 STOP_GRACE_S: Final = 2.0  # for in-flight calls; streams are closed immediately
-WARM_S: Final = 2.0  # time for workers to reconnect; they retry at least twice per second
-LEADS_EVERY_S: Final = 0.1  # interval between leadership checks
-LONGEST_TICK_S: Final = 0.25  # detects a dead worker within 1/40 of the default timeout
+WARMUP_S: Final = 2.0  # time for workers to reconnect; they retry at least twice per second
+LEADER_CHECK_INTERVAL_S: Final = 0.1  # interval between leadership checks
+MAX_TICK_S: Final = 0.25  # detects a dead worker within 1/40 of the default timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
     service_metrics = ServiceMetrics("coordinator", registry)
     stop = StopSignal(NAME)
     metrics = CoordinatorMetrics(registry, settings.policy)
-    with _recording(settings, metrics) as recorded, exporting("coordinator") as spans:
+    with _recording(settings, metrics) as recorded, export_spans("coordinator") as spans:
         parts = _build(settings, metrics, stop, recorded, spans)
         plane, services = parts.plane, parts.services
         listening = rpc_server(
@@ -92,20 +92,20 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
         async with asyncio.TaskGroup() as tasks, listening as server:
             elections = _elections(settings, parts.leadership, server.port)
             with (
-                console(parts.shown, settings.access) as pages,
-                serve_metrics(registry, settings.metrics_door, console=pages) as exposition,
+                console(parts.console_source, settings.access) as pages,
+                serve_metrics(registry, settings.metrics_endpoint, console=pages) as exposition,
             ):
-                clocks = (
-                    _keep_time(plane, settings.dead_after_s),
-                    _keep_gauges(plane),
-                    parts.errands.run(parts.streams),
-                    _tell_who_decides(server, stop, parts),
-                    parts.second_opinion.run(),
+                loops = (
+                    _tick_loop(plane, settings.dead_after_s),
+                    _gauge_loop(plane),
+                    parts.dispatcher.run(parts.streams),
+                    _update_health(server, stop, parts),
+                    parts.shadow_decisions.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),
                 )
                 await server.set_serving(False, SCHEDULER)
-                running = [tasks.create_task(clock) for clock in clocks]
+                running = [tasks.create_task(clock) for clock in loops]
                 try:
                     yield RunningCoordinator(server.port, exposition.port, parts.catalogue)
                 finally:
@@ -121,7 +121,12 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
 def _recording(settings: CoordinatorSettings, metrics: CoordinatorMetrics) -> contextlib.AbstractContextManager[RecordingObserver | None]:
     wall_offset_s = time.time() - time.monotonic()
     return recording(
-        settings.record, settings.record_bytes, plane="central", wall_offset_s=wall_offset_s, changed=metrics.recorded, log=get_logger()
+        settings.record,
+        settings.record_bytes,
+        plane="central",
+        wall_offset_s=wall_offset_s,
+        changed=metrics.update_recording,
+        log=get_logger(),
     )
 
 
@@ -129,12 +134,12 @@ def _recording(settings: CoordinatorSettings, metrics: CoordinatorMetrics) -> co
 class _Parts:
     plane: CentralPlane
     streams: WorkerStreams
-    errands: CommandDispatcher
+    dispatcher: CommandDispatcher
     services: Sequence[ServiceBinding]
     catalogue: SchedulerCatalogue
     leadership: Leadership
-    shown: SchedulerConsoleSource
-    second_opinion: ShadowDecisions
+    console_source: SchedulerConsoleSource
+    shadow_decisions: ShadowDecisions
 
 
 def _build(
@@ -149,42 +154,44 @@ def _build(
         catalogue=catalogue.models,
     )
     rng = random.Random()  # noqa: S311  # for load spreading, not security
-    terms = SchedulerConfig(f"c{epoch:x}", settings.policy, can_tell=True, aging_s=settings.aging_s, plans=plans_named(settings.plans))
-    decider = Decider(view, terms, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
+    config = SchedulerConfig(
+        f"c{epoch:x}", settings.policy, can_send_commands=True, aging_s=settings.aging_s, plans=parse_plans(settings.plans)
+    )
+    decider = Decider(view, config, rng=rng, records=DecisionRecords(settings.remember) if settings.remember else None)
     leadership = Leadership(time.monotonic, is_alone=settings.is_alone)
-    streams = WorkerStreams(terms.decider, leadership.check, leadership.observe)
-    errands = CommandDispatcher(timeout_s=settings.command_timeout_s, log=log)
-    taps: list[Observer] = [metrics, LivenessObserver(log, ends_streams(streams))]
+    streams = WorkerStreams(config.scheduler_id, leadership.check, leadership.observe)
+    dispatcher = CommandDispatcher(timeout_s=settings.command_timeout_s, log=log)
+    observers: list[Observer] = [metrics, LivenessObserver(log, stream_closer(streams))]
     if recorded is not None:
         recorded.begin(decider)
-        taps.append(recorded)
+        observers.append(recorded)
 
-    def begin(errand: Errand) -> None:
+    def begin(command: CommandEffect) -> None:
         if leadership.is_leading:  # followers plan the same commands but only the leader sends them
-            errands.begin(errand)
+            dispatcher.submit(command)
 
-    shell = DeciderShell(decider, clock=time.monotonic, taps=taps, load=begin)
-    catalogue.hear = shell.hear
+    shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=begin)
+    catalogue.on_change = shell.handle_event
     plane = CentralPlane(shell, streams, metrics=metrics, log=log)
     connections = Connections(plane, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = Sidecars()
-    desk = SchedulerApi(
+    api = SchedulerApi(
         shell,
         stop=stop,
         sidecars=sidecars,
         check=None if settings.is_alone else leadership.check,
-        admit=None if settings.tenants is None else Tenants(settings.tenants).admitted,
+        admit=None if settings.tenants is None else Tenants(settings.tenants).admit,
     )
-    scheduler = SchedulerServicer(desk, kind=scheduler_pb2.PLANE_CENTRAL, spans=spans)
+    scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans)
     operator = CoordinatorServicer(plane, connections, operations, sidecars, command_timeout_s=settings.command_timeout_s)
     services = (
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
     )
-    shown = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
-    second_opinion = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
-    return _Parts(plane, streams, errands, services, catalogue, leadership, shown, second_opinion)
+    console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL)
+    shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
+    return _Parts(plane, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions)
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:
@@ -197,30 +204,30 @@ def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int)
     return (Election(settings.etcd_servers, leadership, name, tls=settings.etcd_tls, clock=time.monotonic, key=settings.etcd_key.encode()),)
 
 
-async def _tell_who_decides(server: RpcServer, stop: StopSignal, parts: _Parts) -> None:
+async def _update_health(server: RpcServer, stop: StopSignal, parts: _Parts) -> None:
     """Report the Scheduler service as healthy only while leading, and after workers have had time to connect.
 
     Clients use another scheduler until then. Queued requests are rejected when leadership is lost.
     """
-    await asyncio.sleep(WARM_S)
-    told = False
+    await asyncio.sleep(WARMUP_S)
+    is_serving = False
     while not stop.is_set:
-        if parts.leadership.is_leading is not told:
-            told = not told
-            await server.set_serving(told, SCHEDULER)
-            if not told:
-                parts.plane.shell.send_away(NotLeading(""))
-        await asyncio.sleep(LEADS_EVERY_S)
+        if parts.leadership.is_leading is not is_serving:
+            is_serving = not is_serving
+            await server.set_serving(is_serving, SCHEDULER)
+            if not is_serving:
+                parts.plane.shell.reject_queued(NotLeading(""))
+        await asyncio.sleep(LEADER_CHECK_INTERVAL_S)
 
 
-async def _keep_time(plane: CentralPlane, dead_after_s: float) -> None:
-    tick_s = min(LONGEST_TICK_S, dead_after_s / 10)
+async def _tick_loop(plane: CentralPlane, dead_after_s: float) -> None:
+    tick_s = min(MAX_TICK_S, dead_after_s / 10)
     while True:
         await asyncio.sleep(tick_s)
         plane.advance(expected_interval_s=tick_s)
 
 
-async def _keep_gauges(plane: CentralPlane) -> None:
+async def _gauge_loop(plane: CentralPlane) -> None:
     while True:
         plane.measure()
         await asyncio.sleep(GAUGES_EVERY_S)

@@ -6,7 +6,7 @@ import enum
 import warnings
 from dataclasses import dataclass
 
-from roost.cluster.tracking.worker_entry import LivenessChange, room_bytes
+from roost.cluster.tracking.worker_entry import LivenessChange, unpinned_memory
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.decision import Decision
@@ -54,7 +54,9 @@ class Central:
             return Reported(is_accepted=True, change=Change.JOINED, has_opened=not state.is_draining)
         before = applied.before.state
         change = Change.RESTARTED if applied.is_new_epoch else Change.RETURNED if applied.became_live else None
-        is_wider = applied.became_live or before.is_draining or room_bytes(state) > room_bytes(before) or state.catalogue is not None
+        is_wider = (
+            applied.became_live or before.is_draining or unpinned_memory(state) > unpinned_memory(before) or state.catalogue is not None
+        )
         return Reported(is_accepted=True, change=change, has_opened=is_wider and not state.is_draining)
 
     def stream_lost(self, worker_id: str, epoch: int, now: float, *, stream: int = 0) -> bool:

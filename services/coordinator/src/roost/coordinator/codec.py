@@ -5,12 +5,12 @@ from __future__ import annotations
 from roost.cluster.errors import InvalidField
 from roost.coordinator.connections import Downward, Welcome
 from roost.service.admin.codec import command_to_wire, result_from_wire
-from roost.service.admin.worker_session import Upward
+from roost.service.admin.worker_session import WorkerMessage
 from roost.service.codec.report_deltas import ReportReader
 from roost.v1 import coordinator_pb2
 
 
-def upward_from_wire(message: coordinator_pb2.ConnectRequest, reports: ReportReader) -> Upward:
+def upward_from_wire(message: coordinator_pb2.ConnectRequest, reports: ReportReader) -> WorkerMessage:
     """Decode a worker's report or command result. `reports` holds the stream's delta baseline. Raises InvalidField."""
     if message.HasField("report"):
         return reports.read(message.report)

@@ -14,11 +14,11 @@ from roost.cluster.worker_state import WorkerState
 from roost.coordinator.plane import CentralPlane
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.service.admin.commands import Command
-from roost.service.admin.worker_session import Upward, first_report, serve_stream
+from roost.service.admin.worker_session import WorkerMessage, first_report, serve_stream
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write
 
-BREAK_SHOWS_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later
+BREAK_DETECTION_S: Final = 0.1  # a broken stream resembles a clean close until gRPC cancels the call a moment later
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Connections:
         self._welcome = welcome
         self._stop = stop
 
-    async def serve(self, messages: Incoming[Upward], write: Write[Downward]) -> None:
+    async def serve(self, messages: Incoming[WorkerMessage], write: Write[Downward]) -> None:
         """Serve one stream until the worker closes it.
 
         Raises, possibly in an ExceptionGroup: InvalidField (bad message), NoCapacity (too many workers), WorkerSuperseded (a newer stream
@@ -52,20 +52,20 @@ class Connections:
             if first is not None:
                 await self._serve(first, messages, write)
 
-    async def _serve(self, first: WorkerState, messages: Incoming[Upward], write: Write[Downward]) -> None:
+    async def _serve(self, first: WorkerState, messages: Incoming[WorkerMessage], write: Write[Downward]) -> None:
         number = self._streams.next_number()
         self._plane.report(first, is_streamed=True, stream=number)
         stream = self._streams.open(first.node_id, first.epoch, number)
-        has_said_goodbye = False
+        is_clean_close = False
 
         def report(state: WorkerState) -> None:
             self._plane.report(state, is_streamed=True, stream=number)
 
         try:
             await serve_stream(stream, messages, write, welcome=self._welcome, report=report, stop=self._stop)
-            await asyncio.sleep(BREAK_SHOWS_S)
-            has_said_goodbye = True
+            await asyncio.sleep(BREAK_DETECTION_S)
+            is_clean_close = True
         finally:
             if self._streams.close(stream) and not self._stop.is_set:
-                ended = self._plane.stream_ended if has_said_goodbye else self._plane.stream_lost
+                ended = self._plane.stream_ended if is_clean_close else self._plane.stream_lost
                 ended(stream.worker_id, stream.epoch, stream.number)

@@ -12,13 +12,13 @@ class LogThrottle:
 
     def allows(self, key: str, now: float) -> bool:
         """Return True and record the key, unless it was allowed within the last `every_s` seconds."""
-        self._forget(now)
+        self._expire(now)
         if key in self._allowed:
             return False
         self._allowed[key] = now
         return True
 
-    def _forget(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         while self._allowed:
             oldest = next(iter(self._allowed))
             if now - self._allowed[oldest] < self._every_s:

@@ -89,5 +89,5 @@ class CoordinatorMetrics(DecisionMetrics):
         self._report_age.set(max((entry.age_s(now) for entry in live), default=0.0))
         self._reservations.set(decider.placer.reservations)
         self._view_version.set(decider.view.version)
-        self._workers_wanted.set(self._wanted.look(decider.placer.ground, now))
-        self.foresaw(decider.placer.foresight.prewarmed)
+        self._workers_wanted.set(self._wanted.update(decider.placer.plan_context, now))
+        self.update_prewarms(decider.placer.forecaster.prewarmed)

@@ -12,7 +12,7 @@ from roost.coordinator.log_throttle import LogThrottle
 from roost.coordinator.metrics import CoordinatorMetrics
 from roost.coordinator.worker_streams import WorkerStreams
 from roost.placement.effects import ChangedEffect, Effect, LivenessEffect
-from roost.placement.inputs import Fact, Reported, SilenceJudged, Stopping, StreamEnded, StreamLost
+from roost.placement.inputs import Reported, SchedulerInput, SilenceJudged, Stopping, StreamEnded, StreamLost
 from roost.service.scheduler.observers import Observer
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.telemetry.logs import Logger
@@ -29,24 +29,24 @@ class LivenessObserver(Observer):
         self._log = log
         self._ended = ended
 
-    def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
         del now
         for effect in effects:
             if isinstance(effect, ChangedEffect):
-                self._tell(fact, effect)
+                self._log_change(event, effect)
 
-    def _tell(self, fact: Fact, changed: ChangedEffect) -> None:
-        node_id, life, silent_s = changed
-        tell = self._log.info if life in _QUIET else self._log.warning
-        tell(f"worker_{_WORDS[life]}", worker_id=node_id, **_details(fact, silent_s))
-        if life is LivenessEffect.DIED:
+    def _log_change(self, fact: SchedulerInput, changed: ChangedEffect) -> None:
+        node_id, change, silent_s = changed
+        log_event = self._log.info if change in _QUIET else self._log.warning
+        log_event(f"worker_{_EVENT_SUFFIXES[change]}", worker_id=node_id, **_details(fact, silent_s))
+        if change is LivenessEffect.DIED:
             self._ended(node_id, silent_s)
 
 
-_WORDS: Final = {**{life: life.value for life in LivenessEffect}, LivenessEffect.DIED: "dead"}
+_EVENT_SUFFIXES: Final = {**{life: life.value for life in LivenessEffect}, LivenessEffect.DIED: "dead"}
 
 
-def _details(fact: Fact, silent_s: float) -> dict[str, str | int | float]:
+def _details(fact: SchedulerInput, silent_s: float) -> dict[str, str | int | float]:
     if isinstance(fact, Reported):
         return {"epoch": fact.state.epoch, "address": fact.state.address}
     if isinstance(fact, SilenceJudged):
@@ -71,12 +71,12 @@ class CentralPlane:
 
         Raises NoCapacity if the view is full, or WorkerSuperseded if a streamed report has an outdated epoch.
         """
-        is_accepted = self.shell.hear(Reported(state, is_streamed, stream))
+        is_accepted = self.shell.handle_event(Reported(state, is_streamed, stream))
         self._metrics.reported(is_accepted=is_accepted)
-        if not is_accepted and is_streamed and (later := self.shell.decider.later_epoch(state)):
-            refusal = WorkerSuperseded(state.node_id, state.epoch, later)
-            self._older_life(refusal)
-            raise refusal
+        if not is_accepted and is_streamed and (later := self.shell.decider.newer_epoch(state)):
+            rejection = WorkerSuperseded(state.node_id, state.epoch, later)
+            self._warn_duplicate_name(rejection)
+            raise rejection
         return is_accepted
 
     def bad_report(self) -> None:
@@ -85,20 +85,20 @@ class CentralPlane:
 
     def stream_lost(self, worker_id: str, epoch: int, stream: int) -> None:
         """Notify the scheduler that the worker's current stream broke."""
-        self.shell.hear(StreamLost(worker_id, epoch, stream))
+        self.shell.handle_event(StreamLost(worker_id, epoch, stream))
 
     def stream_ended(self, worker_id: str, epoch: int, stream: int) -> None:
         """Notify the scheduler that the worker closed its current stream cleanly."""
-        self.shell.hear(StreamEnded(worker_id, epoch, stream))
+        self.shell.handle_event(StreamEnded(worker_id, epoch, stream))
 
-    def _older_life(self, refusal: WorkerSuperseded) -> None:
+    def _warn_duplicate_name(self, rejection: WorkerSuperseded) -> None:
         """Warn, with throttling, that a report with an older epoch shows 2 live workers with the same name."""
-        if self._warnings.allows(refusal.worker_id, self.shell.now):
+        if self._warnings.allows(rejection.worker_id, self.shell.now):
             self._log.warning(
                 "worker_superseded",
-                worker_id=refusal.worker_id,
-                epoch=refusal.epoch,
-                later_epoch=refusal.current_epoch,
+                worker_id=rejection.worker_id,
+                epoch=rejection.epoch,
+                later_epoch=rejection.current_epoch,
                 fix="two live workers share this name and only the newer one is used; give each its own --node-id",
             )
 
@@ -110,7 +110,7 @@ class CentralPlane:
 
     def advance(self, *, expected_interval_s: float | None = None) -> None:
         """Run liveness timeouts and notify watchers. `expected_interval_s` is the intended time since the previous call."""
-        self.shell.hear(SilenceJudged(expected_interval_s))
+        self.shell.handle_event(SilenceJudged(expected_interval_s))
         self.shell.changes.announce()
 
     def measure(self) -> None:
@@ -119,11 +119,11 @@ class CentralPlane:
 
     def stop(self) -> None:
         """Reject all queued requests and close the scheduler."""
-        self.shell.hear(Stopping(NAME))
+        self.shell.handle_event(Stopping(NAME))
         self.shell.close()
 
 
-def ends_streams(streams: WorkerStreams) -> Callable[[str, float], None]:
+def stream_closer(streams: WorkerStreams) -> Callable[[str, float], None]:
     """Return a callback that closes a dead worker's stream."""
 
     def end(worker_id: str, silent_s: float) -> None:

@@ -13,11 +13,11 @@ from pydantic_settings import SettingsConfigDict
 from roost.cluster.errors import InvalidField
 from roost.coordinator.lease.election import KEY
 from roost.placement.explain.records import DEFAULT_CAPACITY
-from roost.placement.plans.registry import DEFAULT_PLANS, plan_names, plans_named
+from roost.placement.plans.registry import DEFAULT_PLANS, parse_plans, plan_names
 from roost.placement.queueing.dispatcher import AGING_S
 from roost.placement.registry import DEFAULT_POLICY, policy_factory, policy_names
 from roost.service.codec.workers import check_address
-from roost.service.scheduler.recorder import DEFAULT_BYTES, LEAST_BYTES
+from roost.service.scheduler.recorder import DEFAULT_BYTES, MIN_BYTES
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
 
@@ -87,7 +87,7 @@ class CoordinatorSettings(ServiceSettings):
     record: Path | None = Field(default=None, description="file to record decisionsand their inputs to, for roost replay; empty for none")
     record_bytes: int = Field(
         default=DEFAULT_BYTES,
-        ge=LEAST_BYTES,
+        ge=MIN_BYTES,
         le=1_000_000_000_000,
         description="size at which the recording rotates to FILE.1, replacing the previous one; needs twice this on disk",
     )
@@ -134,7 +134,7 @@ class CoordinatorSettings(ServiceSettings):
     @field_validator("plans")
     @classmethod
     def _check_plans(cls, plans: str) -> str:
-        plans_named(plans)  # raises InvalidField, listing the valid names
+        parse_plans(plans)  # raises InvalidField, listing the valid names
         return plans
 
     @field_validator("policy")

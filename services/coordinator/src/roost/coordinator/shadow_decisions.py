@@ -27,8 +27,8 @@ from roost.service.scheduler.sidecars import Sidecars
 from roost.service.tls import TlsFiles
 from roost.v1 import scheduler_pb2_grpc
 
-EVERY_S: Final = 1.0  # one comparison takes a few ms of CPU time (bench/bench_regret.py)
-ANSWER_S: Final = 1.0
+SAMPLE_INTERVAL_S: Final = 1.0  # one comparison takes a few ms of CPU time (bench/bench_regret.py)
+CALL_TIMEOUT_S: Final = 1.0
 
 
 class ShadowDecisions:
@@ -44,10 +44,10 @@ class ShadowDecisions:
     async def run(self) -> None:
         """Compare the most recent request once per SAMPLE_INTERVAL_S, until cancelled."""
         while True:
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
             request = self._latest()
             if request is not None:
-                await self.ask(request)
+                await self.compare(request)
 
     def _latest(self) -> PlacementRequest | None:
         """Return the most recent request if it was assigned a worker and has not been sampled yet."""
@@ -60,15 +60,15 @@ class ShadowDecisions:
                 return last.request
         return None
 
-    async def ask(self, request: PlacementRequest) -> None:
+    async def compare(self, request: PlacementRequest) -> None:
         """Dry-run a request on a random sidecar and locally, and record the regret. At least one sidecar must be known."""
         address = random.choice(self._sidecars.peer_addresses())  # noqa: S311  # leaves the scheduler's own RNG untouched
-        request = replace(request, may_queue=False, deadline_s=0.0, tenant=None, asked_priority=0)
+        request = replace(request, may_queue=False, deadline_s=0.0, tenant=None, requested_priority=0)
         wire = request_to_wire(request)
         wire.dry_run = True
         try:
             async with open_channel(address, tls=self._tls, has_retries=False) as channel:
-                theirs = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(wire, timeout=ANSWER_S)
+                theirs = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(wire, timeout=CALL_TIMEOUT_S)
             ours = self._shell.preview(request)
         except (grpc.aio.AioRpcError, CannotStart, RoostError):  # no worker is available, or the sidecar is unreachable
             self._metrics.not_compared()

@@ -9,7 +9,7 @@ from typing import Final
 
 from roost.cluster.errors import RoostError, StaleCoordinator, WorkerSuperseded, WorkerUnreachable
 from roost.service.admin.commands import Action, CommandResult
-from roost.service.admin.streams import CommandIds, WorkerStream, alone
+from roost.service.admin.streams import CommandIds, WorkerStream, no_term
 
 NEW_TERM_WAIT_S: Final = 5.0  # several election rounds
 NEW_TERM_POLL_S: Final = 0.05
@@ -38,7 +38,9 @@ class WorkerStreams:
     `command_prefix` makes command ids unique to this process. `term` returns the current leadership term.
     """
 
-    def __init__(self, command_prefix: str, term: Callable[[], int] = alone, observe_term: Callable[[int], None] = lambda _: None) -> None:
+    def __init__(
+        self, command_prefix: str, term: Callable[[], int] = no_term, observe_term: Callable[[int], None] = lambda _: None
+    ) -> None:
         self._observe_term = observe_term
         self._current: dict[str, WorkerStream] = {}
         self._ids = CommandIds(command_prefix)

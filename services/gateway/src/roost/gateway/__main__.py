@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 
-from roost.service.process.early_signals import begin_to_serve
+from roost.service.process.early_signals import prepare_service
 
-begin_to_serve()
+prepare_service()
 
 import uvloop
 

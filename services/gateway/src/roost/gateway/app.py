@@ -34,7 +34,7 @@ from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
-from roost.service.telemetry.tracing import exporting
+from roost.service.telemetry.tracing import export_spans
 from roost.v1 import endpoint_picking_pb2_grpc, inference_pb2_grpc, open_inference_pb2_grpc
 
 STOP_GRACE_S: Final = 30.0  # same as a worker's drain period
@@ -62,21 +62,21 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
     limits = Limits(settings.max_requests, settings.patience_s, settings.timeout_s, settings.log_requests, settings.request_memory)
     tenants = None if settings.tenants is None else Tenants(settings.tenants)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
-    async with contextlib.AsyncExitStack() as open_things:
-        client = await open_things.enter_async_context(
+    async with contextlib.AsyncExitStack() as stack:
+        client = await stack.enter_async_context(
             RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial)
         )
-        spans = open_things.enter_context(exporting("gateway"))
+        spans = stack.enter_context(export_spans("gateway"))
         generations = Generations(client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=tenants, spans=spans)
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
         application = openai_application(client, generations, max_body_bytes=settings.max_body_bytes)
         gate = HttpGate(application, origins, HttpAuthenticator(settings.access), requests)
-        http = await open_things.enter_async_context(
+        http = await stack.enter_async_context(
             http_server(
                 for_pages(gate, origins), host=settings.host, port=settings.http_port, tls=settings.tls, shares_port=settings.share_ports
             )
         )
-        rpc = await open_things.enter_async_context(
+        rpc = await stack.enter_async_context(
             rpc_server(
                 host=settings.host,
                 port=settings.port,
@@ -89,8 +89,8 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
                 interceptors=(TrackingInterceptor(requests),),
             )
         )
-        pages = open_things.enter_context(console(GatewayConsoleSource(client, generations, clock=time.monotonic), settings.access))
-        exposition = open_things.enter_context(serve_metrics(registry, settings.metrics_door, console=pages))
+        pages = stack.enter_context(console(GatewayConsoleSource(client, generations, clock=time.monotonic), settings.access))
+        exposition = stack.enter_context(serve_metrics(registry, settings.metrics_endpoint, console=pages))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
             watching = tasks.create_task(gate.watch_tokens())
@@ -115,12 +115,12 @@ def _services(client: RoostClient, generations: Generations, settings: GatewaySe
         ServiceBinding(
             "roost.v1.Inference",
             lambda server: inference_pb2_grpc.add_InferenceServicer_to_server(inference, server),
-            bulky=("Generate", "Chat", "Embed"),
+            large_methods=("Generate", "Chat", "Embed"),
         ),
         ServiceBinding(
             "inference.GRPCInferenceService",
             lambda server: open_inference_pb2_grpc.add_GRPCInferenceServiceServicer_to_server(open_inference, server),
-            bulky=("ModelInfer",),
+            large_methods=("ModelInfer",),
         ),
         ServiceBinding(
             "envoy.service.ext_proc.v3.ExternalProcessor",

@@ -40,14 +40,14 @@ _CACHE_RESULTS: Final = {
 }
 
 
-Asking = inference_pb2.InferenceGenerateRequest | inference_pb2.ChatRequest | inference_pb2.EmbedRequest
+InferenceRequestMessage = inference_pb2.InferenceGenerateRequest | inference_pb2.ChatRequest | inference_pb2.EmbedRequest
 
 
-def asked_from_wire(wire: Asking) -> GatewayRequest:
+def gateway_request_from_wire(wire: InferenceRequestMessage) -> GatewayRequest:
     """Decode an inference request. Raises InvalidField with the proto field name."""
     options = wire.options
     check_request_id(options.request_id)
-    asked = GenerateOptions(
+    generate_options = GenerateOptions(
         max_tokens=options.max_tokens,
         temperature=options.temperature,
         top_p=options.top_p,
@@ -60,10 +60,12 @@ def asked_from_wire(wire: Asking) -> GatewayRequest:
         logprobs=options.logprobs if options.HasField("logprobs") else None,
         priority=options.priority,
     )
-    return GatewayRequest(PROTOCOL, wire.model, _prompt(wire), options.request_id or uuid.uuid4().hex, asked, options.tenant[:128])
+    return GatewayRequest(
+        PROTOCOL, wire.model, _prompt(wire), options.request_id or uuid.uuid4().hex, generate_options, options.tenant[:128]
+    )
 
 
-def _prompt(wire: Asking) -> Input:
+def _prompt(wire: InferenceRequestMessage) -> Input:
     if isinstance(wire, inference_pb2.EmbedRequest):
         return Embedding(tuple(wire.inputs), wire.dimensions)
     if isinstance(wire, inference_pb2.InferenceGenerateRequest):

@@ -22,13 +22,13 @@ class GatewayConsoleSource:
         self._generations = generations
         self._clock = clock
 
-    async def look(self) -> Callable[[], ConsoleSnapshot]:
+    async def capture(self) -> Callable[[], ConsoleSnapshot]:
         """Fetch the cluster state, and return a function that builds the snapshot. Raises ClusterUnreachable."""
         read = await self._client.unread_state()
         wall_offset_s = time.time() - self._clock()
-        told = [_told(account, wall_offset_s) for account in reversed(self._generations.latest)]
-        waiting = sum(not account.worker_id and not account.result for account in self._generations.latest)
-        return lambda: _look(read(), told, waiting)
+        recent_requests = [_to_latest_request(served, wall_offset_s) for served in reversed(self._generations.latest)]
+        waiting = sum(not served.worker_id and not served.result for served in self._generations.latest)
+        return lambda: _build_snapshot(read(), recent_requests, waiting)
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
         """Fetch a request's recorded decisions from the schedulers. Raises UnknownRequest, NotAllowed, ClusterUnreachable."""
@@ -36,28 +36,28 @@ class GatewayConsoleSource:
         return lambda: records
 
 
-def _look(state: ClusterState, told: Sequence[LatestRequest], waiting: int) -> ConsoleSnapshot:
+def _build_snapshot(state: ClusterState, recent_requests: Sequence[LatestRequest], waiting: int) -> ConsoleSnapshot:
     return ConsoleSnapshot(
-        who="gateway",
+        title="gateway",
         plane=state.plane.value,
         policy=state.policy,
         at=time.time(),
         workers=[ConsoleWorker(worker.state, worker.liveness, worker.age_s) for worker in state.workers],
         counts=CacheCounters(state.cache_hits, state.cold_starts, state.joins),
         waiting=waiting,
-        told=told,
+        recent_requests=recent_requests,
     )
 
 
-def _told(account: ServedRequest, wall_offset_s: float) -> LatestRequest:
+def _to_latest_request(served: ServedRequest, wall_offset_s: float) -> LatestRequest:
     """Convert a request for the console, with its TTFT as the wait."""
-    asked = account.asked
+    request = served.request
     return LatestRequest(
-        at=account.began_at + wall_offset_s,
-        request_id=asked.request_id,
-        model=asked.model,
-        worker_id=account.worker_id,
-        action=account.action if account.result in {"", "ok"} else account.result,
-        wait_s=max(0.0, account.first_token_s),
-        reason=account.reason,
+        at=served.began_at + wall_offset_s,
+        request_id=request.request_id,
+        model=request.model,
+        worker_id=served.worker_id,
+        action=served.action if served.result in {"", "ok"} else served.result,
+        wait_s=max(0.0, served.first_token_s),
+        reason=served.reason,
     )

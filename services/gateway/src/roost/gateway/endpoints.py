@@ -10,7 +10,7 @@ from roost.client import ClusterUnreachable, RoostClient
 from roost.cluster.errors import NoWorkers, RoostError
 from roost.placement.request import MAX_EXCLUDED
 
-FRESH_S: Final = 1.0  # address cache lifetime, and so the longest delay before a new worker gets requests
+ADDRESS_TTL_S: Final = 1.0  # address cache lifetime, and so the longest delay before a new worker gets requests
 
 
 class Endpoints:
@@ -20,7 +20,7 @@ class Endpoints:
         self._client = client
         self._clock = clock
         self._reading = asyncio.Lock()
-        self._read_at = -FRESH_S
+        self._read_at = -ADDRESS_TTL_S
         self._by_worker: Mapping[str, str] = {}
 
     async def pick(self, model: str, *, request_id: str, priority: int = 0, allowed: Collection[str] | None = None) -> tuple[str, ...]:
@@ -30,14 +30,14 @@ class Endpoints:
         the errors of `RoostClient.schedule`.
         """
         try:
-            known = await self._known()
-            left_out = [name for name, address in known.items() if not address or (allowed is not None and address not in allowed)]
-            if len(left_out) == len(known):
+            known = await self._addresses()
+            excluded = [name for name, address in known.items() if not address or (allowed is not None and address not in allowed)]
+            if len(excluded) == len(known):
                 raise NoWorkers("no eligible worker advertises an HTTP address: start workers with --http-address")
-            left_out = left_out[: MAX_EXCLUDED - 1]
-            first = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=left_out)
+            excluded = excluded[: MAX_EXCLUDED - 1]
+            first = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=excluded)
             try:
-                others = [first.worker_id, *left_out]
+                others = [first.worker_id, *excluded]
                 second = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=others, dry_run=True)
             except RoostError:  # no fallback is available
                 second = first
@@ -45,9 +45,9 @@ class Endpoints:
             return ()
         return tuple(dict.fromkeys(known[one.worker_id] for one in (first, second) if known.get(one.worker_id)))
 
-    async def _known(self) -> Mapping[str, str]:
+    async def _addresses(self) -> Mapping[str, str]:
         async with self._reading:
-            if self._clock() - self._read_at >= FRESH_S:
+            if self._clock() - self._read_at >= ADDRESS_TTL_S:
                 state = await self._client.state()
                 self._by_worker = {worker.state.node_id: worker.state.http_address for worker in state.workers}
                 self._read_at = self._clock()

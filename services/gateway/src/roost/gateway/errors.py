@@ -12,7 +12,7 @@ from roost.client import CallTimedOut, ClusterUnreachable, Event, GenerationInte
 from roost.cluster.errors import RoostError
 from roost.service.errors import RemoteError
 
-COPIES: Final = 5  # copies of a request held during its call: 2 in gRPC, its text, and 2 sent to the worker
+REQUEST_MEMORY_FACTOR: Final = 5  # copies of a request held during its call: 2 in gRPC, its text, and 2 sent to the worker
 _STATUS: Final[Mapping[type[RoostError], grpc.StatusCode]] = {
     CallTimedOut: grpc.StatusCode.DEADLINE_EXCEEDED,
     ClusterUnreachable: grpc.StatusCode.UNAVAILABLE,
@@ -22,7 +22,7 @@ _STATUS: Final[Mapping[type[RoostError], grpc.StatusCode]] = {
 
 
 @contextmanager
-def passing_on() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Give client-side errors (timeout, unreachable cluster) a matching gRPC status. Server rejections pass through unchanged."""
     try:
         yield
@@ -30,9 +30,9 @@ def passing_on() -> Iterator[None]:
         raise RemoteError(_STATUS[type(error)], str(error), error.reason) from error
 
 
-async def passed_on(events: AsyncGenerator[Event, None]) -> AsyncGenerator[Event, None]:
+async def with_translated_errors(events: AsyncGenerator[Event, None]) -> AsyncGenerator[Event, None]:
     """Yield `events`, translating their errors with `translate_errors`."""
-    with passing_on():
+    with translate_errors():
         async with aclosing(events):
             async for event in events:
                 yield event

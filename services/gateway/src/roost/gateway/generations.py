@@ -48,7 +48,7 @@ class Limits:
     - `request_bytes`: the memory that all requests may use together.
     """
 
-    most: int
+    max_requests: int
     patience_s: float
     timeout_s: float
     log_share: float
@@ -58,8 +58,8 @@ class Limits:
 class ServedRequest:
     """Tracks one request's progress for metrics, logs and the console."""
 
-    def __init__(self, asked: GatewayRequest, tenant: str, now: float) -> None:
-        self.asked = asked
+    def __init__(self, request: GatewayRequest, tenant: str, now: float) -> None:
+        self.request = request
         self.tenant = tenant
         self.began_at = now
         self.first_token_s = -1.0
@@ -75,7 +75,7 @@ class ServedRequest:
 
     def begin_span(self, spans: Spans) -> None:
         """Start the request's span, as a child of the client's span."""
-        self._span = spans.begin("request", self.traceparent, is_served=True)
+        self._span = spans.begin("request", self.traceparent, is_server=True)
         if self._span is not None:
             self.traceparent = self._span.traceparent
 
@@ -87,14 +87,14 @@ class ServedRequest:
     def end(self, result: str) -> None:
         """Record the result and end the span. Drop the prompt, because the console keeps recent requests."""
         self.result = result
-        self.asked = replace(self.asked, prompt="")
+        self.request = replace(self.request, prompt="")
         if self._span is not None:
-            facts = {
-                "roost.request_id": self.asked.request_id,
-                "gen_ai.request.model": self.asked.model,
-                "roost.protocol": self.asked.protocol,
+            attributes = {
+                "roost.request_id": self.request.request_id,
+                "gen_ai.request.model": self.request.model,
+                "roost.protocol": self.request.protocol,
             }
-            self._span.end("" if result == "ok" else result, facts)
+            self._span.end("" if result == "ok" else result, attributes)
 
     def add(self, event: Event) -> None:
         """Record an event other than a token."""
@@ -104,7 +104,7 @@ class ServedRequest:
         elif isinstance(event, Resumed):
             self.resumes += 1
             if self._span is not None:
-                self._span.note("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})
+                self._span.add_event("resumed", {"from": event.from_worker, "to": event.to_worker, "index": event.index})
 
 
 class Generations:
@@ -123,7 +123,7 @@ class Generations:
         self._client = client
         self._metrics = metrics
         self._limits = limits
-        self.held = RequestMemory(limits.request_bytes)
+        self.request_memory = RequestMemory(limits.request_bytes)
         self._tenants = tenants
         self._clock = clock
         self._spans = Spans() if spans is None else spans
@@ -131,33 +131,33 @@ class Generations:
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.is_stopping = False
 
-    async def run(self, asked: GatewayRequest) -> AsyncGenerator[Event, None]:
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, TenantLimit and ServerStopping.
         """
         if self.is_stopping:
             raise ServerStopping(NAME)
-        if self._running >= self._limits.most:
+        if self._running >= self._limits.max_requests:
             raise NoCapacity(f"{NAME} is at its limit of {self._running} concurrent requests", RETRY_S)
-        account = ServedRequest(asked, tenant_of_caller(), self._clock())
-        account.begin_span(self._spans)
-        self.latest.append(account)
+        served = ServedRequest(request, tenant_of_caller(), self._clock())
+        served.begin_span(self._spans)
+        self.latest.append(served)
         self._running += 1
-        self._metrics.began()
+        self._metrics.record_start()
         result = "cancelled"
         try:
-            may_have = nullcontext() if self._tenants is None else self._tenants.serving(account.tenant)
-            with may_have:
-                async with aclosing(self._events(account)) as events:
+            tenant_slot = nullcontext() if self._tenants is None else self._tenants.serving(served.tenant)
+            with tenant_slot:
+                async with aclosing(self._events(served)) as events:
                     async for event in events:
                         if type(event) is not Token:
-                            account.add(event)
-                        elif account.tokens:
-                            account.tokens += 1
+                            served.add(event)
+                        elif served.tokens:
+                            served.tokens += 1
                         else:
-                            account.tokens, account.first_token_s = 1, self._clock() - account.began_at
-                            self._metrics.first_token(asked.protocol, account.first_token_s, account.exemplar)
+                            served.tokens, served.first_token_s = 1, self._clock() - served.began_at
+                            self._metrics.record_ttft(request.protocol, served.first_token_s, served.exemplar)
                         yield event
             result = "ok"
         except RoostError as error:
@@ -165,56 +165,56 @@ class Generations:
             raise
         finally:
             self._running -= 1
-            self._told(account, result)
+            self._record_end(served, result)
 
-    def turn_away(self, protocol: str, request_id: str, error: RoostError) -> None:
+    def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
         """Log a request that was rejected before it could run."""
-        if self._is_told():
+        if self._should_log():
             get_logger().info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
-    def _is_told(self) -> bool:
+    def _should_log(self) -> bool:
         return random.random() < self._limits.log_share  # noqa: S311 - log sampling
 
-    def _events(self, account: ServedRequest) -> AsyncGenerator[Event, None]:
-        def paused(pause: Pause) -> None:
+    def _events(self, served: ServedRequest) -> AsyncGenerator[Event, None]:
+        def on_pause(pause: Pause) -> None:
             """Fail a request that has waited `patience_s` for capacity, unless it has already produced tokens."""
-            waited_s = self._clock() - account.began_at
-            if pause.cause is not None and not account.tokens and waited_s + pause.wait_s > self._limits.patience_s:
+            waited_s = self._clock() - served.began_at
+            if pause.cause is not None and not served.tokens and waited_s + pause.wait_s > self._limits.patience_s:
                 raise pause.cause
 
-        asked = account.asked
-        options = asked.options.copy()
-        options["request_id"], options["on_pause"] = asked.request_id, paused
-        options["traceparent"] = account.traceparent
+        request = served.request
+        options = request.options.copy()
+        options["request_id"], options["on_pause"] = request.request_id, on_pause
+        options["traceparent"] = served.traceparent
         options["timeout_s"] = min(options.get("timeout_s") or self._limits.timeout_s, self._limits.timeout_s)
-        options["tenant"] = account.tenant
+        options["tenant"] = served.tenant
         if self._tenants is not None:
-            priority, most = options.get("priority", 0), self._tenants.terms(account.tenant).priority
-            if most < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
-                options["priority"], options["asked_priority"] = most, priority
-        return self._client.generate(asked.model, asked.prompt, **options)
+            priority, max_priority = options.get("priority", 0), self._tenants.limits(served.tenant).priority
+            if max_priority < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
+                options["priority"], options["asked_priority"] = max_priority, priority
+        return self._client.generate(request.model, request.prompt, **options)
 
-    def _told(self, account: ServedRequest, result: str) -> None:
-        account.end(result)
-        asked, seconds = account.asked, self._clock() - account.began_at
-        self._metrics.ended(asked.protocol, account.tenant, result, tokens=account.tokens, resumes=account.resumes)
-        self._metrics.took(asked.protocol, seconds, account.exemplar)
-        if not self._is_told():
+    def _record_end(self, served: ServedRequest, result: str) -> None:
+        served.end(result)
+        request, seconds = served.request, self._clock() - served.began_at
+        self._metrics.record_end(request.protocol, served.tenant, result, tokens=served.tokens, resumes=served.resumes)
+        self._metrics.record_latency(request.protocol, seconds, served.exemplar)
+        if not self._should_log():
             return
         get_logger().info(
             "request",
-            request_id=asked.request_id,
-            trace_id=trace_id(account.traceparent),
-            protocol=asked.protocol,
-            tenant=account.tenant,
-            user=asked.user,
-            model=asked.model,
-            worker_id=account.worker_id,
-            action=account.action,
-            attempts=account.attempts,
-            resumes=account.resumes,
-            tokens=account.tokens,
-            first_token_s=round(account.first_token_s, 4),
+            request_id=request.request_id,
+            trace_id=trace_id(served.traceparent),
+            protocol=request.protocol,
+            tenant=served.tenant,
+            user=request.user,
+            model=request.model,
+            worker_id=served.worker_id,
+            action=served.action,
+            attempts=served.attempts,
+            resumes=served.resumes,
+            tokens=served.tokens,
+            first_token_s=round(served.first_token_s, 4),
             seconds=round(seconds, 4),
             result=result,
         )
@@ -224,4 +224,4 @@ class Generations:
         self.is_stopping = True
 
     def __repr__(self) -> str:
-        return f"<Generations {self._running}/{self._limits.most}{', stopping' if self.is_stopping else ''}>"
+        return f"<Generations {self._running}/{self._limits.max_requests}{', stopping' if self.is_stopping else ''}>"

@@ -16,7 +16,7 @@ from uvicorn._types import ASGISendEvent
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from roost.gateway.corking import CorkedTransport
-from roost.service.auth.callers import names_in
+from roost.service.auth.callers import certificate_names
 from roost.service.process.addresses import check_free, family_of, join
 from roost.service.process.listening import stop_listening
 from roost.service.process.startup import PortTaken
@@ -24,11 +24,11 @@ from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
 BACKLOG: Final = 4096  # 1,000 clients may connect at once
-NO_HTTP: Final = "Not a valid HTTP/1.1 request. Is the client using TLS (https instead of http) or HTTP/2?"
+NOT_HTTP_MESSAGE: Final = "Not a valid HTTP/1.1 request. Is the client using TLS (https instead of http) or HTTP/2?"
 MAX_HEAD_BYTES: Final = 64 * 1024  # may be exceeded by one read; proxies' cookies and tokens take a few KB
-LONG_HEAD: Final = f"The URL and headers exceed {MAX_HEAD_BYTES} bytes."
-STILL_THERE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # a probe: live clients ignore it, and after a disconnect the next write fails
-FIRST_LOOK_S: Final = 0.1  # between the first 2 probes; doubles each time
+HEAD_TOO_LONG_MESSAGE: Final = f"The URL and headers exceed {MAX_HEAD_BYTES} bytes."
+DISCONNECT_PROBE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # a probe: live clients ignore it, and after a disconnect the next write fails
+FIRST_PROBE_INTERVAL_S: Final = 0.1  # between the first 2 probes; doubles each time
 IDLE_S: Final = 620  # longer than proxies' idle timeouts (Google's is 600 s), so that the sender closes first
 CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the verified client certificate's names, None without one
 FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
@@ -63,7 +63,7 @@ class _Http11(HttpToolsProtocol):
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", CorkedTransport(transport))
         if certificate := transport.get_extra_info("peercert"):
-            self._certificate_names = names_in(certificate)
+            self._certificate_names = certificate_names(certificate)
 
     def on_message_begin(self) -> None:
         self._is_in_head, self._head_bytes = True, 0
@@ -85,17 +85,17 @@ class _Http11(HttpToolsProtocol):
         self._unset_keepalive_if_required()
         try:
             self.parser.feed_data(data)
-        except httptools.HttpParserUpgrade as wish:
+        except httptools.HttpParserUpgrade as upgrade:
             head = [b"%s %s HTTP/1.1" % (self.parser.get_method(), self.url)]
             head += [b"%s: %s" % header for header in self.headers if header[0] not in (b"upgrade", b"connection")]
             self.parser = httptools.HttpRequestParser(self)
-            self.data_received(b"\r\n".join([*head, b"", data[wish.args[0] :]]))
+            self.data_received(b"\r\n".join([*head, b"", data[upgrade.args[0] :]]))
         except httptools.HttpParserError:
-            self.send_400_response(NO_HTTP)
+            self.send_400_response(NOT_HTTP_MESSAGE)
         if self._is_in_head:
             self._head_bytes += len(data)
             if self._head_bytes > MAX_HEAD_BYTES:
-                self.send_400_response(LONG_HEAD)
+                self.send_400_response(HEAD_TOO_LONG_MESSAGE)
 
     def eof_received(self) -> bool:  # type: ignore[override]  # asyncio uses the result; uvicorn returns None
         """Handle a half-close, and return True to keep the connection open.
@@ -104,17 +104,17 @@ class _Http11(HttpToolsProtocol):
         disconnected. Over TLS, or once the response has started, EOF counts as a disconnect.
         """
         cycle = self.cycle
-        may_listen = self.scheme == "http" and cycle is not None and not (cycle.more_body or cycle.response_started)
-        if may_listen:
+        may_be_waiting = self.scheme == "http" and cycle is not None and not (cycle.more_body or cycle.response_started)
+        if may_be_waiting:
             cycle.keep_alive = False
             if cycle.scope["http_version"] != "1.0":  # HTTP/1.0 would take the probe for the response
-                self._look(cycle, FIRST_LOOK_S)
-        return may_listen
+                self._probe_client(cycle, FIRST_PROBE_INTERVAL_S)
+        return may_be_waiting
 
-    def _look(self, cycle: RequestResponseCycle, pause_s: float) -> None:
+    def _probe_client(self, cycle: RequestResponseCycle, pause_s: float) -> None:
         if not (cycle.response_started or cycle.disconnected or self.transport.is_closing()):
-            self.transport.write(STILL_THERE)
-            self.loop.call_later(pause_s, self._look, cycle, 2 * pause_s)
+            self.transport.write(DISCONNECT_PROBE)
+            self.loop.call_later(pause_s, self._probe_client, cycle, 2 * pause_s)
 
 
 class _Server(uvicorn.Server):
@@ -182,7 +182,7 @@ async def http_server(
 
 def _config(application: ASGIApp, tls: TlsFiles | None) -> uvicorn.Config:
     """Make the client certificate optional in the handshake: probes and token holders have none. `HttpGate` enforces credentials."""
-    context = None if tls is None else server_context(tls, speaks="http/1.1", insists=False)
+    context = None if tls is None else server_context(tls, alpn_protocol="http/1.1", requires_certificate=False)
     return uvicorn.Config(
         application,
         http=_Http11,

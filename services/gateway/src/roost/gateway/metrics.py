@@ -9,8 +9,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from roost.service.auth.tenants import OTHERS
 from roost.service.telemetry.labels import BoundedLabels
 
-_FIRST_TOKEN: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-_WHOLE: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
+_TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+_LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 
 Exemplar: TypeAlias = dict[str, str] | None
 """The `trace_id` of a sampled request, which links a latency sample to its trace."""
@@ -28,39 +28,43 @@ class GatewayMetrics:
             registry=registry,
         )
         self._tenants = BoundedLabels()
-        self._of_tenants = Counter(
+        self._tenant_requests = Counter(
             "roost_gateway_tenant_requests",
             "Finished generation requests, by tenant and result. Requests without a tenant count as others.",
             ["tenant", "result"],
             registry=registry,
         )
         self._seconds = Histogram(
-            "roost_gateway_request_seconds", "Latency from arrival to the last token.", ["protocol"], registry=registry, buckets=_WHOLE
+            "roost_gateway_request_seconds",
+            "Latency from arrival to the last token.",
+            ["protocol"],
+            registry=registry,
+            buckets=_LATENCY_BUCKETS_S,
         )
         self._first_token = Histogram(
             "roost_gateway_first_token_seconds",
             "Time to first token (TTFT), including cold starts.",
             ["protocol"],
             registry=registry,
-            buckets=_FIRST_TOKEN,
+            buckets=_TTFT_BUCKETS_S,
         )
         self._tokens = Counter("roost_gateway_tokens", "Tokens sent to clients.", ["protocol"], registry=registry)
         self._resumes = Counter(
             "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
         )
 
-    def began(self) -> None:
+    def record_start(self) -> None:
         self._running.inc()
 
-    def first_token(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
+    def record_ttft(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
         self._first_token.labels(protocol).observe(seconds, exemplar)
 
-    def took(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
+    def record_latency(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
         self._seconds.labels(protocol).observe(seconds, exemplar)
 
-    def ended(self, protocol: str, tenant: str, result: str, *, tokens: int, resumes: int) -> None:
+    def record_end(self, protocol: str, tenant: str, result: str, *, tokens: int, resumes: int) -> None:
         self._running.dec()
         self._requests.labels(protocol, result).inc()
-        self._of_tenants.labels(self._tenants.of(tenant or OTHERS), result).inc()
+        self._tenant_requests.labels(self._tenants.label_for(tenant or OTHERS), result).inc()
         self._tokens.labels(protocol).inc(tokens)
         self._resumes.inc(resumes)

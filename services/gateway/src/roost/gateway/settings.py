@@ -8,14 +8,14 @@ from typing import Final
 from pydantic import Field, field_validator
 from pydantic_settings import SettingsConfigDict
 
-from roost.client.transport.targets import DEFAULT_TARGET, parse_deciders
+from roost.client.transport.targets import DEFAULT_TARGET, parse_schedulers
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
 from roost.service.telemetry.exposition import MetricsEndpoint
 from roost.service.tls import TlsFiles
 
-SIBLINGS: Final = 10  # gateways that can share one machine's ports, each with its own metrics port
+MAX_GATEWAYS_PER_HOST: Final = 10  # gateways that can share one machine's ports, each with its own metrics port
 
 
 class GatewaySettings(ServiceSettings):
@@ -97,18 +97,18 @@ class GatewaySettings(ServiceSettings):
     @field_validator("cluster")
     @classmethod
     def _check_cluster(cls, cluster: str) -> str:
-        parse_deciders(cluster)  # raises InvalidField
+        parse_schedulers(cluster)  # raises InvalidField
         return cluster
 
     @property
-    def metrics_door(self) -> MetricsEndpoint:
+    def metrics_endpoint(self) -> MetricsEndpoint:
         """The metrics endpoint. With `share_ports`, each gateway takes its own port, or scrapes would alternate between processes."""
-        return super().metrics_door._replace(ports=SIBLINGS if self.share_ports and self.metrics_port else 1)
+        return super().metrics_endpoint._replace(ports=MAX_GATEWAYS_PER_HOST if self.share_ports and self.metrics_port else 1)
 
     @property
     def cluster_tls(self) -> TlsFiles | None:
         """The TLS files for calling the cluster, or None for plaintext."""
         if self.cluster_authority is None:
             return None
-        shown = self.cluster_certificate or self.tls_certificate, self.cluster_key or self.tls_key
-        return TlsFiles(*shown, authority=self.cluster_authority)
+        identity = self.cluster_certificate or self.tls_certificate, self.cluster_key or self.tls_key
+        return TlsFiles(*identity, authority=self.cluster_authority)

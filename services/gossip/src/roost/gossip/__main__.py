@@ -6,9 +6,9 @@ import asyncio
 import os
 import sys
 
-from roost.service.process.early_signals import begin_to_serve
+from roost.service.process.early_signals import prepare_service
 
-begin_to_serve()
+prepare_service()
 
 from roost.gossip.app import sidecar
 from roost.gossip.settings import GossipSettings
@@ -39,14 +39,14 @@ def main() -> int:
                 cluster=settings.cluster,
                 encrypted=settings.key_file is not None,
             )
-            await _first_of(signals.stop, running.left)
+            await _wait_for_any(signals.stop, running.left)
             log.info("sidecar_stopping")
         log.info("sidecar_stopped")
 
     return run(serve)
 
 
-async def _first_of(*events: asyncio.Event) -> None:
+async def _wait_for_any(*events: asyncio.Event) -> None:
     waits = [asyncio.ensure_future(event.wait()) for event in events]
     await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     for wait in waits:

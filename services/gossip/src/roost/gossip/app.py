@@ -17,12 +17,12 @@ from prometheus_client import CollectorRegistry
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.gossip.admin import SidecarAdmin
 from roost.gossip.command_routing import OtherSidecars, SidecarCommandRouter
-from roost.gossip.core.local_view import LocalView, sidecar_terms
+from roost.gossip.core.local_view import LocalView, sidecar_scheduler_config
 from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import SidecarRecord
-from roost.gossip.driver import NodeDriver, driving
+from roost.gossip.driver import NodeDriver, run_node
 from roost.gossip.keys import Keys, read_key_file
-from roost.gossip.local_worker import LocalWorker, Voice
+from roost.gossip.local_worker import LocalWorker, WorkerStatePublisher
 from roost.gossip.metrics import GossipGauges, GossipMetrics
 from roost.gossip.plane import NAME, GossipPlane
 from roost.gossip.protocol.config import Address, Config
@@ -33,13 +33,13 @@ from roost.gossip.roster import Roster
 from roost.gossip.servicers.admin import SidecarOperatorServicer
 from roost.gossip.servicers.gossip import GossipServicer
 from roost.gossip.settings import GossipSettings
-from roost.gossip.sockets import Sockets, advertised, bound, split
+from roost.gossip.sockets import Sockets, advertised_address, bind_sockets, parse_address
 from roost.gossip.wire.codec import BytesCodec
 from roost.gossip.wire.keyring import BOOT_BYTES, Keyring
 from roost.gossip.wire.record_format import record_from_bytes, record_to_bytes
 from roost.placement.decider import Decider
 from roost.placement.explain.records import DecisionRecords
-from roost.placement.plans.registry import plans_named
+from roost.placement.plans.registry import parse_plans
 from roost.service.admin.dispatch import CommandDispatcher
 from roost.service.admin.operations import Operations
 from roost.service.admin.streams import CommandIds
@@ -57,7 +57,7 @@ from roost.service.scheduler.shell import DeciderShell
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
-from roost.service.telemetry.tracing import Spans, exporting
+from roost.service.telemetry.tracing import Spans, export_spans
 from roost.v1 import coordinator_pb2_grpc, gossip_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 
 TICK_S: Final = 0.25
@@ -91,44 +91,49 @@ async def sidecar(settings: GossipSettings) -> AsyncIterator[RunningSidecar]:
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gossip", registry)
     metrics = GossipMetrics(registry, settings.policy)
-    with bound(settings.host, settings.port) as sockets, _recording(settings, metrics) as recorded, exporting("gossip") as spans:
+    with bind_sockets(settings.host, settings.port) as sockets, _recording(settings, metrics) as recorded, export_spans("gossip") as spans:
         core = _core(settings, sockets, metrics, recorded)
-        async with driving(core.node, sockets, clock=time.monotonic, heard=core.plane.heard) as driver:
-            life = _Life(core, driver, settings, spans)
+        async with run_node(core.node, sockets, clock=time.monotonic, on_event=core.plane.handle_node_event) as driver:
+            runtime = _SidecarRuntime(core, driver, settings, spans)
             listening = rpc_server(
                 host=settings.host,
                 port=settings.grpc_port,
-                services=life.services,
+                services=runtime.services,
                 metrics=service_metrics.grpc,
                 tls=settings.tls,
                 access=settings.access,
                 front=settings.front,
             )
             async with asyncio.TaskGroup() as tasks, listening as server:
-                shown = SchedulerConsoleSource(core.plane.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP)
+                console_source = SchedulerConsoleSource(core.plane.shell, f"sidecar of {settings.name}", scheduler_pb2.PLANE_GOSSIP)
                 with (
-                    console(shown, settings.access) as pages,
-                    serve_metrics(registry, settings.metrics_door, console=pages) as exposition,
+                    console(console_source, settings.access) as pages,
+                    serve_metrics(registry, settings.metrics_endpoint, console=pages) as exposition,
                 ):
-                    life.begin(server.port)
-                    clocks = (life.keep_time(), life.keep_gauges(), life.run_errands(), service_metrics.measure_event_loop_lag())
+                    runtime.start(server.port)
+                    clocks = (
+                        runtime.run_ticks(),
+                        runtime.update_gauges(),
+                        runtime.run_commands(),
+                        service_metrics.measure_event_loop_lag(),
+                    )
                     running = [tasks.create_task(clock) for clock in clocks]
                     try:
-                        yield life.running(sockets.port, server.port, exposition.port)
+                        yield runtime.running(sockets.port, server.port, exposition.port)
                     finally:
-                        await life.wind_down(server)
+                        await runtime.shut_down(server)
                         for task in running:
                             task.cancel()
 
 
 @dataclass(frozen=True, slots=True)
-class _Core:
+class _SidecarCore:
     """The components that are built before any server starts."""
 
     node: Node[bytes]
-    ring: Keyring | None
+    keyring: Keyring | None
     plane: GossipPlane
-    errands: CommandDispatcher
+    commands: CommandDispatcher
     metrics: GossipMetrics
     counters: Counters
     catalogue: SchedulerCatalogue
@@ -137,50 +142,55 @@ class _Core:
 def _recording(settings: GossipSettings, metrics: GossipMetrics) -> contextlib.AbstractContextManager[RecordingObserver | None]:
     wall_offset_s = time.time() - time.monotonic()
     return recording(
-        settings.record, settings.record_bytes, plane="gossip", wall_offset_s=wall_offset_s, changed=metrics.recorded, log=get_logger()
+        settings.record,
+        settings.record_bytes,
+        plane="gossip",
+        wall_offset_s=wall_offset_s,
+        changed=metrics.update_recording,
+        log=get_logger(),
     )
 
 
-def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: RecordingObserver | None) -> _Core:
+def _core(settings: GossipSettings, sockets: Sockets, metrics: GossipMetrics, recorded: RecordingObserver | None) -> _SidecarCore:
     """Build the gossip node, the scheduler and the cluster view. Raises CannotStart."""
     catalogue = SchedulerCatalogue(settings.models, "ROOST_GOSSIP_MODELS", log=get_logger())
-    ring = None if settings.key_file is None else _ring(read_key_file(settings.key_file), settings.cluster, settings.name)
-    address = advertised(settings.advertise, settings.host, sockets, settings.seed_addresses)
+    keyring = None if settings.key_file is None else _build_keyring(read_key_file(settings.key_file), settings.cluster, settings.name)
+    address = advertised_address(settings.advertise, settings.host, sockets, settings.seed_addresses)
     config = Config(name=settings.name, address=address, epoch=time.time_ns() // 1_000_000, swim=settings.swim)
     rng = random.Random()  # noqa: S311  # used only for load spreading and peer selection
-    node = Node(config, rng, codec=BytesCodec(settings.cluster, keyring=ring), now=time.monotonic())
-    terms = sidecar_terms(
-        f"g{config.epoch:x}", settings.policy, beside=config.name, aging_s=settings.aging_s, plans=plans_named(settings.plans)
+    node = Node(config, rng, codec=BytesCodec(settings.cluster, keyring=keyring), now=time.monotonic())
+    scheduler_config = sidecar_scheduler_config(
+        f"g{config.epoch:x}", settings.policy, beside=config.name, aging_s=settings.aging_s, plans=parse_plans(settings.plans)
     )
     decider = Decider(
         ClusterView(dead_after_s=NEVER_S, catalogue=catalogue.models),
-        terms,
+        scheduler_config,
         rng=rng,
         records=DecisionRecords(settings.remember) if settings.remember else None,
     )
-    errands = CommandDispatcher(timeout_s=settings.command_timeout_s, log=get_logger())
-    taps: list[Observer] = [metrics]
+    commands = CommandDispatcher(timeout_s=settings.command_timeout_s, log=get_logger())
+    observers: list[Observer] = [metrics]
     if recorded is not None:
         recorded.begin(decider)
-        taps.append(recorded)
-    shell = DeciderShell(decider, clock=time.monotonic, taps=taps, load=errands.begin)
-    catalogue.hear = shell.hear
+        observers.append(recorded)
+    shell = DeciderShell(decider, clock=time.monotonic, observers=observers, load=commands.submit)
+    catalogue.on_change = shell.handle_event
     counters = Counters()
     local = LocalView(
-        shell.hear, decider.view.entries, node, counters, read=record_from_bytes, wall_offset_s=time.time() - time.monotonic()
+        shell.handle_event, decider.view.entries, node, counters, read=record_from_bytes, wall_offset_s=time.time() - time.monotonic()
     )
-    return _Core(node, ring, GossipPlane(shell, local, node, log=get_logger()), errands, metrics, counters, catalogue)
+    return _SidecarCore(node, keyring, GossipPlane(shell, local, node, log=get_logger()), commands, metrics, counters, catalogue)
 
 
-def _ring(keys: tuple[bytes, ...], cluster: str, name: str) -> Keyring:
+def _build_keyring(keys: tuple[bytes, ...], cluster: str, name: str) -> Keyring:
     wall = time.time()
     return Keyring(keys, cluster=cluster, boot=os.urandom(BOOT_BYTES), wall_offset_s=wall - time.monotonic(), name=name, began_at=wall)
 
 
-class _Life:
+class _SidecarRuntime:
     """Owns the components that need the node driver, and runs startup, periodic tasks and shutdown."""
 
-    def __init__(self, core: _Core, driver: NodeDriver, settings: GossipSettings, spans: Spans) -> None:
+    def __init__(self, core: _SidecarCore, driver: NodeDriver, settings: GossipSettings, spans: Spans) -> None:
         log = get_logger()
         self._core = core
         self._driver = driver
@@ -188,16 +198,16 @@ class _Life:
         self._spans = spans
         self._stop = StopSignal(NAME)
         self._left = asyncio.Event()
-        self._publishing = Publisher(driver.publish_keys, core.counters, write=record_to_bytes)
+        self._publisher = Publisher(driver.publish_keys, core.counters, write=record_to_bytes)
         ids = CommandIds(f"g{core.node.config.epoch:x}")
         self._worker = LocalWorker(
-            settings.name, core.plane, Voice(self._publishing, driver), dead_after_s=settings.dead_after_s, ids=ids, log=log
+            settings.name, core.plane, WorkerStatePublisher(self._publisher, driver), dead_after_s=settings.dead_after_s, ids=ids, log=log
         )
-        reach = SidecarCommandRouter(self._worker, OtherSidecars(core.node, settings.peer_tls), core.plane, ids=ids)
-        self._reach = reach
-        self._operations = Operations(core.plane.shell, reach, metrics=core.metrics.commands, log=log)
+        router = SidecarCommandRouter(self._worker, OtherSidecars(core.node, settings.peer_tls), core.plane, ids=ids)
+        self._router = router
+        self._operations = Operations(core.plane.shell, router, metrics=core.metrics.commands, log=log)
         self._roster = Roster(core.node, settings.cluster)
-        self._keys = Keys(core.ring, settings.key_file, log)
+        self._keys = Keys(core.keyring, settings.key_file, log)
 
     @property
     def services(self) -> tuple[ServiceBinding, ...]:
@@ -205,21 +215,21 @@ class _Life:
         timeout_s = self._settings.command_timeout_s
         gossip = GossipServicer(self._core.plane, self._worker, operator, command_timeout_s=timeout_s, stop=self._stop)
         scheduler = SchedulerServicer(
-            SchedulerApi(self._core.plane.shell, stop=self._stop), kind=scheduler_pb2.PLANE_GOSSIP, spans=self._spans
+            SchedulerApi(self._core.plane.shell, stop=self._stop), plane=scheduler_pb2.PLANE_GOSSIP, spans=self._spans
         )
-        operating = SidecarOperatorServicer(self._operations, command_timeout_s=timeout_s)
+        operator_servicer = SidecarOperatorServicer(self._operations, command_timeout_s=timeout_s)
         return (
             ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
             ServiceBinding(GOSSIP, lambda server: gossip_pb2_grpc.add_GossipServicer_to_server(gossip, server)),
-            ServiceBinding(COORDINATOR, lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operating, server)),
+            ServiceBinding(COORDINATOR, lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator_servicer, server)),
         )
 
-    def begin(self, grpc_port: int) -> None:
+    def start(self, grpc_port: int) -> None:
         """Publish this sidecar's gRPC addresses and join the cluster."""
         host = self._core.node.config.address[0]
         wanted = self._settings.grpc_advertise
-        for_clients = join(*(split(wanted, grpc_port) if wanted else (host, grpc_port)))
-        self._publishing.introduce(SidecarRecord(for_clients, self._settings.grpc_peer_address))
+        for_clients = join(*(parse_address(wanted, grpc_port) if wanted else (host, grpc_port)))
+        self._publisher.publish_addresses(SidecarRecord(for_clients, self._settings.grpc_peer_address))
         self._driver.join(self._settings.seed_addresses)
 
     def running(self, port: int, grpc_port: int, metrics_port: int) -> RunningSidecar:
@@ -229,40 +239,40 @@ class _Life:
             self._settings.name, port, grpc_port, metrics_port, address, self._driver, core.plane, self._worker, self._left, core.catalogue
         )
 
-    async def keep_time(self) -> None:
+    async def run_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             self._worker.advance(TICK_S)
             self._core.plane.advance()
 
-    async def run_errands(self) -> None:
-        await self._core.errands.run(self._reach)
+    async def run_commands(self) -> None:
+        await self._core.commands.run(self._router)
 
-    async def keep_gauges(self) -> None:
+    async def update_gauges(self) -> None:
         while True:
-            self._core.metrics.measure(self._seen())
-            self._core.metrics.foresaw(self._core.plane.shell.placer.foresight.prewarmed)
+            self._core.metrics.measure(self._read_gauges())
+            self._core.metrics.update_prewarms(self._core.plane.shell.placer.forecaster.prewarmed)
             await asyncio.sleep(GAUGES_EVERY_S)
 
-    def _seen(self) -> GossipGauges:
+    def _read_gauges(self) -> GossipGauges:
         node, plane = self._core.node, self._core.plane
         decider, peers, now = plane.shell.decider, self._roster.peers(), plane.shell.now
-        plane.local.refresh_lives(now)
+        plane.local.refresh_members(now)
         alive = [node.load_of(peer.name, now) for peer in peers if peer.status is Status.ALIVE and peer.name != node.identity.name]
         return GossipGauges(
             members=Counter(peer.status for peer in peers),
             workers=decider.view.counts(),
             ages_s=[load[1] for load in alive if load is not None],
             health_score=node.swim.health.score,
-            bytes_per_s=node.pace.rate_bytes_per_s,
-            interval_s=node.pace.interval_s,
+            bytes_per_s=node.rate_limiter.rate_bytes_per_s,
+            interval_s=node.rate_limiter.interval_s,
             reservations=decider.placer.reservations,
             view_version=decider.view.version,
-            is_worker_here=self._worker.is_here,
+            is_worker_connected=self._worker.is_connected,
             counts=sum((Counter(each.all) for each in (node.counters, self._driver.counters, self._core.counters)), Counter()),
         )
 
-    async def wind_down(self, server: RpcServer) -> None:
+    async def shut_down(self, server: RpcServer) -> None:
         """Shut down in order: fail health checks, end open streams, stop the server, leave the cluster."""
         await server.set_serving(False)
         self._core.plane.stop()

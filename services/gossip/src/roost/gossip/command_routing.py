@@ -27,8 +27,8 @@ from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles, channel_credentials
 from roost.v1 import gossip_pb2, gossip_pb2_grpc
 
-MAX_ABROAD: Final = 256  # concurrent commands to other sidecars, one connection each: a quarter of the usual file descriptor limit
-SHOWN_S: Final = 2.0  # wait for a command's result to reach the local view; gossip takes under 1 s in most clusters
+MAX_REMOTE_COMMANDS: Final = 256  # concurrent commands to other sidecars, one connection each: a quarter of the usual file descriptor limit
+VISIBILITY_TIMEOUT_S: Final = 2.0  # wait for a command's result to reach the local view; gossip takes under 1 s in most clusters
 
 
 class SidecarDirectory(Protocol):
@@ -44,7 +44,7 @@ class OtherSidecars:
     Raises CannotStart if a TLS file is unusable.
     """
 
-    spread: SidecarDirectory
+    directory: SidecarDirectory
     tls: TlsFiles | None
 
     def __post_init__(self) -> None:
@@ -53,7 +53,7 @@ class OtherSidecars:
 
     def address(self, worker_id: str) -> str:
         """Return the HOST:PORT of the worker's sidecar, or "" if it has not published one."""
-        return sidecar_of(self.spread.keys_of(worker_id)).for_peers
+        return sidecar_of(self.directory.keys_of(worker_id)).for_peers
 
 
 class SidecarCommandRouter:
@@ -64,7 +64,7 @@ class SidecarCommandRouter:
         self._others = others
         self._plane = plane
         self._ids = ids
-        self._turns = asyncio.Semaphore(MAX_ABROAD)
+        self._remote_limit = asyncio.Semaphore(MAX_REMOTE_COMMANDS)
 
     def __contains__(self, worker_id: object) -> bool:
         if worker_id == self._own.node_id:
@@ -79,41 +79,41 @@ class SidecarCommandRouter:
         if worker_id == self._own.node_id:
             result = await self._own.command(action, timeout_s)
         else:
-            result = await self._abroad(worker_id, action, timeout_s)
+            result = await self._command_remote(worker_id, action, timeout_s)
         if not result.code:
-            await self._until_shown(worker_id, action)
+            await self._wait_until_visible(worker_id, action)
         return result
 
-    async def _abroad(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
+    async def _command_remote(self, worker_id: str, action: Action, timeout_s: float) -> CommandResult:
         address = self._others.address(worker_id)
         if not address:
             raise WorkerUnreachable(worker_id, "its sidecar has not published a gRPC address, so it cannot receive commands")
         command = Command(self._ids.next_id(), action)
         try:
-            async with asyncio.timeout(timeout_s), self._turns:
-                return await self._ask(address, worker_id, command, timeout_s)
+            async with asyncio.timeout(timeout_s), self._remote_limit:
+                return await self._call_sidecar(address, worker_id, command, timeout_s)
         except grpc.aio.AioRpcError as error:
-            raise _refusal(worker_id, address, action, error) from error
+            raise _to_roost_error(worker_id, address, action, error) from error
         except CannotStart as error:  # a TLS file became unusable after startup
             raise WorkerUnreachable(worker_id, f"its sidecar at {address} cannot be called: {error}") from error
         except TimeoutError:
             raise WorkerUnreachable(worker_id, f"it did not respond to {action.kind} within {timeout_s:.3g} s") from None
 
-    async def _ask(self, address: str, worker_id: str, command: Command, timeout_s: float) -> CommandResult:
+    async def _call_sidecar(self, address: str, worker_id: str, command: Command, timeout_s: float) -> CommandResult:
         """Call the other sidecar on a new channel. Commands are rare, and a new channel has no reconnect backoff from earlier calls."""
         request = gossip_pb2.CommandWorkerRequest(worker_id=worker_id, command=command_to_wire(command))
         async with open_channel(address, tls=self._others.tls, has_retries=False) as channel:
-            answer = await gossip_pb2_grpc.GossipStub(channel).CommandWorker(request, timeout=timeout_s)
-        return result_from_wire(answer.result)
+            response = await gossip_pb2_grpc.GossipStub(channel).CommandWorker(request, timeout=timeout_s)
+        return result_from_wire(response.result)
 
-    async def _until_shown(self, worker_id: str, action: Action) -> None:
+    async def _wait_until_visible(self, worker_id: str, action: Action) -> None:
         """Wait until the local view reflects the command, so that later reads from this sidecar see its result."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SHOWN_S):
-                await self._plane.shell.changes.until(lambda: _shows(self._plane.shell.view, worker_id, action))
+            async with asyncio.timeout(VISIBILITY_TIMEOUT_S):
+                await self._plane.shell.changes.until(lambda: _is_visible(self._plane.shell.view, worker_id, action))
 
 
-def _shows(view: ClusterView, worker_id: str, action: Action) -> bool:
+def _is_visible(view: ClusterView, worker_id: str, action: Action) -> bool:
     """Return whether the view reflects the action. Also true if the worker is unknown."""
     entry = view.entries.get(worker_id)
     if entry is None:
@@ -129,14 +129,14 @@ def _shows(view: ClusterView, worker_id: str, action: Action) -> bool:
     return isinstance(action, Cancel | RerouteRequests) or action.model not in entry.state.models
 
 
-def _refusal(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:
+def _to_roost_error(worker_id: str, address: str, action: Action, error: grpc.aio.AioRpcError) -> RoostError:
     """Convert a failed call to another sidecar into a RoostError."""
-    refusal = from_rpc_error(error)
-    if isinstance(refusal, WorkerUnreachable | NoCapacity):
-        return refusal
+    converted = from_rpc_error(error)
+    if isinstance(converted, WorkerUnreachable | NoCapacity):
+        return converted
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return WorkerUnreachable(worker_id, f"its sidecar at {address} is too old to accept commands; upgrade it")
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return WorkerUnreachable(worker_id, f"{action.kind} timed out at its sidecar at {address}")
-    why = (error.details() or error.code().name).rpartition("last error: ")[2] if isinstance(refusal, RemoteError) else str(refusal)
+    why = (error.details() or error.code().name).rpartition("last error: ")[2] if isinstance(converted, RemoteError) else str(converted)
     return WorkerUnreachable(worker_id, f"its sidecar at {address} failed to run the command: {why}")

@@ -24,22 +24,24 @@ MAX_DRAINED: Final = 1_024  # datagrams read per step, about 1 s of peak traffic
 READ_BYTES: Final = 2_048  # larger than the datagram limit, so that oversized datagrams are detected
 LEAVE_S: Final = 3.0  # timeout for leaving the cluster, which normally takes 1 s
 
-Heard = Callable[[Event, float], None]
+NodeEventListener = Callable[[Event, float], None]
 
 
 class NodeDriver:
     """Connects a node to its sockets and the event loop. Created by `run_node`; must be used from that loop."""
 
-    def __init__(self, node: Node[bytes], sockets: Sockets, tasks: asyncio.TaskGroup, *, clock: Callable[[], float], heard: Heard) -> None:
+    def __init__(
+        self, node: Node[bytes], sockets: Sockets, tasks: asyncio.TaskGroup, *, clock: Callable[[], float], on_event: NodeEventListener
+    ) -> None:
         self.node = node
         self.counters = Counters()
         self._sockets = sockets
         self._tasks = tasks
         self._clock = clock
-        self._heard = heard
+        self._on_event = on_event
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at: float | None = None
+        self._timer_due_at: float | None = None
         self._running: set[asyncio.Task[None]] = set()
         self._failure: asyncio.Future[None] = self._loop.create_future()
         self._left = asyncio.Event()
@@ -76,9 +78,9 @@ class NodeDriver:
     # --- input ---
 
     def start(self) -> None:
-        self._loop.add_reader(self._sockets.udp, self._wake)
-        self._spawn(self._fail(), "failure of the node")
-        self._wake()
+        self._loop.add_reader(self._sockets.udp, self._step)
+        self._spawn(self._raise_failure(), "failure of the node")
+        self._step()
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -91,7 +93,7 @@ class NodeDriver:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _wake(self) -> None:
+    def _step(self) -> None:
         """Run one step when the socket is readable or a timer is due. The socket is always read first."""
         try:
             self._drain()
@@ -101,7 +103,7 @@ class NodeDriver:
             if not self._failure.done():
                 self._failure.set_exception(bug)
 
-    async def _fail(self) -> None:
+    async def _raise_failure(self) -> None:
         """Re-raise a callback's unexpected exception inside the TaskGroup, which ends the process."""
         await self._failure
 
@@ -134,11 +136,11 @@ class NodeDriver:
         while (event := node.next_event()) is not None:
             if isinstance(event, LeaveCompleted):
                 self._left.set()
-            self._heard(event, now)
+            self._on_event(event, now)
         for datagram in node.datagrams_to_send(now):
             self._send(datagram.data, datagram.address)
         for request in node.stream_requests(now):
-            self._spawn(self._ask(request), f"exchange {request.request}")
+            self._spawn(self._send_stream_request(request), f"exchange {request.request}")
         self._set_timer(node.next_timer(), now)
 
     def _send(self, data: bytes, address: tuple[str, int]) -> None:
@@ -150,21 +152,21 @@ class NodeDriver:
             self.counters.count("send_failed")
 
     def _set_timer(self, due: float | None, now: float) -> None:
-        if due == self._rings_at:  # most datagrams do not change the deadline
+        if due == self._timer_due_at:  # most datagrams do not change the deadline
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._rings_at = due
-        self._timer = None if due is None else self._loop.call_later(max(0.0, due - now), self._ring)
+        self._timer_due_at = due
+        self._timer = None if due is None else self._loop.call_later(max(0.0, due - now), self._on_timer)
 
-    def _ring(self) -> None:
-        self._timer = self._rings_at = None
-        self._wake()
+    def _on_timer(self) -> None:
+        self._timer = self._timer_due_at = None
+        self._step()
 
     # --- streams ------------------------------------------------------------------------------------
 
-    async def _ask(self, request: StreamRequest[bytes]) -> None:
-        reply = await self._exchanges.ask(request)
+    async def _send_stream_request(self, request: StreamRequest[bytes]) -> None:
+        reply = await self._exchanges.send(request)
         if reply is None:
             self.node.stream_failed(request.request)
         else:
@@ -176,10 +178,10 @@ class NodeDriver:
         if self._is_stopped:
             writer.close()
             return
-        served = self._spawn(self._exchanges.serve(reader, writer, self._answer), "served exchange")
+        served = self._spawn(self._exchanges.serve(reader, writer, self._handle_stream_request), "served exchange")
         served.add_done_callback(lambda _: writer.close())  # in a callback, because a task cancelled before it starts runs no cleanup
 
-    def _answer(self, data: bytes) -> bytes | None:
+    def _handle_stream_request(self, data: bytes) -> bytes | None:
         reply = self.node.receive_stream(data, self._clock())
         self._run_timers_and_flush()
         return reply
@@ -189,10 +191,12 @@ class NodeDriver:
 
 
 @contextlib.asynccontextmanager
-async def driving(node: Node[bytes], sockets: Sockets, *, clock: Callable[[], float], heard: Heard) -> AsyncIterator[NodeDriver]:
+async def run_node(
+    node: Node[bytes], sockets: Sockets, *, clock: Callable[[], float], on_event: NodeEventListener
+) -> AsyncIterator[NodeDriver]:
     """Run the node on these sockets for the duration of the block. `on_event` is called with each event that the node emits."""
     async with asyncio.TaskGroup() as tasks:
-        driver = NodeDriver(node, sockets, tasks, clock=clock, heard=heard)
+        driver = NodeDriver(node, sockets, tasks, clock=clock, on_event=on_event)
         server = await asyncio.start_server(driver.serve, sock=sockets.tcp)
         driver.start()
         try:

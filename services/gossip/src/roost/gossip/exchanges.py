@@ -21,7 +21,7 @@ MAX_SERVED: Final = 32  # concurrent incoming exchanges; each member starts one 
 MAX_SERVED_BYTES: Final = 16 * 2**20  # total size of all requests being read
 _LENGTH_BYTES: Final = 4
 
-Answer = Callable[[bytes], bytes | None]
+StreamHandler = Callable[[bytes], bytes | None]
 
 
 class ExchangeRejected(Exception):
@@ -45,7 +45,7 @@ class Exchanges:
 
     # --- server side ---
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Answer) -> None:
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handler: StreamHandler) -> None:
         """Serve one exchange. The caller closes the connection. Errors caused by the peer are counted, never raised."""
         if self._served >= MAX_SERVED:
             self._counters.count("streams_crowded")
@@ -53,21 +53,21 @@ class Exchanges:
         self._served += 1
         try:
             async with asyncio.timeout(SERVE_S):
-                await self._answer(reader, writer, answer)
-        except ExchangeRejected as refused:
-            self._counters.count(refused.reason)
+                await self._respond(reader, writer, handler)
+        except ExchangeRejected as rejected:
+            self._counters.count(rejected.reason)
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             self._counters.count("streams_broken")
         finally:
             self._served -= 1
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Answer) -> None:
-        length = await self._length(reader)
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handler: StreamHandler) -> None:
+        length = await self._read_length(reader)
         if self._held_bytes + length > MAX_SERVED_BYTES:
             raise ExchangeRejected("streams_crowded")
         self._held_bytes += length
         try:
-            reply = answer(await reader.readexactly(length))
+            reply = handler(await reader.readexactly(length))
         finally:
             self._held_bytes -= length
         self._counters.count("stream_bytes_in", length)
@@ -76,23 +76,23 @@ class Exchanges:
 
     # --- client side ---
 
-    async def ask(self, request: StreamRequest[bytes]) -> bytes | None:
+    async def send(self, request: StreamRequest[bytes]) -> bytes | None:
         """Send a request and return the response, or None on failure or timeout."""
         try:
             async with asyncio.timeout(request.timeout_s):
-                return await self._ask(request)
-        except ExchangeRejected as refused:
-            self._counters.count(refused.reason)
+                return await self._round_trip(request)
+        except ExchangeRejected as rejected:
+            self._counters.count(rejected.reason)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, UnicodeError):  # UnicodeError: an invalid host name
             pass
         return None
 
-    async def _ask(self, request: StreamRequest[bytes]) -> bytes:
+    async def _round_trip(self, request: StreamRequest[bytes]) -> bytes:
         addresses = await self._resolve(request.address)
-        reader, writer = await first_connection(addresses, request.timeout_s)
+        reader, writer = await connect_to_first(addresses, request.timeout_s)
         try:
             await self._write(writer, request.data)
-            reply = await reader.readexactly(await self._length(reader))
+            reply = await reader.readexactly(await self._read_length(reader))
         finally:
             writer.close()
         self._counters.count("stream_bytes_in", len(reply))
@@ -114,7 +114,7 @@ class Exchanges:
 
     # --- framing ---
 
-    async def _length(self, reader: asyncio.StreamReader) -> int:
+    async def _read_length(self, reader: asyncio.StreamReader) -> int:
         length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
         if length > self._max_bytes:
             raise ExchangeRejected("rejected_oversized")
@@ -126,7 +126,7 @@ class Exchanges:
         self._counters.count("stream_bytes_out", len(data))
 
 
-async def first_connection(addresses: list[Address], timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect_to_first(addresses: list[Address], timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first address that accepts, splitting the timeout among them. Raises the last OSError or TimeoutError."""
     for left, address in zip(range(len(addresses), 1, -1), addresses, strict=False):
         try:

@@ -71,38 +71,38 @@ class Keys:
 
     def install(self, key: bytes) -> tuple[str, bool]:
         """Accept packets encrypted with `key`. Return its ID and whether the key file was updated. Raises InvalidField."""
-        ring = self._encrypted()
-        with _refusing("key"):
+        ring = self._require_keyring()
+        with _as_invalid_field("key"):
             ring.install(key)
-        return key_id(key).hex(), self._changed("key_installed", key)
+        return key_id(key).hex(), self._save_and_log("key_installed", key)
 
     def use(self, name: str) -> bool:
         """Encrypt with the key of this ID. Return whether the key file was updated. Raises InvalidField."""
-        ring, key = self._encrypted(), self._find(name)
-        with _refusing("key_id"):
+        ring, key = self._require_keyring(), self._find(name)
+        with _as_invalid_field("key_id"):
             ring.use(key)
-        return self._changed("key_in_use", key)
+        return self._save_and_log("key_in_use", key)
 
     def remove(self, name: str) -> bool:
         """Remove the key of this ID. Return whether the key file was updated. Raises InvalidField."""
-        ring, key = self._encrypted(), self._find(name)
-        with _refusing("key_id"):
+        ring, key = self._require_keyring(), self._find(name)
+        with _as_invalid_field("key_id"):
             ring.remove(key)
-        return self._changed("key_removed", key)
+        return self._save_and_log("key_removed", key)
 
-    def _encrypted(self) -> Keyring:
+    def _require_keyring(self) -> Keyring:
         if self._ring is None:
             raise InvalidField("key", "this cluster is not encrypted; start its sidecars with --key-file")
         return self._ring
 
     def _find(self, name: str) -> bytes:
-        for key in self._encrypted().keys:
+        for key in self._require_keyring().keys:
             if key_id(key).hex() == name:
                 return key
         raise InvalidField("key_id", f"is not installed on this sidecar (got {name[:16]!r}); roost keys list shows the installed keys")
 
-    def _changed(self, event: str, key: bytes) -> bool:
-        saved = self._save(self._encrypted().keys)
+    def _save_and_log(self, event: str, key: bytes) -> bool:
+        saved = self._save(self._require_keyring().keys)
         self._log.info(event, key_id=key_id(key).hex(), saved=saved)
         return saved
 
@@ -124,7 +124,7 @@ class Keys:
 
 
 @contextlib.contextmanager
-def _refusing(field: str) -> Iterator[None]:
+def _as_invalid_field(field: str) -> Iterator[None]:
     try:
         yield
     except ValueError as error:

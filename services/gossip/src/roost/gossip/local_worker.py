@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from roost.cluster.errors import InvalidField, WorkerSuperseded, WorkerUnreachable
-from roost.cluster.tracking.silence import STOOD_STILL_S, SUSPECT_AFTER_S
+from roost.cluster.tracking.silence import STALL_S, SUSPECT_AFTER_S
 from roost.cluster.worker_state import Liveness, WorkerState
 from roost.gossip.core.publishing import Publisher
 from roost.gossip.core.records import SidecarRecord, load_of
@@ -22,22 +22,22 @@ from roost.service.admin.streams import CommandIds, WorkerStream
 from roost.service.telemetry.logs import Logger
 
 
-class Speaker(Protocol):
+class LoadPublisher(Protocol):
     """Publishes a load record through gossip."""
 
     def publish_load(self, load: Load) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Voice:
+class WorkerStatePublisher:
     """Publishes the local worker's state: slow-changing fields as cold keys, and its load as a hot record."""
 
-    publishing: Publisher
-    speaker: Speaker
+    records: Publisher
+    loads: LoadPublisher
 
-    def tell(self, state: WorkerState, liveness: Liveness, now: float) -> None:
-        self.publishing.tell(state, liveness, now)
-        self.speaker.publish_load(load_of(state, liveness))
+    def publish(self, state: WorkerState, liveness: Liveness, now: float) -> None:
+        self.records.publish_worker(state, liveness, now)
+        self.loads.publish_load(load_of(state, liveness))
 
 
 class LocalWorker:
@@ -47,7 +47,7 @@ class LocalWorker:
         self,
         node_id: str,
         plane: GossipPlane,
-        voice: Voice,
+        publisher: WorkerStatePublisher,
         *,
         dead_after_s: float,
         ids: CommandIds,
@@ -57,22 +57,22 @@ class LocalWorker:
         self._ids = ids
         self.dead_after_s = dead_after_s
         self._plane = plane
-        self._voice = voice
+        self._publisher = publisher
         self._log = log
         self._stream: WorkerStream | None = None
         self._opened = 0
         self._last: WorkerState | None = None
-        self._heard_at = self._advanced_at = plane.shell.now
-        self._away_since: float | None = None
+        self._last_report_at = self._advanced_at = plane.shell.now
+        self._suspect_since: float | None = None
         self._liveness = Liveness.DEAD
 
     @property
     def sidecar(self) -> SidecarRecord:
         """This sidecar's gRPC addresses, which the worker passes on to a coordinator."""
-        return self._voice.publishing.sidecar
+        return self._publisher.records.sidecar
 
     @property
-    def is_here(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether the worker is connected and reporting."""
         return self._liveness is Liveness.LIVE
 
@@ -89,7 +89,7 @@ class LocalWorker:
         if first.node_id != self.node_id:
             raise InvalidField("node_id", f"must be {self.node_id}, the --node-id of this sidecar (got {first.node_id})")
         stream = WorkerStream(self.node_id, first.epoch, self._opened + 1, self._ids.next_id)
-        self._take(first, stream)
+        self._apply_report(first, stream)
         self._opened += 1
         if self._stream is not None:
             self._stream.end(WorkerSuperseded(self.node_id, self._stream.epoch, first.epoch))
@@ -99,7 +99,7 @@ class LocalWorker:
 
     def report(self, state: WorkerState, stream: WorkerStream) -> None:
         """Apply a report from an open stream. Raises WorkerSuperseded if the worker has reconnected with a later epoch."""
-        self._take(state, stream)
+        self._apply_report(state, stream)
 
     def close(self, stream: WorkerStream) -> None:
         """Close a stream. If it was the current one, the worker becomes suspect."""
@@ -108,7 +108,7 @@ class LocalWorker:
             return
         self._stream = None
         if self._liveness is Liveness.LIVE:
-            self._miss("worker_away")
+            self._mark_suspect("worker_away")
 
     @property
     def has_stream(self) -> bool:
@@ -124,39 +124,39 @@ class LocalWorker:
     def advance(self, expected_interval_s: float) -> None:
         """Check the worker's liveness. A late call means this process stalled and reports may be unread, so the silence timer restarts."""
         now = self._plane.shell.now
-        if now - self._advanced_at > expected_interval_s + STOOD_STILL_S:
-            self._heard_at = now
+        if now - self._advanced_at > expected_interval_s + STALL_S:
+            self._last_report_at = now
         self._advanced_at = now
-        if self._liveness is Liveness.LIVE and now - self._heard_at > SUSPECT_AFTER_S:
-            self._miss("worker_silent")
-        elif self._away_since is not None and now - self._away_since > self.dead_after_s:
-            self._away_since = None
+        if self._liveness is Liveness.LIVE and now - self._last_report_at > SUSPECT_AFTER_S:
+            self._mark_suspect("worker_silent")
+        elif self._suspect_since is not None and now - self._suspect_since > self.dead_after_s:
+            self._suspect_since = None
             self._log.warning("worker_gone", worker_id=self.node_id)
-            self._judge(Liveness.DEAD)
+            self._set_liveness(Liveness.DEAD)
 
-    def _miss(self, event: str) -> None:
-        self._away_since = self._plane.shell.now
+    def _mark_suspect(self, event: str) -> None:
+        self._suspect_since = self._plane.shell.now
         self._log.warning(event, worker_id=self.node_id)
-        self._judge(Liveness.SUSPECT)
+        self._set_liveness(Liveness.SUSPECT)
 
-    def _take(self, state: WorkerState, stream: WorkerStream) -> None:
-        if not self._plane.own(Reported(state, is_streamed=True, stream=stream.number)):
-            later = self._plane.shell.decider.later_epoch(state)
+    def _apply_report(self, state: WorkerState, stream: WorkerStream) -> None:
+        if not self._plane.handle_local_event(Reported(state, is_streamed=True, stream=stream.number)):
+            later = self._plane.shell.decider.newer_epoch(state)
             if later:
                 raise WorkerSuperseded(self.node_id, state.epoch, later)
             return
         if self._liveness is not Liveness.LIVE and self._stream is stream:
             self._log.info("worker_heard_again", worker_id=self.node_id)
-        self._last, self._heard_at, self._away_since, self._liveness = state, self._plane.shell.now, None, Liveness.LIVE
+        self._last, self._last_report_at, self._suspect_since, self._liveness = state, self._plane.shell.now, None, Liveness.LIVE
         now = self._plane.shell.now
-        self._voice.tell(state, Liveness.LIVE, now)
-        self._voice.publishing.tell_asked(self._plane.shell.placer.demand, now)
+        self._publisher.publish(state, Liveness.LIVE, now)
+        self._publisher.records.publish_demand(self._plane.shell.placer.demand, now)
 
-    def _judge(self, liveness: Liveness) -> None:
+    def _set_liveness(self, liveness: Liveness) -> None:
         self._liveness = liveness
-        self._plane.own(LivenessJudged(self.node_id, liveness))
+        self._plane.handle_local_event(LivenessJudged(self.node_id, liveness))
         if self._last is not None:
-            self._voice.tell(self._last, liveness, self._plane.shell.now)
+            self._publisher.publish(self._last, liveness, self._plane.shell.now)
 
     def __repr__(self) -> str:
-        return f"<LocalWorker {self.node_id} {'here' if self.is_here else 'away'}, last {self._last!r}>"
+        return f"<LocalWorker {self.node_id} {'here' if self.is_connected else 'away'}, last {self._last!r}>"

@@ -44,7 +44,7 @@ class GossipGauges:
     interval_s: float
     reservations: int
     view_version: int
-    is_worker_here: bool
+    is_worker_connected: bool
     counts: Mapping[str, int]
 
 
@@ -70,38 +70,38 @@ class GossipMetrics(DecisionMetrics):
         self._reservations = gauge("reservations", "Scheduling decisions not yet reflected in a worker report.")
         self._view_version = gauge("view_version", "Changes to the cluster view since the sidecar started.")
         self._worker_connected = gauge("gossip_worker_connected", "1 while this sidecar's own worker reports to it.")
-        self._counts = _Counts()
+        self._counts = _ProtocolCounterCollector()
         registry.register(self._counts)
 
-    def measure(self, seen: GossipGauges) -> None:
+    def measure(self, snapshot: GossipGauges) -> None:
         """Update the metrics from a snapshot."""
-        self._counts.seen = seen.counts
+        self._counts.snapshot = snapshot.counts
         for status, gauge in self._members.items():
-            gauge.set(seen.members.get(status, 0))
+            gauge.set(snapshot.members.get(status, 0))
         for liveness, gauge in self._workers.items():
-            gauge.set(seen.workers.get(liveness, 0))
-        ages = sorted(seen.ages_s)
+            gauge.set(snapshot.workers.get(liveness, 0))
+        ages = sorted(snapshot.ages_s)
         for stat, share in (("median", 0.5), ("p99", 0.99), ("max", 1.0)):
             self._ages[stat].set(ages[min(len(ages) - 1, int(share * len(ages)))] if ages else 0.0)
-        self._health.set(seen.health_score)
-        self._rate.set(seen.bytes_per_s)
-        self._interval.set(seen.interval_s)
-        self._reservations.set(seen.reservations)
-        self._view_version.set(seen.view_version)
-        self._worker_connected.set(seen.is_worker_here)
+        self._health.set(snapshot.health_score)
+        self._rate.set(snapshot.bytes_per_s)
+        self._interval.set(snapshot.interval_s)
+        self._reservations.set(snapshot.reservations)
+        self._view_version.set(snapshot.view_version)
+        self._worker_connected.set(snapshot.is_worker_connected)
 
 
-class _Counts(Collector):
+class _ProtocolCounterCollector(Collector):
     """Exports the latest snapshot of the node's and driver's counters. Scrapes run on another thread, so they cannot read them directly.
 
     Counter names are fixed in the code, so label cardinality is bounded.
     """
 
     def __init__(self) -> None:
-        self.seen: Mapping[str, int] = {}
+        self.snapshot: Mapping[str, int] = {}
 
     def collect(self) -> Iterable[Metric]:
-        counts = dict(self.seen)
+        counts = dict(self.snapshot)
         packets = CounterMetricFamily("roost_gossip_datagrams", "Datagrams sent and received.", labels=["direction"])
         for direction, name in _DATAGRAMS.items():
             packets.add_metric([direction], counts.pop(name, 0))

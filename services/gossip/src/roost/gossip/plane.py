@@ -13,17 +13,17 @@ from roost.gossip.protocol.events import (
     MemberChanged,
     MemberTransition,
     NameConflict,
-    SeedsSilent,
+    SeedsUnreachable,
 )
 from roost.gossip.protocol.node import Node
-from roost.placement.inputs import Fact, Stopping, TimePassed
+from roost.placement.inputs import SchedulerInput, Stopping, TimePassed
 from roost.service.process.addresses import join
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.watchers import ChangeNotifier
 from roost.service.telemetry.logs import Logger
 
 NAME: Final = "this sidecar"
-_WARNED: Final = {MemberTransition.SUSPECTED, MemberTransition.DIED}
+_WARNING_TRANSITIONS: Final = {MemberTransition.SUSPECTED, MemberTransition.DIED}
 
 
 class GossipPlane:
@@ -38,20 +38,20 @@ class GossipPlane:
         self._log = log
         shell.refresh = local.refresh
 
-    def heard(self, event: Event, now: float) -> None:
+    def handle_node_event(self, event: Event, now: float) -> None:
         """Record a node event. The scheduler's view is refreshed immediately if requests are queued, and otherwise on the next request."""
-        self.local.happened(event)
-        self._tell(event)
+        self.local.handle_node_event(event)
+        self._log_event(event)
         if isinstance(event, MemberChanged | ColdChanged):
             self.members_version += 1
             self.member_changes.announce()
-        if self.shell.awaits_news:
+        if self.shell.needs_immediate_updates:
             self.local.refresh(now)
         self.shell.changes.announce()
 
-    def own(self, fact: Fact) -> bool:
+    def handle_local_event(self, fact: SchedulerInput) -> bool:
         """Pass an event about the local worker to the scheduler. Return False if it is a duplicate or stale."""
-        is_new = self.shell.hear(fact)
+        is_new = self.shell.handle_event(fact)
         self.shell.changes.announce()
         return is_new
 
@@ -59,28 +59,28 @@ class GossipPlane:
         """Run periodic work: forget pruned members and advance the scheduler's clock."""
         now = self.shell.now
         self.local.forget_pruned((peer.name for peer in self._node.peers()), self._node.identity.name, now)
-        if self.shell.initiative.acts:  # background plans need a current view; otherwise the refresh can wait
+        if self.shell.planner.is_active:  # background plans need a current view; otherwise the refresh can wait
             self.local.refresh(now)
-        self.shell.hear(TimePassed(), now)
+        self.shell.handle_event(TimePassed(), now)
         self.shell.changes.announce()
 
     def stop(self) -> None:
         """Reject all queued requests and stop the scheduler."""
-        self.shell.hear(Stopping(NAME))
+        self.shell.handle_event(Stopping(NAME))
         self.shell.close()
 
-    def _tell(self, event: Event) -> None:
+    def _log_event(self, event: Event) -> None:
         match event:
-            case MemberChanged(happening, member):
-                tell = self._log.warning if happening in _WARNED else self._log.info
-                tell(f"member_{happening.value}", node_id=member.name, address=join(*member.address), epoch=member.epoch)
+            case MemberChanged(transition, member):
+                log = self._log.warning if transition in _WARNING_TRANSITIONS else self._log.info
+                log(f"member_{transition.value}", node_id=member.name, address=join(*member.address), epoch=member.epoch)
             case NameConflict(name, holder, claimant):
                 self._log.warning("name_conflict", node_id=name, holder=join(*holder), claimant=join(*claimant))
             case EpochRaised(epoch):
                 self._log.info("epoch_raised", epoch=epoch)
             case ClusterJoined(seed):
                 self._log.info("cluster_joined", seed=join(*seed))
-            case SeedsSilent(seeds):
+            case SeedsUnreachable(seeds):
                 hint = "still retrying; seeds must be gossip ports (UDP and TCP) of sidecars with the same --cluster and keys"
                 self._log.warning("seeds_silent", seeds=" ".join(join(*seed) for seed in seeds), hint=hint)
             case _:

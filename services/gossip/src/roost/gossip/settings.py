@@ -14,14 +14,14 @@ from pydantic_settings import SettingsConfigDict
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
 from roost.gossip.protocol.config import LAN, SERVING, Address, SwimParameters
-from roost.gossip.sockets import split
+from roost.gossip.sockets import parse_address
 from roost.placement.explain.records import DEFAULT_CAPACITY
-from roost.placement.plans.registry import DEFAULT_PLANS, plan_names, plans_named
+from roost.placement.plans.registry import DEFAULT_PLANS, parse_plans, plan_names
 from roost.placement.queueing.dispatcher import AGING_S
 from roost.placement.registry import DEFAULT_POLICY, policy_factory, policy_names
 from roost.service.codec.workers import check_address
-from roost.service.process.addresses import is_every_address, is_here_only
-from roost.service.scheduler.recorder import DEFAULT_BYTES, LEAST_BYTES
+from roost.service.process.addresses import is_loopback_host, is_wildcard_address
+from roost.service.scheduler.recorder import DEFAULT_BYTES, MIN_BYTES
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
 
@@ -115,7 +115,7 @@ class GossipSettings(ServiceSettings):
     record: Path | None = Field(None, description="file that records decisions and their inputs for roost replay; empty for none")
     record_bytes: int = Field(
         DEFAULT_BYTES,
-        ge=LEAST_BYTES,
+        ge=MIN_BYTES,
         le=1_000_000_000_000,
         description="size at which the recording is rotated to FILE.1; needs twice this much disk space",
     )
@@ -135,7 +135,7 @@ class GossipSettings(ServiceSettings):
     @field_validator("advertise", "grpc_advertise")
     @classmethod
     def _check_advertise(cls, advertise: str) -> str:
-        if advertise and is_every_address(split(advertise, GOSSIP_PORT)[0]):
+        if advertise and is_wildcard_address(parse_address(advertise, GOSSIP_PORT)[0]):
             raise ValueError("must not be a wildcard address; use an address that other hosts can connect to")
         return advertise
 
@@ -148,7 +148,7 @@ class GossipSettings(ServiceSettings):
     @field_validator("plans")
     @classmethod
     def _check_plans(cls, plans: str) -> str:
-        plans_named(plans)  # raises InvalidField listing the valid names
+        parse_plans(plans)  # raises InvalidField listing the valid names
         return plans
 
     @field_validator("policy")
@@ -158,8 +158,8 @@ class GossipSettings(ServiceSettings):
         return policy
 
     @model_validator(mode="after")
-    def _keep_open_gossip_here(self) -> Self:
-        if self.key_file is None and not self.insecure and not is_here_only(self.host):
+    def _require_keys_unless_local(self) -> Self:
+        if self.key_file is None and not self.insecure and not is_loopback_host(self.host):
             problem = (
                 f"is required to listen on {self.host}: without keys, any host that reaches the gossip port can join; create one key file "
                 "for all sidecars with `roost keys generate > FILE`, or pass --insecure if the network is trusted"
@@ -190,4 +190,4 @@ class GossipSettings(ServiceSettings):
 
 def parse_seeds(text: str) -> tuple[Address, ...]:
     """Parse HOST:PORT seeds separated by commas or spaces. The port defaults to 7946. Raises ValueError."""
-    return tuple(split(seed, GOSSIP_PORT) for seed in text.replace(",", " ").split())
+    return tuple(parse_address(seed, GOSSIP_PORT) for seed in text.replace(",", " ").split())

@@ -32,7 +32,7 @@ class Sockets:
 
 
 @contextlib.contextmanager
-def bound(host: str, port: int) -> Iterator[Sockets]:
+def bind_sockets(host: str, port: int) -> Iterator[Sockets]:
     """Bind both sockets for the duration of the block. Port 0 picks a free port. Raises PortTaken."""
     with contextlib.ExitStack() as open_sockets:
         yield _bind(host, port, open_sockets)
@@ -44,49 +44,49 @@ def _bind(host: str, port: int, open_sockets: contextlib.ExitStack) -> Sockets:
         udp = _socket(numeric, socket.SOCK_DGRAM)
         try:
             udp.bind((numeric, port))
-            taken = int(udp.getsockname()[1])
+            bound_port = int(udp.getsockname()[1])
             tcp = _socket(numeric, socket.SOCK_STREAM)
         except OSError as error:
             udp.close()
-            raise PortTaken(join(host, port), _why(error)) from error
+            raise PortTaken(join(host, port), _describe_bind_error(error)) from error
         try:
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            tcp.bind((numeric, taken))
+            tcp.bind((numeric, bound_port))
             tcp.listen(BACKLOG)
         except OSError as error:
             udp.close()
             tcp.close()
             if port or error.errno != errno.EADDRINUSE:
-                raise PortTaken(join(host, taken), _why(error)) from error
+                raise PortTaken(join(host, bound_port), _describe_bind_error(error)) from error
             continue
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         open_sockets.enter_context(udp)
         open_sockets.enter_context(tcp)
-        return Sockets(udp, tcp, taken)
+        return Sockets(udp, tcp, bound_port)
     raise PortTaken(join(host, port), "no port is free for both UDP and TCP")
 
 
 def _socket(numeric: str, kind: socket.SocketKind) -> socket.socket:
     family = socket.AF_INET6 if ":" in numeric else socket.AF_INET
-    made = socket.socket(family, kind)
-    made.setblocking(False)
+    sock = socket.socket(family, kind)
+    sock.setblocking(False)
     if family is socket.AF_INET6:
-        made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-    return made
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    return sock
 
 
-def _why(error: OSError) -> str:
+def _describe_bind_error(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return "another process uses this UDP or TCP port; stop it, or choose another one with --port"
     return error.strerror or str(error)
 
 
-def advertised(wanted: str, host: str, sockets: Sockets, seeds: tuple[Address, ...]) -> Address:
+def advertised_address(wanted: str, host: str, sockets: Sockets, seeds: tuple[Address, ...]) -> Address:
     """Return the IP address and port to advertise: `wanted` (HOST[:PORT]), else the listen address, else the one that routes to a seed.
 
     Raises CannotStart if the host cannot be resolved.
     """
-    name, port = split(wanted, sockets.port) if wanted else (host, sockets.port)
+    name, port = parse_address(wanted, sockets.port) if wanted else (host, sockets.port)
     try:
         numeric = str(socket.getaddrinfo(name, port, sockets.family, socket.SOCK_DGRAM)[0][4][0])
     except OSError as error:
@@ -94,7 +94,7 @@ def advertised(wanted: str, host: str, sockets: Sockets, seeds: tuple[Address, .
     return reachable_host(numeric, towards=seeds, is_ipv6_only=True), port
 
 
-def split(text: str, default_port: int) -> Address:
+def parse_address(text: str, default_port: int) -> Address:
     """Parse HOST, HOST:PORT or [IPv6]:PORT. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):

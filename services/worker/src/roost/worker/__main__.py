@@ -7,14 +7,14 @@ import os
 import sys
 from collections.abc import Sequence
 
-from roost.service.process.early_signals import begin_to_serve
+from roost.service.process.early_signals import prepare_service
 
 if sys.argv[1:2] != ["prepare"]:
-    begin_to_serve()
+    prepare_service()
 
 from roost.cluster.errors import RoostError
 from roost.service.catalogue_file import read_catalogue
-from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, run, start_anew
+from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, restart_process, run
 from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
@@ -39,10 +39,10 @@ def serve(argv: Sequence[str]) -> int:
     configure("worker", verbose=settings.verbose, log_format=settings.log_format, log_file=settings.log_file)
     warn_of_misspelt(WorkerSettings, os.environ)
 
-    is_renewed = False
+    should_restart = False
 
-    async def live(signals: Signals) -> None:
-        nonlocal is_renewed
+    async def run_worker(signals: Signals) -> None:
+        nonlocal should_restart
         log = get_logger()
         async with worker(settings) as running, reloading(signals.hangup, running.reload, running.reload.is_due):
             freeze_after_start()
@@ -56,13 +56,13 @@ def serve(argv: Sequence[str]) -> int:
                 memory_bytes=settings.memory_budget_bytes,
                 slots=settings.slots,
             )
-            await until(signals.stop, running.runtime.fresh_start.due(running.runtime.wait_idle))
-            is_renewed = not signals.stop.is_set()
-        log.info("worker_stopped", node_id=running.node_id, starts_anew=is_renewed)
+            await until(signals.stop, running.runtime.restart.wait_until_due(running.runtime.wait_idle))
+            should_restart = not signals.stop.is_set()
+        log.info("worker_stopped", node_id=running.node_id, starts_anew=should_restart)
 
-    code = run(live)
-    if is_renewed and code == EXIT_OK:
-        start_anew()
+    code = run(run_worker)
+    if should_restart and code == EXIT_OK:
+        restart_process()
     return code
 
 
@@ -77,7 +77,7 @@ def prepare(argv: Sequence[str]) -> int:
     settings = read_settings(WorkerSettings, given)
     try:
         catalogue, folder = read_catalogue(settings.models, MODELS_VARIABLE), settings.models_dir.expanduser()
-        prepare_models(catalogue, names, folder, _say, settings.allowed_packages)
+        prepare_models(catalogue, names, folder, _print_line, settings.allowed_packages)
     except CannotStart as error:
         refuse_to_start([str(error)])
     except RoostError as error:
@@ -88,8 +88,8 @@ def prepare(argv: Sequence[str]) -> int:
     return 0
 
 
-def _say(sentence: str) -> None:
-    sys.stdout.write(f"{sentence}\n")
+def _print_line(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 
 

@@ -17,14 +17,14 @@ from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
-from roost.service.telemetry.tracing import exporting
+from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.control.catalogue_reload import CatalogueReload
 from roost.worker.control.commands import CommandHandler
-from roost.worker.control.peers import CoordinatorStream, LastTerm, Neighbour, SidecarStream
-from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, Source
+from roost.worker.control.peers import CoordinatorStream, LastTerm, SidecarAddresses, SidecarStream
+from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
-from roost.worker.control.restart import HANDOVER_S
+from roost.worker.control.restart import MIGRATION_TIMEOUT_S
 from roost.worker.core.report_schedule import SMALLEST_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
@@ -47,8 +47,8 @@ from roost.worker.tasks import task_scope
 SERVICE = worker_pb2.DESCRIPTOR.services_by_name["Worker"].full_name
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
 IDLE_CHECK_S = 1.0  # interval between checks for idle models to unload
-HEALTH_EVERY_S = 1.0  # health is polled, because losing all schedulers raises no event
-GOODBYE_S = 3.0  # time allowed to send the final reports and close the streams
+HEALTH_INTERVAL_S = 1.0  # health is polled, because losing all schedulers raises no event
+LINK_CLOSE_TIMEOUT_S = 3.0  # time allowed to send the final reports and close the streams
 
 Link = (
     ReportLink[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
@@ -83,9 +83,9 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     file = CatalogueFile(settings.models, MODELS_VARIABLE)
     catalogue = file.catalogue
     store = ModelStore(catalogue, settings.models_dir.expanduser(), packages=settings.allowed_packages)
-    catalogue.complete_with(MemoryPlan(store.file_there, settings.memory_budget_bytes))
+    catalogue.complete_with(MemoryPlan(store.existing_file, settings.memory_budget_bytes))
     engines = engines or build_engines(
-        store, threads=settings.threads, time_scale=settings.time_scale, patience_s=settings.engine_silence_s
+        store, threads=settings.threads, time_scale=settings.time_scale, stall_timeout_s=settings.engine_silence_s
     )
     runtime = build_runtime(settings, catalogue, engines, metrics)
     gpu = GpuMeter(await asyncio.to_thread(find_devices))
@@ -94,33 +94,35 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     reporter = Reporter(runtime.core, gpu, epoch=time.time_ns(), clocks=clocks, **addresses)
     links = build_links(settings, runtime, reporter, metrics)
     reload = CatalogueReload(file, runtime, links)
-    states = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
-    deliveries = Deliveries(runtime, states, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
+    kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
+    deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
-        exporting("worker") as spans,
-        serve_metrics(service_metrics.registry, settings.metrics_door) as metrics_server,
+        export_spans("worker") as spans,
+        serve_metrics(service_metrics.registry, settings.metrics_endpoint) as metrics_server,
     ):
-        servicer = WorkerServicer(runtime, reporter, deliveries, states, request_memory_bytes=settings.request_memory, spans=spans)
-        listening = _listening(settings, servicer, service_metrics)
+        servicer = WorkerServicer(runtime, reporter, deliveries, kv_transfer, request_memory_bytes=settings.request_memory, spans=spans)
+        listening = _build_server(settings, servicer, service_metrics)
         async with _closing(engines), runtime.host.running(), listening as server, task_scope() as tasks:
             reporter.address = await asyncio.to_thread(settings.address, server.port)
-            linking = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
+            link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
             background = [
                 tasks.create_task(gpu.run(), name="gpu"),
                 tasks.create_task(deliveries.run(), name="deliveries"),
-                tasks.create_task(_show(reporter, runtime, metrics), name="gauges"),
-                tasks.create_task(_tell_health(server, runtime, links), name="health"),
+                tasks.create_task(_update_gauges(reporter, runtime, metrics), name="gauges"),
+                tasks.create_task(_update_health(server, runtime, links), name="health"),
                 tasks.create_task(_unload_idle(runtime), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
             ]
             yield RunningWorker(runtime.core.node_id, server.port, metrics_server.port, reporter.address, runtime, reporter, links, reload)
-            await _wind_down(server, runtime, states, linking, settings.drain_timeout_s)
+            await _shut_down(server, runtime, kv_transfer, link_tasks, settings.drain_timeout_s)
             for task in background:
                 task.cancel()
 
 
-def _listening(settings: WorkerSettings, servicer: WorkerServicer, metrics: ServiceMetrics) -> AbstractAsyncContextManager[RpcServer]:
-    binding = ServiceBinding(SERVICE, lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server), bulky=("Generate",))
+def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: ServiceMetrics) -> AbstractAsyncContextManager[RpcServer]:
+    binding = ServiceBinding(
+        SERVICE, lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server), large_methods=("Generate",)
+    )
     return rpc_server(
         host=settings.host,
         port=settings.port,
@@ -150,61 +152,65 @@ def build_links(settings: WorkerSettings, runtime: Runtime, reporter: Reporter, 
 
     def timing() -> LinkTiming:
         backoff = ReconnectBackoff(random.Random())  # noqa: S311 - spreads reconnects, keeps no secret
-        return LinkTiming(pace=ReportSchedule(settings.report_interval_s), backoff=backoff, clock=time.monotonic)
+        return LinkTiming(schedule=ReportSchedule(settings.report_interval_s), backoff=backoff, clock=time.monotonic)
 
     links: list[Link] = []
-    sidecar, last_term = Neighbour(), LastTerm()
+    sidecar, last_term = SidecarAddresses(), LastTerm()
     for number, coordinator in enumerate(settings.coordinators, 1):
-        outcomes = runtime.core.further_outcomes() if links else runtime.core.outcomes
-        peer, source = ReportPeer(coordinator, settings.coordinator_tls), Source(runtime, reporter, outcomes)
-        line = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, last_term, number)
-        links.append(ReportLink(line, peer, source, metrics, timing=timing()))
+        outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
+        peer, source = ReportPeer(coordinator, settings.coordinator_tls), ReportSource(runtime, reporter, outcomes)
+        stream = CoordinatorStream(CommandHandler(runtime, clock=time.monotonic), sidecar, last_term, number)
+        links.append(ReportLink(stream, peer, source, metrics, timing=timing()))
     if settings.sidecar:
-        outcomes = runtime.core.further_outcomes() if links else runtime.core.outcomes
-        peer, source = ReportPeer(settings.sidecar, settings.sidecar_tls), Source(runtime, reporter, outcomes)
+        outcomes = runtime.core.add_outcome_buffer() if links else runtime.core.outcomes
+        peer, source = ReportPeer(settings.sidecar, settings.sidecar_tls), ReportSource(runtime, reporter, outcomes)
         links.append(
             ReportLink(SidecarStream(CommandHandler(runtime, clock=time.monotonic), sidecar), peer, source, metrics, timing=timing())
         )
     return tuple(links)
 
 
-async def _wind_down(
-    server: RpcServer, runtime: Runtime, states: KvTransfer, linking: Sequence[tuple[Link, asyncio.Task[None]]], drain_timeout_s: float
+async def _shut_down(
+    server: RpcServer,
+    runtime: Runtime,
+    kv_transfer: KvTransfer,
+    link_tasks: Sequence[tuple[Link, asyncio.Task[None]]],
+    drain_timeout_s: float,
 ) -> None:
     """Shut down in order: fail health checks, drain, migrate unfinished streams, wait for KV cache fetches, close the report links."""
     await server.set_serving(False)
     unfinished = runtime.drain(resume=False, grace_s=drain_timeout_s)  # the links report this immediately
     log.info("draining", unfinished=unfinished, timeout_s=drain_timeout_s)
     try:
-        async with asyncio.timeout(drain_timeout_s + HANDOVER_S):  # requests that cannot migrate end when the server stops
+        async with asyncio.timeout(drain_timeout_s + MIGRATION_TIMEOUT_S):  # requests that cannot migrate end when the server stops
             await runtime.wait_idle()
     except TimeoutError:
         log.warning("drain_timed_out", unfinished=runtime.core.slots.unfinished)
     with suppress(TimeoutError):
-        async with asyncio.timeout(HANDOVER_S):
-            await states.wait_fetched()
-    connected = {task for link, task in linking if link.is_connected}
-    for link, _ in linking:
+        async with asyncio.timeout(MIGRATION_TIMEOUT_S):
+            await kv_transfer.wait_fetched()
+    connected = {task for link, task in link_tasks if link.is_connected}
+    for link, _ in link_tasks:
         link.close()
     if connected:
-        await asyncio.wait(connected, timeout=GOODBYE_S)
-    for _, task in linking:
+        await asyncio.wait(connected, timeout=LINK_CLOSE_TIMEOUT_S)
+    for _, task in link_tasks:
         task.cancel()
 
 
-async def _tell_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
+async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> None:
     """Set gRPC health to NOT_SERVING while the worker drains or no scheduler can route to it."""
     changed = asyncio.Event()
     runtime.subscribe(changed.set)
-    told = True
+    reported = True
     while True:
         changed.clear()
-        is_serving = not runtime.core.is_draining and (not links or any(link.brings_requests for link in links))
-        if is_serving != told:
+        is_serving = not runtime.core.is_draining and (not links or any(link.can_route_here for link in links))
+        if is_serving != reported:
             await server.set_serving(is_serving)
-            told = is_serving
+            reported = is_serving
         with suppress(TimeoutError):
-            async with asyncio.timeout(HEALTH_EVERY_S):
+            async with asyncio.timeout(HEALTH_INTERVAL_S):
                 await changed.wait()
 
 
@@ -214,7 +220,7 @@ async def _unload_idle(runtime: Runtime) -> None:
         runtime.unload_idle()
 
 
-async def _show(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
+async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
     """Update the gauges from the worker's state after each change, at most 20 times per second."""
     changed, catalogue = asyncio.Event(), None
     runtime.subscribe(changed.set)
@@ -222,8 +228,8 @@ async def _show(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) ->
         changed.clear()
         if catalogue is not runtime.core.catalogue:
             catalogue = runtime.core.catalogue
-            metrics.know([spec.name for spec in catalogue])
-        metrics.show(reporter.state())
+            metrics.init_series([spec.name for spec in catalogue])
+        metrics.update_gauges(reporter.state())
         await asyncio.sleep(SMALLEST_GAP_S)
         try:
             async with asyncio.timeout(1.0):  # GPU utilisation changes without an event

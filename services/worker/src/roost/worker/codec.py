@@ -21,7 +21,7 @@ from roost.worker.requests.generation import (
     PhaseTimes,
     StartedEvent,
 )
-from roost.worker.requests.resume_point import NOTHING, UNKNOWN_REASON, Generated
+from roost.worker.requests.resume_point import NOTHING_GENERATED, UNKNOWN_REASON, Generated
 
 CACHE_RESULTS = {
     CacheResult.HIT: state_pb2.CACHE_RESULT_HIT,
@@ -69,7 +69,7 @@ def generation_request_from_wire(wire: worker_pb2.GenerateRequest) -> Generation
         waited_s=wire.waited_s,
         waited_for_load=wire.waited_for_load,
         spare_copies=tuple(wire.spare_copies),
-        generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING,
+        generated=generated_from_wire(wire.generated) if wire.HasField("generated") else NOTHING_GENERATED,
         generation_id=wire.generation_id,
         attempt=wire.attempt,
         resume_policy=_policy_from_wire(wire.resume_policy),
@@ -150,7 +150,7 @@ def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.Generat
         waited_s=request.waited_s,
         waited_for_load=request.waited_for_load,
         spare_copies=request.spare_copies,
-        generated=None if request.generated == NOTHING else generated_to_wire(request.generated),
+        generated=None if request.generated == NOTHING_GENERATED else generated_to_wire(request.generated),
         generation_id=request.generation_id,
         attempt=request.attempt,
         resume_policy=RESUME_POLICIES[request.resume_policy],
@@ -178,10 +178,8 @@ def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.GenerateRespo
             return worker_pb2.GenerateResponse(completion=_completion_to_wire(event))
 
 
-def standing_to_wire(standing: RequestStatus) -> worker_pb2.GenerateResponse:
-    progress = worker_pb2.Progress(
-        phase=GENERATION_PHASES[standing.phase], ahead=standing.ahead, fraction=standing.fraction, eta_s=standing.eta_s
-    )
+def request_status_to_wire(status: RequestStatus) -> worker_pb2.GenerateResponse:
+    progress = worker_pb2.Progress(phase=GENERATION_PHASES[status.phase], ahead=status.ahead, fraction=status.fraction, eta_s=status.eta_s)
     return worker_pb2.GenerateResponse(progress=progress)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from roost.worker.core.effects import Effect
 from roost.worker.core.worker_core import WorkerCore
 
-Tap = Callable[[Effect], None]
+EffectObserver = Callable[[Effect], None]
 
 
 class EffectDriver:
@@ -15,22 +15,22 @@ class EffectDriver:
 
     def __init__(self, core: WorkerCore) -> None:
         self.core = core
-        self._taps: list[Tap] = []
-        self._is_telling = False
+        self._observers: list[EffectObserver] = []
+        self._is_dispatching = False
 
-    def tap(self, tap: Tap) -> None:
+    def add_observer(self, add_observer: EffectObserver) -> None:
         """Register an observer of all future effects. If it calls the core, the resulting effects follow the current ones."""
-        self._taps.append(tap)
+        self._observers.append(add_observer)
 
-    def carry_out(self) -> None:
+    def dispatch(self) -> None:
         """Dispatch all pending effects. Call this after every change to the core; a nested call does nothing."""
-        if self._is_telling:
+        if self._is_dispatching:
             return
-        self._is_telling = True
+        self._is_dispatching = True
         try:
             while effects := self.core.effects():
                 for effect in effects:
-                    for tap in self._taps:
-                        tap(effect)
+                    for add_observer in self._observers:
+                        add_observer(effect)
         finally:
-            self._is_telling = False
+            self._is_dispatching = False

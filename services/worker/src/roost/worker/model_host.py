@@ -25,7 +25,7 @@ log = get_logger()
 
 
 @dataclass(slots=True)
-class _Stay:
+class _HostedModel:
     """The IO state of one residency. Setting `end` requests a close; `gone` is set once the memory is free."""
 
     spec: ModelSpec
@@ -52,9 +52,9 @@ class ModelHost:
         self._metrics = metrics
         self._clock = clock
         self._load_timeout_s = load_timeout_s
-        self._stays: dict[int, _Stay] = {}
+        self._hosted: dict[int, _HostedModel] = {}
         self._tasks: asyncio.TaskGroup | None = None
-        driver.tap(self._carry_out)
+        driver.add_observer(self._handle_effect)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -65,43 +65,43 @@ class ModelHost:
                 yield
             finally:
                 self._tasks = None
-                for stay in self._stays.values():
-                    stay.end.set()
+                for hosted in self._hosted.values():
+                    hosted.end.set()
 
     def model(self, job: Job) -> LoadedModel:
         """Return the loaded model of a running job. Raises EngineFailed if the model has just been lost."""
-        stay = self._stays.get(job.lease.residency.key)
-        if stay is None or stay.model is None:
+        hosted = self._hosted.get(job.lease.residency.key)
+        if hosted is None or hosted.model is None:
             raise EngineFailed(job.model, "the model was lost", is_model_lost=True)
-        return stay.model
+        return hosted.model
 
     def fingerprint(self, job: Job) -> str:
         """Return the fingerprint of the job's model, or an empty string until the model is loaded."""
-        stay = self._stays.get(job.lease.residency.key)
-        return "" if stay is None or stay.model is None else stay.model.fingerprint
+        hosted = self._hosted.get(job.lease.residency.key)
+        return "" if hosted is None or hosted.model is None else hosted.model.fingerprint
 
     def fingerprints(self) -> dict[str, str]:
         """Return the fingerprints of all loaded models, by name."""
-        return {stay.spec.name: stay.model.fingerprint for stay in self._stays.values() if stay.model is not None}
+        return {hosted.spec.name: hosted.model.fingerprint for hosted in self._hosted.values() if hosted.model is not None}
 
-    def lose(self, residency: Residency, why: str) -> None:
+    def mark_lost(self, residency: Residency, why: str) -> None:
         """Mark a model as lost. Both a failing request and the model's monitor call this; only the first call logs."""
         if self._core.lost(residency, self._clock()):
             log.warning("model_lost", model=residency.name, why=why)
-        self._driver.carry_out()
+        self._driver.dispatch()
 
-    async def wait_gone(self, residency: Residency) -> None:
+    async def wait_closed(self, residency: Residency) -> None:
         """Wait until a closing model's memory is free."""
-        await self._stays[residency.key].gone.wait()
+        await self._hosted[residency.key].gone.wait()
 
     # --- effects ----------------------------------------------------------------------------------
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _handle_effect(self, effect: Effect) -> None:
         match effect:
             case StartLoad(residency):
                 self._start(residency)
             case Close(residency, is_eviction):
-                self._stays[residency.key].end.set()
+                self._hosted[residency.key].end.set()
                 if is_eviction:
                     log.info("model_evicted", model=residency.name, size_bytes=residency.size_bytes)
 
@@ -109,27 +109,27 @@ class ModelHost:
         if self._tasks is None:
             self._core.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
             return
-        stay = self._stays[residency.key] = _Stay(self._core.catalogue.get(residency.name))
-        self._tasks.create_task(self._house(residency, stay), name=f"model {residency.name}")
+        hosted = self._hosted[residency.key] = _HostedModel(self._core.catalogue.get(residency.name))
+        self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
 
-    async def _house(self, residency: Residency, stay: _Stay) -> None:
+    async def _run_model(self, residency: Residency, hosted: _HostedModel) -> None:
         """Load the model, hold it until it is closed or lost, then release its memory."""
         try:
-            stay.model = await until(stay.end, self._load(residency, stay.spec))
+            hosted.model = await until(hosted.end, self._load(residency, hosted.spec))
         except ModelLoadFailed as error:
             self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
             log.warning("model_load_failed", model=residency.name, why=error.why)
-            self._leave(residency, stay)
+            self._remove(residency, hosted)
             self._core.failed(residency, error, self._clock())
-            self._driver.carry_out()
+            self._driver.dispatch()
             return
-        if stay.model is not None:
-            self._core.loaded(residency, stay.model.max_parallel, self._clock())
-            self._driver.carry_out()
-            await self._keep(residency, stay.model, stay.end)
-        self._leave(residency, stay)
+        if hosted.model is not None:
+            self._core.loaded(residency, hosted.model.max_parallel, self._clock())
+            self._driver.dispatch()
+            await self._hold_then_close(residency, hosted.model, hosted.end)
+        self._remove(residency, hosted)
         self._core.closed(residency, self._clock())
-        self._driver.carry_out()
+        self._driver.dispatch()
 
     async def _load(self, residency: Residency, spec: ModelSpec) -> LoadedModel:
         started = self._clock()
@@ -146,16 +146,16 @@ class ModelHost:
         log.info("model_loaded", model=residency.name, elapsed_s=round(elapsed_s, 3), size_bytes=residency.size_bytes)
         return model
 
-    async def _keep(self, residency: Residency, model: LoadedModel, end: asyncio.Event) -> None:
+    async def _hold_then_close(self, residency: Residency, model: LoadedModel, end: asyncio.Event) -> None:
         why = await until(end, boundary.wait_lost(model, residency.name))
         if why is not None:
-            self.lose(residency, why)
+            self.mark_lost(residency, why)
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await boundary.close(model, residency.name)
         except TimeoutError:
             log.warning("model_close_stuck", model=residency.name, timeout_s=CLOSE_TIMEOUT_S)
 
-    def _leave(self, residency: Residency, stay: _Stay) -> None:
-        del self._stays[residency.key]
-        stay.gone.set()
+    def _remove(self, residency: Residency, hosted: _HostedModel) -> None:
+        del self._hosted[residency.key]
+        hosted.gone.set()

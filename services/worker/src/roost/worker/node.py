@@ -94,58 +94,58 @@ class WorkerNode:
         except CannotStart as error:
             raise NodeCannotStart(str(error)) from error
         self.node_id = self.settings.name
-        self._life: _Life | None = None
-        self._turn = threading.RLock()  # reentrant: a signal handler may call stop() during start()
+        self._worker_thread: _WorkerThread | None = None
+        self._lifecycle_lock = threading.RLock()  # reentrant: a signal handler may call stop() during start()
 
     @property
     def port(self) -> int:
         """The bound gRPC port. Raises WorkerUnreachable if the worker is not started."""
-        return self._living().running.port
+        return self._require_started().running.port
 
     @property
     def address(self) -> str:
         """The HOST:PORT that clients connect to. Raises WorkerUnreachable if the worker is not started."""
-        return self._living().running.address
+        return self._require_started().running.address
 
     def start(self) -> Self:
         """Start the worker and wait until it listens. The coordinator need not be up. Idempotent. Raises NodeCannotStart."""
-        with self._turn:
-            if self._life is None:
+        with self._lifecycle_lock:
+            if self._worker_thread is None:
                 _quiet_unless_configured()
-                self._life = _Life.begin(self.settings)
+                self._worker_thread = _WorkerThread.begin(self.settings)
         return self
 
     def stop(self) -> None:
         """Drain accepted requests, send a final report and free all resources. Idempotent."""
-        with self._turn:
-            life, self._life = self._life, None
-            if life is not None:
-                life.end(self.settings.drain_timeout_s + STOP_MARGIN_S)
+        with self._lifecycle_lock:
+            worker_thread, self._worker_thread = self._worker_thread, None
+            if worker_thread is not None:
+                worker_thread.end(self.settings.drain_timeout_s + STOP_MARGIN_S)
 
     def load_model(self, name: str, *, pin: bool = False) -> LoadResult:
         """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed."""
-        life = self._living()
-        return life.call(life.running.runtime.load(name, is_pinned=pin), self.settings.load_timeout_s + LOAD_MARGIN_S)
+        worker_thread = self._require_started()
+        return worker_thread.call(worker_thread.running.runtime.load(name, is_pinned=pin), self.settings.load_timeout_s + LOAD_MARGIN_S)
 
     def unload_model(self, name: str) -> bool:
         """Unload a model and wait until its memory is free. Return False if it was not resident. Raises UnknownModel, ModelInUse."""
-        life = self._living()
-        return life.call(life.running.runtime.unload(name), self.settings.load_timeout_s + LOAD_MARGIN_S)
+        worker_thread = self._require_started()
+        return worker_thread.call(worker_thread.running.runtime.unload(name), self.settings.load_timeout_s + LOAD_MARGIN_S)
 
     def request_schedule(
         self, request_id: str, model_required: str, priority: int = 0, *, timeout_s: float = SCHEDULE_TIMEOUT_S
     ) -> ScheduleResult:
         """Get a worker for a request from the coordinator. Raises InvalidField, UnknownModel, NoWorkers, RemoteError, WorkerUnreachable."""
         request = PlacementRequest(request_id=request_id, model=model_required, priority=priority)
-        return self._living().call(self._schedule(request, timeout_s), timeout_s + LOAD_MARGIN_S)
+        return self._require_started().call(self._schedule(request, timeout_s), timeout_s + LOAD_MARGIN_S)
 
     async def _schedule(self, request: PlacementRequest, timeout_s: float) -> ScheduleResult:
         async with open_channel(self.settings.coordinator, tls=self.settings.coordinator_tls) as channel:
             try:
-                answer = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(request_to_wire(request), timeout=timeout_s)
+                response = await scheduler_pb2_grpc.SchedulerStub(channel).Schedule(request_to_wire(request), timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 raise from_rpc_error(error) from None
-        decision = decision_from_wire(answer)
+        decision = decision_from_wire(response)
         return ScheduleResult(
             request_id=decision.request_id,
             worker_id=decision.worker_id,
@@ -158,10 +158,10 @@ class WorkerNode:
             policy=decision.policy,
         )
 
-    def _living(self) -> _Life:
-        if self._life is None:
+    def _require_started(self) -> _WorkerThread:
+        if self._worker_thread is None:
             raise WorkerUnreachable(self.node_id, "it is not started; call start() first")
-        return self._life
+        return self._worker_thread
 
     def __enter__(self) -> Self:
         return self.start()
@@ -170,10 +170,10 @@ class WorkerNode:
         self.stop()
 
     def __repr__(self) -> str:
-        return f"<WorkerNode {self.node_id} {'stopped' if self._life is None else self._life.running.address}>"
+        return f"<WorkerNode {self.node_id} {'stopped' if self._worker_thread is None else self._worker_thread.running.address}>"
 
 
-class _Life:
+class _WorkerThread:
     """The background thread and event loop of one started worker."""
 
     def __init__(self, settings: WorkerSettings) -> None:
@@ -185,18 +185,18 @@ class _Life:
         self._thread = threading.Thread(target=self._run, name=f"worker {settings.name}", daemon=True)
 
     @classmethod
-    def begin(cls, settings: WorkerSettings) -> _Life:
+    def begin(cls, settings: WorkerSettings) -> _WorkerThread:
         """Start the thread and wait until the worker listens. Re-raises startup errors."""
-        life = cls(settings)
-        life._thread.start()
+        worker_thread = cls(settings)
+        worker_thread._thread.start()
         try:
-            life._started.result(START_TIMEOUT_S)
+            worker_thread._started.result(START_TIMEOUT_S)
         except CannotStart as error:
             raise NodeCannotStart(str(error)) from error
         except TimeoutError:
-            life.end(0.0)
+            worker_thread.end(0.0)
             raise NodeCannotStart(f"the worker did not listen within {START_TIMEOUT_S:g} s") from None
-        return life
+        return worker_thread
 
     @property
     def running(self) -> RunningWorker:

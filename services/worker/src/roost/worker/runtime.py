@@ -14,20 +14,20 @@ from roost.cluster.chat import Chat
 from roost.cluster.deltas import is_plain_text
 from roost.cluster.embedding import Input
 from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, RoostError
-from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
+from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
 from roost.service.telemetry.logs import get_logger
 from roost.worker.control.restart import Restart
 from roost.worker.core.effects import Effect, Grant, Ready, Reject, ReportChange
 from roost.worker.core.jobs import Holder, Job
-from roost.worker.core.request_status import RequestStatus, waiting
+from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Exported, Finished, GeneratedToken, PrefillDone, PrefillProgress, Resume, Sampling, Stalled
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
 from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken, StartedEvent
-from roost.worker.requests.kv_transfer import Coming
+from roost.worker.requests.kv_transfer import PendingKvCache
 from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.requests.progress import RequestProgress
 
@@ -58,10 +58,10 @@ class Runtime:
         self._listeners: list[Callable[[], None]] = []
         self._idle = asyncio.Event()
         self._changed = asyncio.Event()
-        self.fresh_start = Restart()
-        driver.tap(self._carry_out)
-        driver.tap(metrics.watch)
-        checks.tap(self._cannot_load)
+        self.restart = Restart()
+        driver.add_observer(self._handle_effect)
+        driver.add_observer(metrics.observe_effect)
+        checks.add_observer(self._on_preflight_failure)
 
     def subscribe(self, listener: Callable[[], None]) -> None:
         """Register a listener that is called whenever the worker's reported state changes."""
@@ -70,17 +70,17 @@ class Runtime:
     # --- requests ---------------------------------------------------------------------------------
 
     @contextmanager
-    def refusals(self, model: str, decision_id: str) -> Iterator[None]:
+    def count_rejections(self, model: str, decision_id: str) -> Iterator[None]:
         """Count a RoostError raised in the block as a rejection, and report it so that the scheduler releases its reservation."""
         try:
             yield
         except RoostError:
-            self.core.turn_away(decision_id)
-            self._count_refusal(model)
+            self.core.reject_decision(decision_id)
+            self._count_rejection(model)
             raise
 
     async def generate(
-        self, request: GenerationRequest, progress: RequestProgress | None = None, state: Coming | None = None
+        self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
 
@@ -90,8 +90,8 @@ class Runtime:
         Before the first event, raises UnknownModel, InvalidField, ModelTooLarge, NoCapacity or WorkerDraining. Afterwards, raises
         ModelLoadFailed, NoCapacity (memory is pinned or the engine is busy), InvalidField (engine-side checks) or EngineFailed.
         """
-        with self.refusals(request.model, request.decision_id):
-            await self._look(self.core.catalogue.get(request.model), request.asked)
+        with self.count_rejections(request.model, request.decision_id):
+            await self._preflight(self.core.catalogue.get(request.model), request.engine_input)
         job, sampling, position = self._admit(request)
         progress = progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)
@@ -103,52 +103,52 @@ class Runtime:
             await self._waiting[job]
             progress.granted(self._clock(), job.lease.residency.ready_at)
             model = self.host.model(job)
-            resume = await _with_state(request.resume, state)
-            async with aclosing(boundary.generate(model, job.model, request.asked, sampling, resume)) as events:
+            resume = await _attach_kv_cache(request.resume, state)
+            async with aclosing(boundary.generate(model, job.model, request.engine_input, sampling, resume)) as events:
                 async for event in events:
                     if isinstance(event, GeneratedToken):
                         yield self._count_token(request, job, progress, event)
                     elif isinstance(event, Stalled):
-                        self._hear_nothing(request, job, progress, event)
-                    elif (told := self._hear(event, progress, accepted, model.fingerprint)) is not None:
-                        yield told
+                        self._handle_stall(request, job, progress, event)
+                    elif (outgoing := self._handle_event(event, progress, accepted, model.fingerprint)) is not None:
+                        yield outgoing
             completed = self._complete(request, job, progress)
             result = "ok"
         except EngineFailed as error:
-            self.core.failures.call_lost(job.model, request.request_id, error)
+            self.core.failures.request_failed(job.model, request.request_id, error)
             if error.is_model_lost:
-                self.host.lose(job.lease.residency, error.why)
+                self.host.mark_lost(job.lease.residency, error.why)
             raise
         except (InvalidField, NoCapacity) as error:  # engine-side rejections: prompt too long, server busy
             result = "refused"
             if isinstance(error, NoCapacity) and progress.is_granted:  # unusable free slots would attract more requests
-                self.core.failures.call_lost(job.model, request.request_id, error)
+                self.core.failures.request_failed(job.model, request.request_id, error)
             raise
         except (HandedOver, asyncio.CancelledError, GeneratorExit):  # the caller has disconnected or moves to another worker
             result = "cancelled"
             raise
         finally:
-            self._leave(job, is_ok=result == "ok")
+            self._release(job, is_ok=result == "ok")
             self._metrics.request_ended(job.model, result, self._clock() - job.accepted_at)
         yield completed  # after releasing the slot, so that a slow reader does not hold it
 
-    def standing(self, progress: RequestProgress) -> RequestStatus | None:
+    def request_status(self, progress: RequestProgress) -> RequestStatus | None:
         """Return a request's phase and progress, or None before it is accepted."""
         if progress.job is None:
             return None
         now = self._clock()
-        return progress.running(now) or waiting(self.core, progress.job, now)
+        return progress.running_status(now) or waiting_status(self.core, progress.job, now)
 
-    async def load(self, name: str, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> LoadResult:
+    async def load(self, name: str, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS) -> LoadResult:
         """Load a model and wait until it is ready. Raises UnknownModel, ModelTooLarge, NoCapacity, ModelLoadFailed, WorkerDraining."""
         started = self._clock()
-        await self._look(self.core.catalogue.get(name))
+        await self._preflight(self.core.catalogue.get(name))
         preload = self.core.preload(name, started, is_pinned=is_pinned, leaving=leaving)
         ready = self._wait(preload)
         try:
             await ready
         finally:
-            self._leave(preload)
+            self._release(preload)
         is_hit = preload.cache_result is CacheResult.HIT
         return LoadResult(preload.cache_result, 0.0 if is_hit else self._clock() - started)
 
@@ -159,7 +159,7 @@ class Runtime:
         """
         if not hands_over:
             return await self._unload(name, when_free=when_free)
-        with self.core.handing_over(name):
+        with self.core.migrating(name):
             return await self._unload(name, when_free=True)
 
     async def _unload(self, name: str, *, when_free: bool) -> bool:
@@ -173,38 +173,38 @@ class Runtime:
             else:
                 break
             await self._changed.wait()
-        self._driver.carry_out()
+        self._driver.dispatch()
         if closing is None:
             return False
-        await self.host.wait_gone(closing)
+        await self.host.wait_closed(closing)
         return True
 
     def unload_idle(self) -> None:
         """Unload models that have been idle for their `idle_unload_s`."""
         self.core.unload_idle(self._clock())
-        self._driver.carry_out()
+        self._driver.dispatch()
 
-    def call_off(self, name: str) -> None:
+    def cancel_load(self, name: str) -> None:
         """Cancel a model's load, unless another caller is waiting for it."""
-        self.core.call_off(name, self._clock())
-        self._driver.carry_out()
+        self.core.cancel_load(name, self._clock())
+        self._driver.dispatch()
 
     def unpin(self, name: str) -> bool:
         """Make a pinned model evictable. Return False if it was not pinned. Raises UnknownModel."""
         was_pinned = self.core.unpin(name, self._clock())
-        self._driver.carry_out()
+        self._driver.dispatch()
         return was_pinned
 
-    def forget_failures(self) -> None:
+    def clear_failures(self) -> None:
         """Clear the recorded model failures, so that schedulers try those models here again."""
-        self.core.failures.forget()
-        self._driver.carry_out()
+        self.core.failures.clear()
+        self._driver.dispatch()
 
-    def hand_on(self, name: str, requests: int) -> None:
+    def reroute(self, name: str, requests: int) -> None:
         """Re-route up to `requests` queued requests for the model to other workers. Raises UnknownModel."""
-        for _ in range(self.core.hand_on(name, requests, self._clock())):
+        for _ in range(self.core.reroute(name, requests, self._clock())):
             self._metrics.migrated("queue", is_handed_over=True)
-        self._driver.carry_out()
+        self._driver.dispatch()
 
     def drain(self, *, resume: bool, grace_s: float | None = None, restarts: bool = False) -> int:
         """Start draining, or stop if `resume` is set. Return the number of unfinished requests.
@@ -213,8 +213,8 @@ class Runtime:
         that.
         """
         unfinished = self.core.drain(resume=resume, until=math.inf if grace_s is None else self._clock() + grace_s)
-        self.fresh_start.decide(is_wanted=restarts, grace_s=grace_s)
-        self._driver.carry_out()
+        self.restart.set_requested(is_wanted=restarts, grace_s=grace_s)
+        self._driver.dispatch()
         return unfinished
 
     async def wait_idle(self) -> None:
@@ -225,21 +225,21 @@ class Runtime:
 
     # --- admission and release ---
 
-    async def _look(self, spec: ModelSpec, prompt: Input = "") -> None:
+    async def _preflight(self, spec: ModelSpec, prompt: Input = "") -> None:
         """Run preflight checks before queueing, loading or evicting anything. Raises InvalidField or ModelLoadFailed."""
         self._checks.check_prompt(spec, prompt)
         if self.core.cache.find(spec.name) is CacheResult.COLD_START and not self.core.is_draining:
-            await self._checks.look(spec)
+            await self._checks.check_model(spec)
             if isinstance(prompt, Chat):
                 await self._checks.check_chat(spec)
 
-    def _cannot_load(self, error: ModelLoadFailed) -> None:
+    def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
         self.core.failures.load_failed(error.name, error)
-        self._driver.carry_out()
+        self._driver.dispatch()
 
     def _admit(self, request: GenerationRequest) -> tuple[Job, Sampling, int]:
         """Queue the request and lease its model in one step, so that a load can start before a slot is free."""
-        with self.refusals(request.model, request.decision_id):
+        with self.count_rejections(request.model, request.decision_id):
             sampling = request.sampling_for(self.core.catalogue.get(request.model))
         if sampling.seed is None and sampling.temperature > 0:
             sampling = replace(sampling, seed=secrets.randbits(32))
@@ -248,9 +248,9 @@ class Runtime:
         try:
             job = self.core.arrive(request, now, waited_s=request.waited_s)
         except RoostError:
-            self._count_refusal(request.model)
+            self._count_rejection(request.model)
             raise
-        self._metrics.looked_up(job.model, job.cache_result)
+        self._metrics.record_lookup(job.model, job.cache_result)
         self._wait(job)
         return job, sampling, position
 
@@ -267,29 +267,29 @@ class Runtime:
 
     def _wait(self, holder: Holder) -> asyncio.Future[None]:
         """Return a future that resolves when the core grants, readies or rejects the holder. It may already be done."""
-        word = self._waiting[holder] = asyncio.get_running_loop().create_future()
-        self._driver.carry_out()
-        return word
+        future = self._waiting[holder] = asyncio.get_running_loop().create_future()
+        self._driver.dispatch()
+        return future
 
-    def _leave(self, holder: Holder, *, is_ok: bool = False) -> None:
-        word = self._waiting.pop(holder)
-        if word.done() and not word.cancelled():
-            word.exception()  # mark the exception as retrieved; its caller is gone
-        self.core.leave(holder, self._clock(), is_ok=is_ok)
-        self._driver.carry_out()
+    def _release(self, holder: Holder, *, is_ok: bool = False) -> None:
+        future = self._waiting.pop(holder)
+        if future.done() and not future.cancelled():
+            future.exception()  # mark the exception as retrieved; its caller is gone
+        self.core.release(holder, self._clock(), is_ok=is_ok)
+        self._driver.dispatch()
 
-    def _count_refusal(self, model: str) -> None:
-        self._metrics.refused(model if model in self.core.catalogue else "other")
-        self._driver.carry_out()
+    def _count_rejection(self, model: str) -> None:
+        self._metrics.record_rejection(model if model in self.core.catalogue else "other")
+        self._driver.dispatch()
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _handle_effect(self, effect: Effect) -> None:
         match effect:
             case Grant(holder) | Ready(holder):
                 _resolve(self._waiting[holder])
             case Reject(holder, error):
-                word = self._waiting[holder]
-                if not word.done():  # copy a shared load error, so that each waiter gets its own traceback
-                    word.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
+                future = self._waiting[holder]
+                if not future.done():  # copy a shared load error, so that each waiter gets its own traceback
+                    future.set_exception(ModelLoadFailed(error.name, error.why) if isinstance(error, ModelLoadFailed) else error)
             case ReportChange():
                 self._changed.set()
                 if not self.core.slots.unfinished:
@@ -299,7 +299,7 @@ class Runtime:
 
     # --- tokens ---------------------------------------------------------------------------------------
 
-    def _hear(
+    def _handle_event(
         self,
         event: PrefillProgress | PrefillDone | Finished | Exported,
         progress: RequestProgress,
@@ -309,9 +309,9 @@ class Runtime:
         """Apply a non-token engine event to `progress`. Return the event to send to the caller, if any."""
         match event:
             case PrefillProgress(read, of):
-                progress.reading(read, of)
+                progress.prefill_progress(read, of)
             case PrefillDone():
-                progress.prompt_read(event)
+                progress.prefill_done(event)
                 if accepted.resumed_from and progress.job is not None:
                     self._metrics.resumed(progress.job.model, is_exact=not event.approximate_because)
                 if accepted.resumed_from or accepted.fingerprint != fingerprint:
@@ -319,17 +319,17 @@ class Runtime:
             case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s):
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 if prompt_token_s and progress.job is not None:
-                    self.core.times.prompt_read(progress.job.model, prompt_token_s)
+                    self.core.times.record_prefill(progress.job.model, prompt_token_s)
             case Exported():
                 return event
         return None
 
-    def _hear_nothing(self, request: GenerationRequest, job: Job, progress: RequestProgress, silence: Stalled) -> None:
+    def _handle_stall(self, request: GenerationRequest, job: Job, progress: RequestProgress, stall: Stalled) -> None:
         """Report a stalled engine so that schedulers avoid it. Raises HandedOver if the request can fail over."""
-        log.warning("engine_silent", model=job.model, why=silence.why, request_id=request.request_id)
-        self.core.failures.fell_silent(job.model, EngineFailed(job.model, silence.why))
-        self._driver.carry_out()
-        if request.may_leave_silence and progress.is_plain_text:
+        log.warning("engine_silent", model=job.model, why=stall.why, request_id=request.request_id)
+        self.core.failures.stalled(job.model, EngineFailed(job.model, stall.why))
+        self._driver.dispatch()
+        if request.can_fail_over_on_stall and progress.is_plain_text:
             raise HandedOver(self.core.node_id)
 
     def _count_token(self, request: GenerationRequest, job: Job, progress: RequestProgress, token: GeneratedToken) -> NumberedToken:
@@ -338,7 +338,7 @@ class Runtime:
             progress.is_plain_text = is_plain_text(token.delta)
         before = request.generated
         if before.handed_over_s is not None and index == before.first_index:
-            self._metrics.went_on(job.model, before.handed_over_s + progress.first_token_s, used_state=progress.used_state)
+            self._metrics.record_migration_pause(job.model, before.handed_over_s + progress.first_token_s, used_state=progress.used_state)
         if index == 0:
             self._metrics.first_token(job.model, job.cache_result, progress.first_token_s)
         self._metrics.generated(job.model)
@@ -362,7 +362,7 @@ class Runtime:
         return completed
 
 
-async def _with_state(resume: Resume | None, state: Coming | None) -> Resume | None:
+async def _attach_kv_cache(resume: Resume | None, state: PendingKvCache | None) -> Resume | None:
     return resume if resume is None or state is None else replace(resume, state=await state)
 
 

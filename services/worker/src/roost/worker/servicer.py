@@ -31,9 +31,9 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._runtime = runtime
         self._reporter = reporter
         self._deliveries = deliveries
-        self._states = states
+        self._kv_transfer = states
         self._spans = spans
-        self._held = RequestMemory(request_memory_bytes)
+        self._request_memory = RequestMemory(request_memory_bytes)
 
     async def Generate(  # type: ignore[override]  # uses context.write, which the stubs do not model
         self,
@@ -41,13 +41,13 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
     ) -> None:
         with ExitStack() as held:
-            with self._runtime.refusals(request.model, request.decision_id):
-                asked = generation_request_from_wire(request)
-                held.enter_context(self._held.holding(*memory_of(asked)))
+            with self._runtime.count_rejections(request.model, request.decision_id):
+                generation = generation_request_from_wire(request)
+                held.enter_context(self._request_memory.holding(*memory_of(generation)))
             parent = request.traceparent
             del request  # free the duplicate of the prompt
-            write = held.enter_context(generation_spans(self._spans, asked, parent, context.write)) if parent else context.write
-            await self._deliveries.deliver(asked, write)
+            write = held.enter_context(generation_spans(self._spans, generation, parent, context.write)) if parent else context.write
+            await self._deliveries.deliver(generation, write)
 
     async def LoadModel(
         self, request: worker_pb2.WorkerLoadModelRequest, context: grpc.ServicerContext
@@ -56,7 +56,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         try:
             result = await self._runtime.load(name, is_pinned=request.pin)
         except asyncio.CancelledError:  # the caller disconnected
-            self._runtime.call_off(name)
+            self._runtime.cancel_load(name)
             raise
         return worker_pb2.WorkerLoadModelResponse(cache_result=CACHE_RESULTS[result.cache_result], elapsed_s=result.elapsed_s)
 
@@ -84,4 +84,4 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         request: worker_pb2.ExportStateRequest,
         context: grpc.aio.ServicerContext[worker_pb2.ExportStateRequest, worker_pb2.ExportStateResponse],
     ) -> None:
-        await self._states.send(generation_id_from_wire(request.generation_id), context.write)
+        await self._kv_transfer.send(generation_id_from_wire(request.generation_id), context.write)

@@ -19,7 +19,7 @@ from roost.service.process.addresses import join, plain_host, reachable_host
 from roost.service.process.memory_limit import model_memory_bytes
 from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
-from roost.worker.store.packages import SHIPPED, AllowedPackages
+from roost.worker.store.packages import BUILT_IN_PACKAGE, AllowedPackages
 
 
 class WorkerSettings(ServiceSettings):
@@ -100,7 +100,7 @@ class WorkerSettings(ServiceSettings):
         Path("~/.cache/roost/models"), validation_alias="roost_models_dir", description="folder of model files; created if missing"
     )
     model_packages: str = Field(
-        SHIPPED,
+        BUILT_IN_PACKAGE,
         max_length=4096,
         validation_alias="roost_model_packages",
         description="comma-separated Python packages allowed to generate model files (source package:NAME); empty for none",
@@ -137,8 +137,8 @@ class WorkerSettings(ServiceSettings):
 
     @field_validator("memory", "request_memory", "state_memory", mode="before")
     @classmethod
-    def _parse_memory(cls, written: object, info: ValidationInfo) -> object:
-        return parse_size(written, info.field_name or "") if isinstance(written, str) else written
+    def _parse_memory(cls, raw: object, info: ValidationInfo) -> object:
+        return parse_size(raw, info.field_name or "") if isinstance(raw, str) else raw
 
     @field_validator("node_id")
     @classmethod
@@ -235,11 +235,11 @@ class WorkerSettings(ServiceSettings):
         return [(host.strip("[]"), int(port))] if host else []
 
 
-def _host_and_port(written: str) -> str:
-    found = re.fullmatch(r"(?:\[[^\]]+\]|[^:\[\]\s/]+):(\d{1,5})", written)
+def _host_and_port(raw: str) -> str:
+    found = re.fullmatch(r"(?:\[[^\]]+\]|[^:\[\]\s/]+):(\d{1,5})", raw)
     if found is None or not 0 < int(found[1]) < 65536:
         raise ValueError("must be HOST:PORT, or [ADDRESS]:PORT for IPv6, with a port of 1-65535")
-    return written
+    return raw
 
 
 def _advertised(advertise: str, port: int) -> str:

@@ -17,31 +17,31 @@ Write = Callable[[worker_pb2.GenerateResponse], Awaitable[None]]
 @contextmanager
 def generation_spans(spans: Spans, request: GenerationRequest, parent: str, write: Write) -> Iterator[Write]:
     """Trace a generation. Yield a wrapper of `write` that captures the completion, or `write` itself if the trace is not exported."""
-    span = spans.begin("generate", parent, is_served=True) if spans.wants(parent) else None
+    span = spans.begin("generate", parent, is_server=True) if spans.is_sampled(parent) else None
     if span is None:
         yield write
         return
     began_s, last = time.time(), worker_pb2.Completion()
 
-    def noting(answer: worker_pb2.GenerateResponse) -> Awaitable[None]:
-        if answer.HasField("completion"):
-            last.CopyFrom(answer.completion)
-        return write(answer)
+    def capturing_write(response: worker_pb2.GenerateResponse) -> Awaitable[None]:
+        if response.HasField("completion"):
+            last.CopyFrom(response.completion)
+        return write(response)
 
     problem = "cancelled"
     try:
-        yield noting
+        yield capturing_write
         problem = ""
     except RoostError as error:
         problem = error.reason
         raise
     finally:
-        _tell_parts(spans, span.traceparent, began_s, last.timings)
+        _emit_phase_spans(spans, span.traceparent, began_s, last.timings)
         usage = {"gen_ai.usage.input_tokens": last.usage.prompt_tokens, "gen_ai.usage.output_tokens": last.usage.completion_tokens}
         span.end(problem, {"gen_ai.request.model": request.model, "roost.request_id": request.request_id, **usage})
 
 
-def _tell_parts(spans: Spans, parent: str, began_s: float, times: worker_pb2.Timings) -> None:
+def _emit_phase_spans(spans: Spans, parent: str, began_s: float, times: worker_pb2.Timings) -> None:
     """Emit consecutive spans for load, queue, prefill and decode, skipping phases that took no time."""
     parts = (("load", times.load_s), ("queue", times.queued_s), ("prefill", times.prefill_s), ("decode", times.decode_s))
     for name, seconds in parts:

@@ -11,70 +11,70 @@ from roost.client.client import RoostClient
 from roost.client.results import Completed, Exactness, Resumed, Token
 from roost.cluster.errors import RoostError
 from roost.lab.chaos.core.report import Trial
-from roost.lab.chaos.core.scenario import CALL_S, INEXACT, ChaosScenario
-from roost.lab.chaos.core.stream_check import CheckedStream, Pauses, Useful
+from roost.lab.chaos.core.scenario import CALL_S, NONDETERMINISTIC_ENGINE, ChaosScenario
+from roost.lab.chaos.core.stream_check import CheckedStream, GoodputTracker, StallTracker
 
-REFUSALS: Final = {"NO_CAPACITY", "DEADLINE_IMPOSSIBLE"}  # acceptable rejection reasons under overload
-AT_ONCE_S: Final = 1.0
-AGAIN_S: Final = 0.2  # pause after a failed request
+OVERLOAD_REASONS: Final = {"NO_CAPACITY", "DEADLINE_IMPOSSIBLE"}  # acceptable rejection reasons under overload
+PROMPT_REJECTION_S: Final = 1.0
+RETRY_DELAY_S: Final = 0.2  # pause after a failed request
 
 
 @dataclass
-class Callers:
+class ChaosClients:
     """The load clients of one trial, with their stream checks and stall measurements."""
 
     client: RoostClient
     model: str
     row: ChaosScenario
-    pauses: Pauses = field(default_factory=Pauses)
-    useful: Useful = field(default_factory=Useful)
+    pauses: StallTracker = field(default_factory=StallTracker)
+    completed: GoodputTracker = field(default_factory=GoodputTracker)
     streams: list[CheckedStream] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     refused: int = 0
     tokens: int = 0
 
-    async def undisturbed(self, number: int) -> tuple[str, ...]:
+    async def reference_tokens(self, number: int) -> tuple[str, ...]:
         """Return the token texts for prompt `number`. Call this before injecting faults, to get the reference output."""
         generation = self.client.generate(self.model, _prompt(number), max_tokens=self.row.tokens, timeout_s=CALL_S)
         async with aclosing(generation) as events:
             return tuple([event.text async for event in events if isinstance(event, Token)])
 
-    async def call(self, number: int, expected: tuple[str, ...], is_over: asyncio.Event) -> None:
+    async def run_client(self, number: int, expected: tuple[str, ...], is_over: asyncio.Event) -> None:
         """Repeat the same request until `is_over` is set. The last request runs to completion."""
         while not is_over.is_set():
-            await self.ask(number, number, expected)
+            await self.send_request(number, number, expected)
 
-    async def ask(self, caller: int, number: int, expected: tuple[str, ...]) -> None:
+    async def send_request(self, caller: int, number: int, expected: tuple[str, ...]) -> None:
         """Send one request with prompt `number` and check its stream. `caller` must be unique among requests in flight."""
-        stream, now = CheckedStream(expected, differs=self.row.engine == INEXACT), asyncio.get_running_loop().time
+        stream, now = CheckedStream(expected, may_differ=self.row.engine == NONDETERMINISTIC_ENGINE), asyncio.get_running_loop().time
         self.streams.append(stream)
-        told_at: list[float] = []
-        asked_at = now()
-        self.pauses.opened(caller, asked_at)
+        token_times: list[float] = []
+        sent_at = now()
+        self.pauses.opened(caller, sent_at)
         try:
             generation = self.client.generate(self.model, _prompt(number), max_tokens=self.row.tokens, timeout_s=self.row.call_s)
             async with aclosing(generation) as events:
                 async for event in events:
                     if isinstance(event, Token):
-                        stream.hear(event.index, event.text)
+                        stream.check_token(event.index, event.text)
                         self.tokens += 1
-                        told_at.append(now())
-                        self.pauses.token(caller, told_at[-1])
+                        token_times.append(now())
+                        self.pauses.token(caller, token_times[-1])
                     elif isinstance(event, Resumed):
-                        stream.differs |= event.exactness is Exactness.APPROXIMATE
+                        stream.may_differ |= event.exactness is Exactness.APPROXIMATE
                     elif isinstance(event, Completed):
                         stream.complete()
-                        self.useful.add(told_at)
+                        self.completed.add(token_times)
         except RoostError as error:
-            if self.row.crowd and error.reason in REFUSALS and now() - asked_at < AT_ONCE_S:
+            if self.row.is_overload and error.reason in OVERLOAD_REASONS and now() - sent_at < PROMPT_REJECTION_S:
                 self.refused += 1
             else:
                 self.failures.append(f"{error.reason}: {error}")
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
         finally:
             self.pauses.closed(caller, now())
 
-    def measured(self, *, goodput: float | None = None) -> Trial:
+    def to_trial(self, *, goodput: float | None = None) -> Trial:
         return Trial(
             requests=len(self.streams),
             tokens=self.tokens,

@@ -12,23 +12,23 @@ from pathlib import Path
 from typing import Final
 
 from roost.cli.local import etcd
-from roost.cli.local.plan import COORDINATOR, ETCD_MODULE, ETCDS, ClusterOptions, Mode, PlannedPort, ProcessPlan, plan_cluster
+from roost.cli.local.plan import COORDINATOR, ETCD_MEMBERS, ETCD_MODULE, ClusterOptions, Mode, PlannedPort, ProcessPlan, plan_cluster
 from roost.cli.local.ports import free_ports
 from roost.cluster.catalogue import default_catalogue_text, parse_catalogue
 from roost.cluster.errors import ModelLoadFailed
-from roost.lab.chaos.core.scenario import FRONT, SERVER, Backdrop, ChaosScenario, FaultKind
+from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScenario, FaultKind
 from roost.lab.chaos.leader_watch import coordinators_of
-from roost.lab.chaos.network import way_to_etcd
+from roost.lab.chaos.network import etcd_address_for
 from roost.placement.registry import DEFAULT_POLICY
 from roost.worker.store.model_store import ModelStore
 
 HOST: Final = "127.0.0.1"
 MODEL: Final = "told"
-REAL: Final = "gemma-3-270m"  # supplies the weights; clients still request MODEL
+REAL_MODEL: Final = "gemma-3-270m"  # supplies the weights; clients still request MODEL
 MODELS_DIR: Final = Path("~/.cache/roost/models")
-DISK: Final = "4m"  # small enough to fill instantly
-NONSENSE: Final = b"This was a model once. " * 1_000
-SIMULATED: Final = """
+SMALL_DISK_SIZE: Final = "4m"  # small enough to fill instantly
+CORRUPT_BYTES: Final = b"This was a model once. " * 1_000
+SIMULATED_CATALOGUE: Final = """
 [models.told]
 engine = "simulated"
 source = "published"
@@ -36,13 +36,13 @@ size = "100MB"
 limits = { context_tokens = 2048, parallel = 8 }
 options = { time_scale = 100.0, tier = "network-100gbe" }
 """
-SERVED: Final = """
+SERVER_CATALOGUE: Final = """
 [models.told]
 engine = "openai"
 source = "http://127.0.0.1:PORT/v1#told"
 options = { check_timeout_s = 2.0 }
 """
-LOADED: Final = """
+REAL_CATALOGUE: Final = """
 [models.told]
 engine = "ENGINE"
 source = "path:FILE"
@@ -51,12 +51,12 @@ limits = { context_tokens = 1024 }
 """
 
 
-class Lacking(Exception):
+class MissingPrerequisite(Exception):
     """This machine lacks a prerequisite of the scenario. The message names it."""
 
 
 @dataclass(frozen=True)
-class Staged:
+class ChaosSetup:
     """A planned chaos cluster. `folder` holds the logs and the workers' files."""
 
     options: ClusterOptions
@@ -65,126 +65,135 @@ class Staged:
     model_file: Path | None
 
 
-def _check(row: ChaosScenario) -> None:
+def _check_prerequisites(scenario: ChaosScenario) -> None:
     is_root = os.geteuid() == 0
-    if any(step.act.is_of_network for step in row.steps) and not (is_root and shutil.which("iptables")):
-        raise Lacking("dropping packets needs root and iptables")
-    if row.coordinators > 1 and not etcd.is_installed():
-        raise Lacking(etcd.HOW_TO_GET_IT)
-    if row.backdrop is Backdrop.SMALL_DISK and not is_root:
-        raise Lacking("mounting a small disk needs root")
+    if any(step.kind.is_network_fault for step in scenario.steps) and not (is_root and shutil.which("iptables")):
+        raise MissingPrerequisite("dropping packets needs root and iptables")
+    if scenario.coordinators > 1 and not etcd.is_installed():
+        raise MissingPrerequisite(etcd.INSTALL_HINT)
+    if scenario.backend is ChaosBackend.SMALL_DISK and not is_root:
+        raise MissingPrerequisite("mounting a small disk needs root")
 
 
 async def _real_file() -> Path:
     catalogue = parse_catalogue(default_catalogue_text(), "the built-in catalogue")
     try:
-        return await ModelStore(catalogue, MODELS_DIR.expanduser()).file_of(catalogue.get(REAL))
+        return await ModelStore(catalogue, MODELS_DIR.expanduser()).file_of(catalogue.get(REAL_MODEL))
     except ModelLoadFailed as error:
-        raise Lacking(str(error)) from error
+        raise MissingPrerequisite(str(error)) from error
 
 
 @asynccontextmanager
-async def staged(row: ChaosScenario, folder: Path) -> AsyncIterator[Staged]:
+async def prepare_cluster(scenario: ChaosScenario, folder: Path) -> AsyncIterator[ChaosSetup]:
     """Plan a scenario's cluster and write its files, without starting processes. Raises MissingPrerequisite."""
-    _check(row)
-    model_file = await _real_file() if row.backdrop is Backdrop.REAL else None
-    async with _disk(folder, is_small=row.backdrop is Backdrop.SMALL_DISK):
-        options = _options(row, folder)
-        plans = _with_neighbours(row, plan_cluster(options), options, folder)
-        made = Staged(options, plans, folder, model_file)
-        await asyncio.to_thread(_write, made, row)
-        yield made
+    _check_prerequisites(scenario)
+    model_file = await _real_file() if scenario.backend is ChaosBackend.REAL else None
+    async with _disk(folder, is_small=scenario.backend is ChaosBackend.SMALL_DISK):
+        options = _options(scenario, folder)
+        plans = _with_helpers(scenario, plan_cluster(options), options, folder)
+        setup = ChaosSetup(options, plans, folder, model_file)
+        await asyncio.to_thread(_write_files, setup, scenario)
+        yield setup
 
 
-def _options(row: ChaosScenario, folder: Path) -> ClusterOptions:
-    beside = 4 * row.workers + 1
-    first = free_ports(beside + row.coordinators + 2 * ETCDS)
+def _options(scenario: ChaosScenario, folder: Path) -> ClusterOptions:
+    port_count = 4 * scenario.workers + 1
+    first = free_ports(port_count + scenario.coordinators + 2 * ETCD_MEMBERS)
     return ClusterOptions(
-        workers=row.workers,
+        workers=scenario.workers,
         host=HOST,
-        coordinators=row.coordinators,
-        coordinator_port=first + beside,
-        base_etcd_port=first + beside + row.coordinators,
+        coordinators=scenario.coordinators,
+        coordinator_port=first + port_count,
+        base_etcd_port=first + port_count + scenario.coordinators,
         base_worker_port=first,
-        base_gossip_port=first + row.workers,
-        base_sidecar_port=first + 2 * row.workers,
+        base_gossip_port=first + scenario.workers,
+        base_sidecar_port=first + 2 * scenario.workers,
         metrics_port=None,
         models=str(_catalogue(folder, 1)),
-        policy=DEFAULT_POLICY if row.backdrop is Backdrop.REAL else "round-robin",  # round-robin makes every worker load the model
+        policy=DEFAULT_POLICY if scenario.backend is ChaosBackend.REAL else "round-robin",  # round-robin makes every worker load the model
         memory="2GB",
-        mode=Mode(row.mode),
-        record_dir=str(folder) if row.backdrop is Backdrop.SMALL_DISK else "",
+        mode=Mode(scenario.mode),
+        record_dir=str(folder) if scenario.backend is ChaosBackend.SMALL_DISK else "",
     )
 
 
-def _with_neighbours(row: ChaosScenario, plans: tuple[ProcessPlan, ...], options: ClusterOptions, folder: Path) -> tuple[ProcessPlan, ...]:
+def _with_helpers(
+    scenario: ChaosScenario, plans: tuple[ProcessPlan, ...], options: ClusterOptions, folder: Path
+) -> tuple[ProcessPlan, ...]:
     """Add the workers' proxies or model servers to the plans. They start first, because the workers depend on them."""
-    port = options.base_sidecar_port + row.workers
-    neighbours: list[ProcessPlan] = []
+    port = options.base_sidecar_port + scenario.workers
+    helpers: list[ProcessPlan] = []
     changed: list[ProcessPlan] = []
     for plan in plans:
         if not plan.is_worker:
-            changed.append(_apart_from_others(plan, options))
+            changed.append(_with_own_etcd_address(plan, options))
             continue
         number = int(plan.name.rpartition("-")[2])
-        flags = [*row.worker_flags, "--models", str(_catalogue(folder, number))]
-        beside = PlannedPort(port + number, "--base-sidecar-port")
-        if row.backdrop is Backdrop.FRONTS:
-            flags += ["--advertise", f"{HOST}:{beside.port}"]
-            arguments = (str(beside.port), f"{HOST}:{plan.ports[0].port}")
-            neighbours.append(ProcessPlan(f"{FRONT}-{number}", "roost.lab.chaos.stand_ins.proxy", arguments, (beside,)))
-        elif row.backdrop is Backdrop.SERVERS:
-            neighbours.append(ProcessPlan(f"{SERVER}-{number}", "roost.lab.chaos.stand_ins.model_server", (str(beside.port),), (beside,)))
+        flags = [*scenario.worker_flags, "--models", str(_catalogue(folder, number))]
+        helper_port = PlannedPort(port + number, "--base-sidecar-port")
+        if scenario.backend is ChaosBackend.PROXIES:
+            flags += ["--advertise", f"{HOST}:{helper_port.port}"]
+            arguments = (str(helper_port.port), f"{HOST}:{plan.ports[0].port}")
+            helpers.append(ProcessPlan(f"{PROXY}-{number}", "roost.lab.chaos.stand_ins.proxy", arguments, (helper_port,)))
+        elif scenario.backend is ChaosBackend.SERVERS:
+            helpers.append(
+                ProcessPlan(f"{SERVER}-{number}", "roost.lab.chaos.stand_ins.model_server", (str(helper_port.port),), (helper_port,))
+            )
         changed.append(replace(plan, arguments=(*plan.arguments, *flags)))
-    return (*neighbours, *changed)
+    return (*helpers, *changed)
 
 
-def _apart_from_others(plan: ProcessPlan, options: ClusterOptions) -> ProcessPlan:
+def _with_own_etcd_address(plan: ProcessPlan, options: ClusterOptions) -> ProcessPlan:
     """Give each coordinator its own address for etcd, so that one coordinator can be partitioned alone."""
-    ways = [way_to_etcd(coordinator.name) for coordinator in coordinators_of(plan_cluster(options))]
+    addresses = [etcd_address_for(coordinator.name) for coordinator in coordinators_of(plan_cluster(options))]
     if plan.module == ETCD_MODULE:
         port = plan.ports[0].port
-        further = ("--listen-client-urls", ",".join(f"http://{way}:{port}" for way in (HOST, *ways)))
+        further = ("--listen-client-urls", ",".join(f"http://{address}:{port}" for address in (HOST, *addresses)))
     elif plan.name.startswith(COORDINATOR) and options.has_etcd:
-        ports = range(options.base_etcd_port, options.base_etcd_port + 2 * ETCDS, 2)
-        further = ("--etcd", ",".join(f"{way_to_etcd(plan.name)}:{port}" for port in ports))
+        ports = range(options.base_etcd_port, options.base_etcd_port + 2 * ETCD_MEMBERS, 2)
+        further = ("--etcd", ",".join(f"{etcd_address_for(plan.name)}:{port}" for port in ports))
     else:
         return plan
     return replace(plan, arguments=(*plan.arguments, *further))
 
 
-def _write(made: Staged, row: ChaosScenario) -> None:
-    for number in range(1, row.workers + 1):
-        text = {Backdrop.SERVERS: SERVED, Backdrop.REAL: LOADED}.get(row.backdrop, SIMULATED)
-        port = made.options.base_sidecar_port + row.workers + number
-        told = {"PORT": str(port), "FILE": str(_own_file(made, number)), "ENGINE": row.engine, "COPIES": str(row.workers)}
-        for word, value in told.items():
-            text = text.replace(word, value)
-        _catalogue(made.folder, number).write_text(text)
-        spoil_file(FaultKind.RESTORE, made, number)
+def _write_files(setup: ChaosSetup, scenario: ChaosScenario) -> None:
+    for number in range(1, scenario.workers + 1):
+        text = {ChaosBackend.SERVERS: SERVER_CATALOGUE, ChaosBackend.REAL: REAL_CATALOGUE}.get(scenario.backend, SIMULATED_CATALOGUE)
+        port = setup.options.base_sidecar_port + scenario.workers + number
+        substitutions = {
+            "PORT": str(port),
+            "FILE": str(_worker_model_file(setup, number)),
+            "ENGINE": scenario.engine,
+            "COPIES": str(scenario.workers),
+        }
+        for placeholder, value in substitutions.items():
+            text = text.replace(placeholder, value)
+        _catalogue(setup.folder, number).write_text(text)
+        apply_file_fault(FaultKind.RESTORE, setup, number)
 
 
 def _catalogue(folder: Path, number: int) -> Path:
     return folder / f"models-{number}.toml"
 
 
-def _own_file(made: Staged, number: int) -> Path:
-    return made.folder / f"worker-{number}.gguf"
+def _worker_model_file(setup: ChaosSetup, number: int) -> Path:
+    return setup.folder / f"worker-{number}.gguf"
 
 
-def spoil_file(act: FaultKind, made: Staged, number: int) -> None:
+def apply_file_fault(kind: FaultKind, setup: ChaosSetup, number: int) -> None:
     """Corrupt, remove or restore a worker's model file, according to `kind`. Blocking."""
-    if made.model_file is None:
+    if setup.model_file is None:
         return
-    file = _own_file(made, number)
+    file = _worker_model_file(setup, number)
     file.unlink(missing_ok=True)
-    if act is FaultKind.RESTORE:
-        file.symlink_to(made.model_file)
-    elif act is FaultKind.CORRUPT:
-        file.write_bytes(NONSENSE)
+    if kind is FaultKind.RESTORE:
+        file.symlink_to(setup.model_file)
+    elif kind is FaultKind.CORRUPT:
+        file.write_bytes(CORRUPT_BYTES)
 
 
-def fill(folder: Path) -> None:
+def fill_disk(folder: Path) -> None:
     """Fill the disk that holds `folder`. Blocking."""
     with (folder / "filling").open("wb", buffering=0) as file:
         for size in (65_536, 1):
@@ -195,7 +204,7 @@ def fill(folder: Path) -> None:
                 continue
 
 
-def free(folder: Path) -> None:
+def free_disk(folder: Path) -> None:
     (folder / "filling").unlink(missing_ok=True)
 
 
@@ -205,15 +214,15 @@ async def _disk(folder: Path, *, is_small: bool) -> AsyncIterator[None]:
     if not is_small:
         yield
         return
-    await _run("mount", "-t", "tmpfs", "-o", f"size={DISK}", "roost-chaos", str(folder))
+    await _run("mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_SIZE}", "roost-chaos", str(folder))
     try:
         yield
     finally:
         await _run("umount", "--lazy", str(folder))
 
 
-async def _run(*words: str) -> None:
+async def _run(*command: str) -> None:
     """Run a command. Raises OSError if it fails."""
-    process = await asyncio.create_subprocess_exec(*words)
+    process = await asyncio.create_subprocess_exec(*command)
     if await process.wait():
-        raise OSError(f"{' '.join(words)} failed")
+        raise OSError(f"{' '.join(command)} failed")

@@ -11,12 +11,12 @@ import typer
 
 from roost.cli.exits import ExitCode
 from roost.cli.options import STUDY, examples, positive
-from roost.cli.runner import Json, print_json, run, say
+from roost.cli.runner import Json, print_json, print_stderr, run
 from roost.cluster.errors import InvalidField
-from roost.lab.chaos.core.report import HEADINGS, Result, cells, page
+from roost.lab.chaos.core.report import HEADINGS, ScenarioResult, cells, render_report
 from roost.lab.chaos.core.scenario import ChaosScenario
-from roost.lab.chaos.core.scenarios import ENGINES, ROWS, has_model, with_model
-from roost.lab.chaos.trials import run_row
+from roost.lab.chaos.core.scenarios import CHAOS_SCENARIOS, ENGINES, supports_real_model, with_real_model
+from roost.lab.chaos.trials import run_scenario
 
 MAX_TRIALS = 1_000
 
@@ -67,21 +67,21 @@ def chaos(
     """Inject faults into a local cluster of real processes under load, and count lost tokens and failed requests."""
 
     async def main() -> ExitCode:
-        chosen = choose(rows, mode, engine)
+        chosen = select_scenarios(rows, mode, engine)
         if list_only:
-            for row in chosen:
-                print(f"{row.name:24} {row.mode:8} {row.says}")
+            for scenario in chosen:
+                print(f"{scenario.name:24} {scenario.mode:8} {scenario.description}")
             return ExitCode.OK
-        results: list[Result] = []
+        results: list[ScenarioResult] = []
         before = page_file.read_text() if page_file is not None and page_file.exists() else ""
-        for row in chosen:
-            result = await run_row(row, trials=trials, seed=seed, duration_s=duration)
-            say(f"{row.name}: {result.verdict}")
+        for scenario in chosen:
+            result = await run_scenario(scenario, trials=trials, seed=seed, duration_s=duration)
+            print_stderr(f"{scenario.name}: {result.verdict}")
             results.append(result)
             if page_file is not None:  # write after each scenario, so that an interrupted run keeps its results
-                page_file.write_text(page(results, trials=trials, duration_s=duration, before=before))
+                page_file.write_text(render_report(results, trials=trials, duration_s=duration, before=before))
         if as_json:
-            print_json({"seed": seed, "trials": trials, "duration_s": duration, "rows": [_view(result) for result in results]})
+            print_json({"seed": seed, "trials": trials, "duration_s": duration, "rows": [_result_json(result) for result in results]})
         else:
             _show(results)
         return ExitCode.FAILED if any(result.misses for result in results) else ExitCode.OK
@@ -89,40 +89,43 @@ def chaos(
     run(main, as_json=as_json)
 
 
-def choose(names: str, mode: str, engine: str = "") -> tuple[ChaosScenario, ...]:
+def select_scenarios(names: str, mode: str, engine: str = "") -> tuple[ChaosScenario, ...]:
     """Select scenarios by comma-separated names and by mode; an empty value matches all. Raises InvalidField.
 
     With `engine`, keep only scenarios that support a real model, and run them on that engine.
     """
-    known = {row.name for row in ROWS}
+    known = {scenario.name for scenario in CHAOS_SCENARIOS}
     wanted = {name.strip() for name in names.split(",") if name.strip()}
     if wanted - known:
         raise InvalidField(
-            "rows", f"unknown scenario {', '.join(sorted(wanted - known))}; choose from {', '.join(row.name for row in ROWS)}"
+            "rows",
+            f"unknown scenario {', '.join(sorted(wanted - known))}; choose from {', '.join(scenario.name for scenario in CHAOS_SCENARIOS)}",
         )
-    modes = sorted({row.mode for row in ROWS})
+    modes = sorted({scenario.mode for scenario in CHAOS_SCENARIOS})
     if mode and mode not in modes:
         raise InvalidField("mode", f"must be one of {', '.join(modes)} (got {mode})")
-    chosen = tuple(row for row in ROWS if row.name in (wanted or known) and row.mode == (mode or row.mode))
+    chosen = tuple(
+        scenario for scenario in CHAOS_SCENARIOS if scenario.name in (wanted or known) and scenario.mode == (mode or scenario.mode)
+    )
     if not engine:
         return chosen
     if engine not in ENGINES:
         raise InvalidField("engine", f"must be one of {', '.join(ENGINES)} (got {engine})")
-    if wanted and (without := [row.name for row in chosen if not has_model(row)]):
-        raise InvalidField("rows", f"these scenarios cannot use a real model: {', '.join(without)}")
-    return tuple(with_model(row, engine) for row in chosen if has_model(row))
+    if wanted and (unsupported := [scenario.name for scenario in chosen if not supports_real_model(scenario)]):
+        raise InvalidField("rows", f"these scenarios cannot use a real model: {', '.join(unsupported)}")
+    return tuple(with_real_model(scenario, engine) for scenario in chosen if supports_real_model(scenario))
 
 
-def _show(results: Sequence[Result]) -> None:
+def _show(results: Sequence[ScenarioResult]) -> None:
     for result in results:
         print("  ".join(f"{name}: {value}" for name, value in zip(HEADINGS, cells(result), strict=True) if value))
 
 
-def _view(result: Result) -> Json:
+def _result_json(result: ScenarioResult) -> Json:
     return {
-        "row": result.row.name,
-        "mode": result.row.mode,
+        "row": result.scenario.name,
+        "mode": result.scenario.mode,
         "verdict": result.verdict,
-        "is_whole": result.is_whole,
+        "is_whole": result.is_lossless,
         "trials": [{**dataclasses.asdict(trial), "failures": list(trial.failures)} for trial in result.trials],
     }

@@ -16,122 +16,122 @@ from roost.cli.local.orphan_guard import signal_group
 from roost.cli.local.plan import ProcessPlan
 from roost.cli.local.processes import Child, Processes
 from roost.client.client import RoostClient
-from roost.lab.chaos.cluster import HOST, MODEL, Staged, fill, free, spoil_file
+from roost.lab.chaos.cluster import HOST, MODEL, ChaosSetup, apply_file_fault, fill_disk, free_disk
 from roost.lab.chaos.core.scenario import ETCD_LEADER, LEADER, FaultKind, ScheduledFault
-from roost.lab.chaos.leader_watch import coordinators_of, leading_etcd, until_led
-from roost.lab.chaos.network import Network, call_oddly, network, send_garbage
+from roost.lab.chaos.leader_watch import coordinators_of, wait_for_etcd_leader, wait_for_leader
+from roost.lab.chaos.network import NetworkFaults, network, run_misbehaving_clients, send_garbage
 from roost.lab.chaos.stand_ins.behaviour import Behaviour
 
-END_S: Final = 45.0  # longer than a worker's 30 s drain timeout
+EXIT_TIMEOUT_S: Final = 45.0  # longer than a worker's 30 s drain timeout
 SIGNALS: Final = {
     FaultKind.KILL: signal.SIGKILL,
-    FaultKind.END: signal.SIGTERM,
+    FaultKind.TERMINATE: signal.SIGTERM,
     FaultKind.STOP: signal.SIGSTOP,
     FaultKind.CONTINUE: signal.SIGCONT,
-    FaultKind.SPOIL: Behaviour.SPOILT.value,
-    FaultKind.BREAK_OFF: Behaviour.BREAKING_OFF.value,
-    FaultKind.MEND: Behaviour.WELL.value,
+    FaultKind.FAIL_REQUESTS: Behaviour.FAILING.value,
+    FaultKind.STALL_STREAMS: Behaviour.STALLING.value,
+    FaultKind.RECOVER: Behaviour.HEALTHY.value,
 }
-DISKS: Final = {FaultKind.FILL: fill, FaultKind.FREE: free}
-START_S: Final = 180.0  # allows for 10 Python processes starting on a busy machine
+DISK_ACTIONS: Final = {FaultKind.FILL_DISK: fill_disk, FaultKind.FREE_DISK: free_disk}
+START_TIMEOUT_S: Final = 180.0  # allows for 10 Python processes starting on a busy machine
 HOUR_S: Final = 3600.0
-CLOCK: Final = "roost.lab.chaos.stand_ins.clock"
+CLOCK_MODULE: Final = "roost.lab.chaos.stand_ins.clock"
 
 
 @dataclass(frozen=True)
-class Scene:
+class FaultTarget:
     """A running cluster that faults are injected into."""
 
-    staged: Staged
+    setup: ChaosSetup
     processes: Processes
     client: RoostClient
 
-    async def until_whole(self) -> None:
+    async def wait_until_healthy(self) -> None:
         """Wait until all workers are live and, with several coordinators, one is leader. Raises StartFailed or TimeoutError."""
-        await wait_registered(self.processes, self.client, bound_s=START_S, on_progress=lambda _: None)
-        if self.staged.options.has_etcd:
-            async with asyncio.timeout(START_S):
-                await leading_etcd(self.staged.plans)
-                await until_led(coordinators_of(self.staged.plans))
+        await wait_registered(self.processes, self.client, timeout_s=START_TIMEOUT_S, on_progress=lambda _: None)
+        if self.setup.options.has_etcd:
+            async with asyncio.timeout(START_TIMEOUT_S):
+                await wait_for_etcd_leader(self.setup.plans)
+                await wait_for_leader(coordinators_of(self.setup.plans))
 
     async def process(self, name: str) -> ProcessPlan:
         """Return a process plan by name. LEADER and ETCD_LEADER resolve to the current leader."""
-        async with asyncio.timeout(START_S):
+        async with asyncio.timeout(START_TIMEOUT_S):
             if name == LEADER:
-                return await until_led(coordinators_of(self.staged.plans))
+                return await wait_for_leader(coordinators_of(self.setup.plans))
             if name == ETCD_LEADER:
-                return await leading_etcd(self.staged.plans)
-        return next(plan for plan in self.staged.plans if plan.name == name)
+                return await wait_for_etcd_leader(self.setup.plans)
+        return next(plan for plan in self.setup.plans if plan.name == name)
 
 
-async def carry_out(faults: Sequence[ScheduledFault], scene: Scene, rng: random.Random, begins: float) -> None:
+async def inject_faults(faults: Sequence[ScheduledFault], target: FaultTarget, rng: random.Random, begins: float) -> None:
     """Inject each fault at its time, or once the previous one is done. `begins` is the event loop time of second 0.
 
     Raises TimeoutError if a terminated process does not exit.
     """
     loop = asyncio.get_running_loop()
     by_name: dict[str, ProcessPlan] = {}
-    async with network() as disturbed:
+    async with network() as network_faults:
         for fault in faults:
             await asyncio.sleep(begins + fault.at_s - loop.time())
             if fault.process not in by_name:  # resolve "leader" once, so that later faults hit the same process
-                by_name[fault.process] = await scene.process(fault.process)
-            await _carry_out(fault.act, by_name[fault.process], scene, disturbed, rng)
+                by_name[fault.process] = await target.process(fault.process)
+            await _inject_fault(fault.kind, by_name[fault.process], target, network_faults, rng)
 
 
-async def _carry_out(act: FaultKind, plan: ProcessPlan, scene: Scene, disturbed: Network, rng: random.Random) -> None:
-    if act is FaultKind.HEAL:
-        await disturbed.heal()
-    elif act.is_of_network:
-        await disturbed.disturb(act, plan)
-    elif act is FaultKind.GARBAGE:
+async def _inject_fault(kind: FaultKind, plan: ProcessPlan, target: FaultTarget, network_faults: NetworkFaults, rng: random.Random) -> None:
+    if kind is FaultKind.HEAL:
+        await network_faults.heal()
+    elif kind.is_network_fault:
+        await network_faults.drop_packets(kind, plan)
+    elif kind is FaultKind.GARBAGE:
         await send_garbage(plan, rng)
-    elif act is FaultKind.ODD:
-        await call_oddly(plan, MODEL)
-    elif act is FaultKind.MOVE:
-        await scene.client.drain_worker(plan.name, grace_s=0.0)
-    elif act is FaultKind.TAKE:
-        await scene.until_whole()
-        await scene.client.drain_worker(plan.name, resume=True)
-    elif act in DISKS:
-        await asyncio.to_thread(DISKS[act], scene.staged.folder)
-    elif act in {FaultKind.CORRUPT, FaultKind.REMOVE, FaultKind.RESTORE}:
-        await asyncio.to_thread(spoil_file, act, scene.staged, int(plan.name.rpartition("-")[2]))
+    elif kind is FaultKind.MISBEHAVING_CLIENTS:
+        await run_misbehaving_clients(plan, MODEL)
+    elif kind is FaultKind.DRAIN:
+        await target.client.drain_worker(plan.name, grace_s=0.0)
+    elif kind is FaultKind.UNDRAIN:
+        await target.wait_until_healthy()
+        await target.client.drain_worker(plan.name, resume=True)
+    elif kind in DISK_ACTIONS:
+        await asyncio.to_thread(DISK_ACTIONS[kind], target.setup.folder)
+    elif kind in {FaultKind.CORRUPT, FaultKind.REMOVE, FaultKind.RESTORE}:
+        await asyncio.to_thread(apply_file_fault, kind, target.setup, int(plan.name.rpartition("-")[2]))
     else:
-        await _signal(act, plan, scene.processes)
-    if act is FaultKind.RENEW:
-        await wait_listening(scene.processes, (HOST, plan.ports[0].port), bound_s=START_S)
-        await scene.until_whole()
+        await _signal(kind, plan, target.processes)
+    if kind is FaultKind.RESTART_AND_WAIT:
+        await wait_listening(target.processes, (HOST, plan.ports[0].port), timeout_s=START_TIMEOUT_S)
+        await target.wait_until_healthy()
 
 
-async def _signal(act: FaultKind, plan: ProcessPlan, processes: Processes) -> None:
+async def _signal(kind: FaultKind, plan: ProcessPlan, processes: Processes) -> None:
     """Start, stop or signal a process, according to the fault kind."""
-    match act:
+    match kind:
         case FaultKind.START:
             await processes.start(plan)
-        case FaultKind.RESTART | FaultKind.RENEW | FaultKind.AHEAD | FaultKind.BEHIND:
-            await _end(_child(processes, plan), signal.SIGTERM, processes)
-            await processes.start(_at_another_time(plan, act))
-        case FaultKind.KILL | FaultKind.END:
-            await _end(_child(processes, plan), SIGNALS[act], processes)
+        case FaultKind.RESTART | FaultKind.RESTART_AND_WAIT | FaultKind.CLOCK_AHEAD | FaultKind.CLOCK_BEHIND:
+            await _signal_and_wait(_child(processes, plan), signal.SIGTERM, processes)
+            await processes.start(_with_clock_shift(plan, kind))
+        case FaultKind.KILL | FaultKind.TERMINATE:
+            await _signal_and_wait(_child(processes, plan), SIGNALS[kind], processes)
         case FaultKind.STOP_ENGINE:
-            for started in await asyncio.to_thread(_started_by, _child(processes, plan).group):
+            for started in await asyncio.to_thread(_child_pids, _child(processes, plan).group):
                 os.kill(started, signal.SIGSTOP)
         case _:
-            signal_group(_child(processes, plan).group, SIGNALS[act])
+            signal_group(_child(processes, plan).group, SIGNALS[kind])
 
 
-def _at_another_time(plan: ProcessPlan, act: FaultKind) -> ProcessPlan:
+def _with_clock_shift(plan: ProcessPlan, kind: FaultKind) -> ProcessPlan:
     """Return the plan with its wall clock shifted by 1 hour for a clock fault, otherwise unchanged."""
-    if act not in {FaultKind.AHEAD, FaultKind.BEHIND}:
+    if kind not in {FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND}:
         return plan
-    shift_s = HOUR_S if act is FaultKind.AHEAD else -HOUR_S
-    return replace(plan, module=CLOCK, arguments=(str(shift_s), plan.module, *plan.arguments))
+    shift_s = HOUR_S if kind is FaultKind.CLOCK_AHEAD else -HOUR_S
+    return replace(plan, module=CLOCK_MODULE, arguments=(str(shift_s), plan.module, *plan.arguments))
 
 
-def _started_by(process: int) -> list[int]:
+def _child_pids(process: int) -> list[int]:
     """Return the PIDs of a process's children, across all its threads. Blocking."""
-    return [int(word) for file in Path(f"/proc/{process}/task").glob("*/children") for word in file.read_text().split()]
+    return [int(pid) for file in Path(f"/proc/{process}/task").glob("*/children") for pid in file.read_text().split()]
 
 
 def _child(processes: Processes, plan: ProcessPlan) -> Child:
@@ -139,8 +139,8 @@ def _child(processes: Processes, plan: ProcessPlan) -> Child:
     return next(child for child in reversed(processes.children) if child.plan.name == plan.name)
 
 
-async def _end(child: Child, number: int, processes: Processes) -> None:
+async def _signal_and_wait(child: Child, number: int, processes: Processes) -> None:
     signal_group(child.group, number)
-    async with asyncio.timeout(END_S):
+    async with asyncio.timeout(EXIT_TIMEOUT_S):
         await child.wait()
-    processes.sweep()
+    processes.reap()

@@ -18,10 +18,10 @@ from roost.service.health_probe import is_serving
 
 HOST: Final = "127.0.0.1"
 SCHEDULER: Final = "roost.v1.Scheduler"  # health service that only the leader reports as serving
-ASK_AGAIN_S: Final = 0.05
-ANSWER_S: Final = 0.3  # a slower coordinator does not count as leader
-COMMAND_S: Final = 0.5
-_CARRIED_OUT: Final = re.compile(r"command_done .*\bterm=(\d+)")
+POLL_INTERVAL_S: Final = 0.05
+PROBE_TIMEOUT_S: Final = 0.3  # a slower coordinator does not count as leader
+COMMAND_INTERVAL_S: Final = 0.5
+_COMMAND_DONE: Final = re.compile(r"command_done .*\bterm=(\d+)")
 
 
 def coordinators_of(plans: Sequence[ProcessPlan]) -> tuple[ProcessPlan, ...]:
@@ -30,38 +30,38 @@ def coordinators_of(plans: Sequence[ProcessPlan]) -> tuple[ProcessPlan, ...]:
 
 async def leader_of(coordinators: Sequence[ProcessPlan]) -> ProcessPlan | None:
     """Return the coordinator that reports itself as leader, or None."""
-    asked = (asyncio.to_thread(is_serving, f"{HOST}:{plan.ports[0].port}", SCHEDULER, ANSWER_S) for plan in coordinators)
-    answers = await asyncio.gather(*asked)
-    return next((plan for plan, is_leading in zip(coordinators, answers, strict=True) if is_leading), None)
+    probes = (asyncio.to_thread(is_serving, f"{HOST}:{plan.ports[0].port}", SCHEDULER, PROBE_TIMEOUT_S) for plan in coordinators)
+    results = await asyncio.gather(*probes)
+    return next((plan for plan, is_leading in zip(coordinators, results, strict=True) if is_leading), None)
 
 
-async def until_led(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
+async def wait_for_leader(coordinators: Sequence[ProcessPlan]) -> ProcessPlan:
     """Wait until a coordinator is leader and return it."""
     while True:
         leader = await leader_of(coordinators)
         if leader is not None:
             return leader
-        await asyncio.sleep(ASK_AGAIN_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def leading_etcd(plans: Sequence[ProcessPlan]) -> ProcessPlan:
+async def wait_for_etcd_leader(plans: Sequence[ProcessPlan]) -> ProcessPlan:
     """Wait until etcd has a leader and return that member."""
     servers = [plan for plan in plans if plan.module == ETCD_MODULE]
     while True:
         for plan in servers:
             if await asyncio.to_thread(_is_leading_etcd, plan.ports[0].port):
                 return plan
-        await asyncio.sleep(ASK_AGAIN_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _is_leading_etcd(port: int) -> bool:
     request = urllib.request.Request(f"http://{HOST}:{port}/v3/maintenance/status", b"{}")
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=ANSWER_S) as answer:
-            said = json.loads(answer.read())
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=PROBE_TIMEOUT_S) as response:
+            status = json.loads(response.read())
     except OSError:
         return False
-    return bool(said["header"]["member_id"] == said.get("leader"))
+    return bool(status["header"]["member_id"] == status.get("leader"))
 
 
 @dataclass
@@ -71,19 +71,19 @@ class LeaderWatch:
     coordinators: Sequence[ProcessPlan]
     longest_s: float = 0.0
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Poll for a leader until cancelled."""
         clock = asyncio.get_running_loop().time
         led_at = clock()
         while True:
-            is_led = await leader_of(self.coordinators) is not None
-            self.longest_s = max(self.longest_s, clock() - led_at - ASK_AGAIN_S)
-            if is_led:
+            has_leader = await leader_of(self.coordinators) is not None
+            self.longest_s = max(self.longest_s, clock() - led_at - POLL_INTERVAL_S)
+            if has_leader:
                 led_at = clock()
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def command_on(client: RoostClient, workers: Sequence[str]) -> None:
+async def send_noop_commands(client: RoostClient, workers: Sequence[str]) -> None:
     """Send no-op commands to each worker through the leader until cancelled, to exercise fencing."""
     while True:
         for worker in workers:
@@ -91,12 +91,12 @@ async def command_on(client: RoostClient, workers: Sequence[str]) -> None:
                 await client.drain_worker(worker, resume=True)
             except RoostError:  # no leader at the moment
                 continue
-        await asyncio.sleep(COMMAND_S)
+        await asyncio.sleep(COMMAND_INTERVAL_S)
 
 
 def stale_commands(logs: Sequence[Path]) -> int:
     """Count commands that workers executed with an older term than one they had seen. Sidecar commands (term 0) are ignored."""
-    return sum(_stale(int(found[1]) for found in _CARRIED_OUT.finditer(log.read_text(errors="replace"))) for log in logs)
+    return sum(_stale(int(found[1]) for found in _COMMAND_DONE.finditer(log.read_text(errors="replace"))) for log in logs)
 
 
 def _stale(terms: Iterator[int]) -> int:

@@ -18,47 +18,47 @@ from roost.v1.worker_pb2_grpc import WorkerStub
 
 HOST: Final = "127.0.0.1"
 GARBAGE_S: Final = 1.0  # per process
-PACKETS_A_S: Final = 10_000
+PACKETS_PER_S: Final = 10_000
 BATCH: Final = 50  # datagrams per port between clock checks, plus 1 TCP connection
-ODD_S: Final = 3.0
-ODD_CALLERS: Final = 4  # of each kind
-LONG: Final = 400  # tokens; enough to leave a backlog when a client stops reading
-_TABLE: Final = "iptables"
+MISBEHAVE_S: Final = 3.0
+MISBEHAVING_CLIENTS: Final = 4  # of each kind
+LONG_OUTPUT_TOKENS: Final = 400  # tokens; enough to leave a backlog when a client stops reading
+_IPTABLES: Final = "iptables"
 
 
-def way_to_etcd(coordinator: str) -> str:
+def etcd_address_for(coordinator: str) -> str:
     """Return the loopback address that only this coordinator uses to reach etcd."""
     return f"127.0.0.{10 + int(coordinator.partition('-')[2] or 1)}"
 
 
-def _rules(act: FaultKind, plan: ProcessPlan) -> list[list[str]]:
+def _rules(kind: FaultKind, plan: ProcessPlan) -> list[list[str]]:
     """Return the iptables rules for a fault. A sidecar gossips on its first port, over UDP and TCP."""
     port = str(plan.ports[0].port)
-    match act:
-        case FaultKind.MUTE:
+    match kind:
+        case FaultKind.DROP_RESPONSES:
             return [["OUTPUT", "-p", "tcp", "--sport", port, "-j", "DROP"]]
-        case FaultKind.LOSE:
-            chance = ["-m", "statistic", "--mode", "random", "--probability", "0.25"]
-            return [["INPUT", "-p", "udp", "--dport", port, *chance, "-j", "DROP"]]
-        case FaultKind.DEAFEN:
+        case FaultKind.PACKET_LOSS:
+            random_match = ["-m", "statistic", "--mode", "random", "--probability", "0.25"]
+            return [["INPUT", "-p", "udp", "--dport", port, *random_match, "-j", "DROP"]]
+        case FaultKind.DROP_INBOUND_GOSSIP:
             return [["INPUT", "-p", protocol, "--dport", port, "-j", "DROP"] for protocol in ("udp", "tcp")]
-        case FaultKind.PART:
-            return [["INPUT", "-p", "udp", way, port, "-j", "DROP"] for way in ("--dport", "--sport")]
-        case FaultKind.CUT_STREAMS:
+        case FaultKind.DROP_UDP:
+            return [["INPUT", "-p", "udp", direction, port, "-j", "DROP"] for direction in ("--dport", "--sport")]
+        case FaultKind.DROP_TCP:
             return [["INPUT", "-p", "tcp", "--dport", port, "-j", "DROP"]]
-        case FaultKind.CUT_OFF:
-            return [["OUTPUT", "-d", way_to_etcd(plan.name), "-j", "DROP"]]
-    raise AssertionError(f"{act} drops nothing")
+        case FaultKind.DROP_ETCD:
+            return [["OUTPUT", "-d", etcd_address_for(plan.name), "-j", "DROP"]]
+    raise AssertionError(f"{kind} drops nothing")
 
 
-class Network:
+class NetworkFaults:
     """The iptables DROP rules currently installed."""
 
     def __init__(self) -> None:
         self._rules: list[list[str]] = []
 
-    async def disturb(self, act: FaultKind, plan: ProcessPlan) -> None:
-        for rule in _rules(act, plan):
+    async def drop_packets(self, kind: FaultKind, plan: ProcessPlan) -> None:
+        for rule in _rules(kind, plan):
             await _iptables("--append", *rule)
             self._rules.append(rule)
 
@@ -70,19 +70,19 @@ class Network:
 
 
 @asynccontextmanager
-async def network() -> AsyncIterator[Network]:
+async def network() -> AsyncIterator[NetworkFaults]:
     """Yield a NetworkFaults whose rules are removed on exit."""
-    disturbed = Network()
+    faults = NetworkFaults()
     try:
-        yield disturbed
+        yield faults
     finally:
-        await disturbed.heal()
+        await faults.heal()
 
 
 async def _iptables(*arguments: str) -> None:
-    process = await asyncio.create_subprocess_exec(_TABLE, "--wait", *arguments)
+    process = await asyncio.create_subprocess_exec(_IPTABLES, "--wait", *arguments)
     if await process.wait():
-        raise OSError(f"{_TABLE} {' '.join(arguments)} failed")
+        raise OSError(f"{_IPTABLES} {' '.join(arguments)} failed")
 
 
 async def send_garbage(plan: ProcessPlan, rng: random.Random) -> None:
@@ -97,7 +97,7 @@ async def send_garbage(plan: ProcessPlan, rng: random.Random) -> None:
                     with suppress(OSError):  # ignore a full buffer or a port without a UDP listener
                         datagrams.sendto(rng.randbytes(rng.randrange(1, 1400)), (HOST, planned.port))
                 await _garbled_connection(planned.port, rng)
-            await asyncio.sleep(BATCH * len(plan.ports) / PACKETS_A_S)
+            await asyncio.sleep(BATCH * len(plan.ports) / PACKETS_PER_S)
 
 
 async def _garbled_connection(port: int, rng: random.Random) -> None:
@@ -109,20 +109,20 @@ async def _garbled_connection(port: int, rng: random.Random) -> None:
             await writer.wait_closed()
 
 
-async def call_oddly(plan: ProcessPlan, model: str) -> None:
+async def run_misbehaving_clients(plan: ProcessPlan, model: str) -> None:
     """Call a worker with misbehaving clients that disconnect after the first message, stop reading, or read slowly."""
-    ends = asyncio.get_running_loop().time() + ODD_S
+    ends = asyncio.get_running_loop().time() + MISBEHAVE_S
     async with asyncio.TaskGroup() as tasks:
-        for number in range(3 * ODD_CALLERS):
-            tasks.create_task(_odd_caller(plan.ports[0].port, model, ends, reads_every_s=(0.0, ODD_S, 0.3)[number % 3]))
+        for number in range(3 * MISBEHAVING_CLIENTS):
+            tasks.create_task(_misbehaving_client(plan.ports[0].port, model, ends, reads_every_s=(0.0, MISBEHAVE_S, 0.3)[number % 3]))
 
 
-async def _odd_caller(port: int, model: str, ends: float, *, reads_every_s: float) -> None:
+async def _misbehaving_client(port: int, model: str, ends: float, *, reads_every_s: float) -> None:
     """Call a worker repeatedly, reading every `reads_every_s` seconds. 0.0 disconnects after the first message."""
     clock = asyncio.get_running_loop().time
     while clock() < ends:
         async with grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:
-            call = WorkerStub(channel).Generate(worker_pb2.GenerateRequest(model=model, prompt="odd", max_tokens=LONG))
+            call = WorkerStub(channel).Generate(worker_pb2.GenerateRequest(model=model, prompt="odd", max_tokens=LONG_OUTPUT_TOKENS))
             with suppress(grpc.aio.AioRpcError):
                 await call.read()
                 while reads_every_s and clock() < ends:

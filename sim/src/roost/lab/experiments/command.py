@@ -21,12 +21,12 @@ from rich.console import Console
 from roost.cluster.errors import RoostError
 from roost.lab.experiments import evenness, faults, foresight, migration, performance, reality
 from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, RunPlan, Setup
-from roost.lab.experiments.reporting.outcome import Carry, ExperimentResult, Progress
+from roost.lab.experiments.reporting.outcome import ExperimentResult, PlanRunner, Progress
 from roost.lab.experiments.reporting.report import write
 from roost.lab.experiments.rules import demands
 from roost.lab.experiments.runners import simulated
 from roost.lab.experiments.runners.live import run_live, run_measured
-from roost.lab.experiments.runners.pool import carried_out
+from roost.lab.experiments.runners.pool import simulate_all
 from roost.placement.registry import policy_factory
 from roost.sim.load.clients import Delays
 from roost.sim.records import RunRecord
@@ -34,13 +34,13 @@ from roost.sim.traces import UnreadableTrace
 
 SIMULATOR: Final = "the simulator"
 PROCESSES: Final = "real processes of this machine"
-PROGRAM: Final = "its program alone"
+STANDALONE: Final = "its program alone"
 SEEDS, LIVE_SEEDS, QUICK_SEEDS = 5, 2, 2
 REALITY_SEEDS = 8  # gossip runs vary by 2 to 3 points of hit rate, so fewer seeds cannot resolve 2 points
 QUICK_S = 30.0
 
 
-class Which(enum.StrEnum):
+class ExperimentChoice(enum.StrEnum):
     """Values of the experiment argument."""
 
     PERFORMANCE = "1"
@@ -54,7 +54,7 @@ class Which(enum.StrEnum):
 
 def experiment(
     which: Annotated[
-        Which,
+        ExperimentChoice,
         typer.Argument(
             help="1: performance; 2: fault tolerance; 3: evenness; 5: migration; 6: foresight; reality: the simulator against real "
             "processes; all: 1, 2 and 3, and with --live reality too.",
@@ -97,7 +97,7 @@ def experiment(
     except RoostError as error:
         sys.stderr.write(f"roost: {error}\n")
         raise typer.Exit(2) from None
-    usual = QUICK_SEEDS if quick else REALITY_SEEDS if which is Which.REALITY else LIVE_SEEDS if live else SEEDS
+    usual = QUICK_SEEDS if quick else REALITY_SEEDS if which is ExperimentChoice.REALITY else LIVE_SEEDS if live else SEEDS
     chosen = range(1, (seeds or usual) + 1)
     setup = replace(Setup(policy=policy), duration_s=QUICK_S if quick else Setup().duration_s)
     console, began = Console(stderr=True), time.monotonic()
@@ -105,24 +105,24 @@ def experiment(
     def progress(what: str) -> None:
         console.print(f"[dim]{time.monotonic() - began:6.0f} s[/dim]  {what}", highlight=False)
 
-    recorded = _recorded(traces or (), which, is_live=live)
+    recorded = _load_traces(traces or (), which, is_live=live)
     command = " ".join(
         [_command(which, is_live=live, seeds=len(chosen), quick=quick, policy=policy), *(f"--trace {path.name}" for path in traces or ())]
     )
     outcomes: list[ExperimentResult] = []
     try:
         with _orderly_sigterm():
-            if which is Which.FORESIGHT:
-                found = iter([foresight.conclude([*recorded, *demands.drawn(chosen)], progress)])
-            elif which is Which.MIGRATION:
+            if which is ExperimentChoice.FORESIGHT:
+                found = iter([foresight.conclude([*recorded, *demands.synthetic_workloads(chosen)], progress)])
+            elif which is ExperimentChoice.MIGRATION:
                 found = iter([migration.conclude(chosen, jobs, progress)])
             else:
-                found = _outcomes(which, setup, chosen, is_live=live, is_quick=quick, jobs=jobs, progress=progress)
+                found = _run_experiments(which, setup, chosen, is_live=live, is_quick=quick, jobs=jobs, progress=progress)
             for outcome in found:
                 is_real = live or outcome.number == reality.NUMBER
-                carried_by = PROGRAM if which is Which.FORESIGHT else PROCESSES if is_real else SIMULATOR
+                runner_name = STANDALONE if which is ExperimentChoice.FORESIGHT else PROCESSES if is_real else SIMULATOR
                 folder = out / "live" if live and outcome.number != reality.NUMBER else out
-                report = write(outcome, setup, chosen, command, carried_by, folder)
+                report = write(outcome, setup, chosen, command, runner_name, folder)
                 outcomes.append(outcome)
                 progress(f"wrote {report}")
     except RoostError as error:
@@ -132,11 +132,12 @@ def experiment(
         raise typer.Exit(130) from None
     if as_json:
         sys.stdout.write(
-            json.dumps({"seconds": round(time.monotonic() - began, 1), "experiments": [_found(outcome) for outcome in outcomes]}) + "\n"
+            json.dumps({"seconds": round(time.monotonic() - began, 1), "experiments": [_conclusions_json(outcome) for outcome in outcomes]})
+            + "\n"
         )
         return
     for outcome in outcomes:
-        _say(outcome)
+        _print_conclusions(outcome)
 
 
 @contextmanager
@@ -149,72 +150,82 @@ def _orderly_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _recorded(traces: Sequence[Path], which: Which, *, is_live: bool) -> list[demands.DemandCase]:
+def _load_traces(traces: Sequence[Path], which: ExperimentChoice, *, is_live: bool) -> list[demands.DemandCase]:
     """Load the --trace files. Exit with 2 if one is unreadable, or if --trace or --live does not apply to the experiment."""
-    if which is Which.FORESIGHT and is_live:
-        _stop("--live: experiment 6 does not run a cluster")
-    if which is Which.MIGRATION and is_live:
-        _stop("--live: experiment 5 needs workers with different load speeds, which only the simulator has")
-    if traces and which is not Which.FORESIGHT:
-        _stop("--trace: only experiment 6 accepts traces")
+    if which is ExperimentChoice.FORESIGHT and is_live:
+        _usage_error("--live: experiment 6 does not run a cluster")
+    if which is ExperimentChoice.MIGRATION and is_live:
+        _usage_error("--live: experiment 5 needs workers with different load speeds, which only the simulator has")
+    if traces and which is not ExperimentChoice.FORESIGHT:
+        _usage_error("--trace: only experiment 6 accepts traces")
     try:
-        return [demands.recorded(path, seed=1) for path in traces]
+        return [demands.load_trace(path, seed=1) for path in traces]
     except UnreadableTrace as error:
-        _stop(f"--trace: {error}")
+        _usage_error(f"--trace: {error}")
     except OSError as error:
-        _stop(f"--trace: {error.filename} cannot be read: {error.strerror}")
+        _usage_error(f"--trace: {error.filename} cannot be read: {error.strerror}")
 
 
-def _stop(why: str) -> NoReturn:
+def _usage_error(why: str) -> NoReturn:
     sys.stderr.write(f"roost: {why}\n")
     raise typer.Exit(2)
 
 
-def _outcomes(
-    which: Which, setup: Setup, seeds: Sequence[int], *, is_live: bool, is_quick: bool, jobs: int, progress: Progress
+def _run_experiments(
+    which: ExperimentChoice, setup: Setup, seeds: Sequence[int], *, is_live: bool, is_quick: bool, jobs: int, progress: Progress
 ) -> Iterator[ExperimentResult]:
     """Run the selected experiments and yield each result as soon as it is ready."""
     is_simulated = not is_live
     planes = (CENTRAL, GOSSIP, HYBRID) if is_simulated else (CENTRAL, GOSSIP)
     has_sweeps = is_simulated and not is_quick
-    numbers = {Which.PERFORMANCE: (1,), Which.FAULTS: (2,), Which.EVENNESS: (3,), Which.REALITY: (), Which.ALL: (1, 2, 3)}[which]
+    numbers = {
+        ExperimentChoice.PERFORMANCE: (1,),
+        ExperimentChoice.FAULTS: (2,),
+        ExperimentChoice.EVENNESS: (3,),
+        ExperimentChoice.REALITY: (),
+        ExperimentChoice.ALL: (1, 2, 3),
+    }[which]
     wanted = {
         1: performance.plans(setup, seeds, has_sweeps=has_sweeps),
         2: faults.plans(setup, seeds, planes),
         3: evenness.plans(setup, seeds),
     }
-    asked = [plan for number in numbers for plan in wanted[number]]
-    carry = _live_carry(progress) if is_live else carried_out(asked, jobs, _counting(len(dict.fromkeys(asked)), progress)).__getitem__
+    all_plans = [plan for number in numbers for plan in wanted[number]]
+    run_plan = (
+        _live_runner(progress)
+        if is_live
+        else simulate_all(all_plans, jobs, _progress_counter(len(dict.fromkeys(all_plans)), progress)).__getitem__
+    )
     for number in numbers:
         if number == performance.NUMBER:
-            yield performance.conclude(carry, setup, seeds, has_sweeps=has_sweeps)
+            yield performance.conclude(run_plan, setup, seeds, has_sweeps=has_sweeps)
         elif number == faults.NUMBER:
-            yield faults.conclude(carry, setup, seeds, planes)
+            yield faults.conclude(run_plan, setup, seeds, planes)
         else:
-            yield evenness.conclude(carry, setup, seeds)
-    if which is Which.REALITY or (which is Which.ALL and is_live):
+            yield evenness.conclude(run_plan, setup, seeds)
+    if which is ExperimentChoice.REALITY or (which is ExperimentChoice.ALL and is_live):
         yield reality.run(lambda plan: asyncio.run(run_measured(plan)), _simulate, setup, seeds, progress)
 
 
-def _simulate(plan: RunPlan, delays: Delays, chance: int) -> RunRecord:
-    return simulated.carry(plan, delays=delays, chance=chance)
+def _simulate(plan: RunPlan, delays: Delays, variant: int) -> RunRecord:
+    return simulated.simulate_plan(plan, delays=delays, variant=variant)
 
 
-def _live_carry(progress: Progress) -> Carry:
+def _live_runner(progress: Progress) -> PlanRunner:
     """Return a runner for real processes. It caches results, because two experiments may share a plan."""
     found: dict[RunPlan, RunRecord] = {}
 
-    def carry(plan: RunPlan) -> RunRecord:
+    def run_plan(plan: RunPlan) -> RunRecord:
         if plan not in found:
             fault = f", {plan.faults[0].victim} dies" if plan.faults else ""
             progress(f"{plan.plane}, seed {plan.seed}{fault}: {plan.setup.duration_s:g} s on real processes")
             found[plan] = asyncio.run(run_live(plan))
         return found[plan]
 
-    return carry
+    return run_plan
 
 
-def _counting(total: int, progress: Progress) -> Callable[[int, RunPlan], None]:
+def _progress_counter(total: int, progress: Progress) -> Callable[[int, RunPlan], None]:
     def done(count: int, plan: RunPlan) -> None:
         if count % max(1, total // 20) == 0 or count == total:
             progress(f"{count} of {total} runs; latest: {plan.plane}, {plan.setup.workers} workers, seed {plan.seed}")
@@ -222,12 +233,12 @@ def _counting(total: int, progress: Progress) -> Callable[[int, RunPlan], None]:
     return done
 
 
-def _found(outcome: ExperimentResult) -> dict[str, object]:
+def _conclusions_json(outcome: ExperimentResult) -> dict[str, object]:
     claims = [{"hypothesis": claim.hypothesis, "verdict": claim.verdict.value, "because": claim.because} for claim in outcome.claims]
     return {"number": outcome.number, "title": outcome.title, "question": outcome.question, "claims": claims}
 
 
-def _say(outcome: ExperimentResult) -> None:
+def _print_conclusions(outcome: ExperimentResult) -> None:
     console = Console(highlight=False)
     console.print(f"\n[bold]{outcome.number}. {outcome.title}[/bold]  {outcome.question}")
     for claim in outcome.claims:
@@ -235,6 +246,6 @@ def _say(outcome: ExperimentResult) -> None:
         console.print(f"      {claim.because}")
 
 
-def _command(which: Which, *, is_live: bool, seeds: int, quick: bool, policy: str) -> str:
-    words = ["roost experiment", which.value, *(["--live"] if is_live else []), f"--seeds {seeds}", *(["--quick"] if quick else [])]
-    return " ".join([*words, *([f"--policy {policy}"] if policy != Setup().policy else [])])
+def _command(which: ExperimentChoice, *, is_live: bool, seeds: int, quick: bool, policy: str) -> str:
+    parts = ["roost experiment", which.value, *(["--live"] if is_live else []), f"--seeds {seeds}", *(["--quick"] if quick else [])]
+    return " ".join([*parts, *([f"--policy {policy}"] if policy != Setup().policy else [])])

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean, pstdev, pvariance
 
 from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup
-from roost.lab.experiments.reporting.outcome import Carry, Chart, Claim, Curve, ExperimentResult, Figure, Table, distribution
+from roost.lab.experiments.reporting.outcome import Chart, Claim, Curve, ExperimentResult, Figure, PlanRunner, Table, distribution
 from roost.lab.experiments.reporting.statistics import Interval, interval, judge, paired
 from roost.sim.records import RunRecord, WorkerSample
 from roost.sim.summary import jains_index, mean_by_worker, requests_by_worker
@@ -31,11 +31,11 @@ def plans(setup: Setup, seeds: Sequence[int]) -> tuple[RunPlan, ...]:
     return tuple(RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES)
 
 
-def conclude(carry: Carry, setup: Setup, seeds: Sequence[int]) -> ExperimentResult:
+def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> ExperimentResult:
     """Evaluate the runs and return the experiment's claims, tables and figures."""
-    found: dict[str, list[RunRecord]] = {plane: [carry(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
-    measured = {plane: [measures_of(record) for record in records] for plane, records in found.items()}
-    return ExperimentResult(NUMBER, TITLE, QUESTION, _claims(measured), (_table(measured),), _figures(found), LIMITS, {"by_seed": measured})
+    runs: dict[str, list[RunRecord]] = {plane: [run_plan(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
+    measured = {plane: [measures_of(record) for record in records] for plane, records in runs.items()}
+    return ExperimentResult(NUMBER, TITLE, QUESTION, _claims(measured), (_table(measured),), _figures(runs), LIMITS, {"by_seed": measured})
 
 
 LIMITS = (
@@ -97,15 +97,15 @@ def _table(measured: dict[str, list[dict[str, float]]]) -> Table:
     return Table("Mean over seeds with its 95 % interval", ("measure", "central", "gossip", "gossip - central"), tuple(rows))
 
 
-def _figures(found: dict[str, list[RunRecord]]) -> tuple[Figure, ...]:
+def _figures(runs: dict[str, list[RunRecord]]) -> tuple[Figure, ...]:
     spread, sums = [], []
     for name, title in FIELDS:
         lines, bars = [], []
         for plane in PLANES:
-            first = [sample for sample in found[plane][0].samples if sample.at_s >= WARM_UP_S]
+            first = [sample for sample in runs[plane][0].samples if sample.at_s >= WARM_UP_S]
             moments = sorted({sample.at_s for sample in first})
             lines.append(Curve(plane, tuple(moments), tuple(_deviations(first, name))))
-            pooled = [float(getattr(s, name)) for record in found[plane] for s in record.samples if s.at_s >= WARM_UP_S]
+            pooled = [float(getattr(s, name)) for record in runs[plane] for s in record.samples if s.at_s >= WARM_UP_S]
             values, shares = distribution(pooled)
             bars.append(Curve(plane, values, shares))
         spread.append(Chart(f"{title}: spread over workers", "seconds of the run", "standard deviation over workers", tuple(lines)))

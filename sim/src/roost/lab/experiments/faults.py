@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from roost.lab.experiments.plan import CENTRAL, GOSSIP, HYBRID, PlannedFault, RunPlan, Setup
-from roost.lab.experiments.reporting.outcome import Carry, Chart, Claim, Curve, ExperimentResult, Figure, Table
+from roost.lab.experiments.reporting.outcome import Chart, Claim, Curve, ExperimentResult, Figure, PlanRunner, Table
 from roost.lab.experiments.reporting.statistics import at_most, interval, judge, paired
 from roost.sim.records import RunRecord
 from roost.sim.summary import quantile, success_rate
 
 NUMBER, TITLE = 2, "Fault tolerance"
 QUESTION = "When the coordinator or one gossip node dies, what do clients see, and for how long?"
-AT_S, BACK_AFTER_S = 20.0, 10.0
+KILL_AT_S, RESTART_AFTER_S = 20.0, 10.0
 COORDINATOR = "coordinator"
 BIN_S = 1.0
 
@@ -30,7 +30,7 @@ class Scenario:
 
     def plan(self, setup: Setup, seed: int) -> RunPlan:
         victim = self.victim or setup.worker_names[seed % setup.workers]
-        return RunPlan(self.plane, setup, seed, (PlannedFault(AT_S, victim, BACK_AFTER_S),))
+        return RunPlan(self.plane, setup, seed, (PlannedFault(KILL_AT_S, victim, RESTART_AFTER_S),))
 
 
 SCENARIOS = (
@@ -46,14 +46,14 @@ def plans(setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> tuple[Ru
     return tuple(scenario.plan(setup, seed) for seed in seeds for scenario in SCENARIOS if scenario.plane in planes)
 
 
-def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> ExperimentResult:
+def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int], planes: Sequence[str]) -> ExperimentResult:
     """Evaluate the runs and return the experiment's claims, tables and figures."""
     scenarios = tuple(scenario for scenario in SCENARIOS if scenario.plane in planes)
-    found = {scenario.name: [carry(scenario.plan(setup, seed)) for seed in seeds] for scenario in scenarios}
-    measured = {name: [measures_of(record) for record in records] for name, records in found.items()}
+    runs = {scenario.name: [run_plan(scenario.plan(setup, seed)) for seed in seeds] for scenario in scenarios}
+    measured = {name: [measures_of(record) for record in records] for name, records in runs.items()}
     return ExperimentResult(
-        NUMBER, TITLE, QUESTION, _claims(measured), (_table(scenarios, measured, found),), (_figure(scenarios, found),), LIMITS,
-        {"killed_at_s": AT_S, "back_after_s": BACK_AFTER_S, "by_seed": measured},
+        NUMBER, TITLE, QUESTION, _claims(measured), (_table(scenarios, measured, runs),), (_figure(scenarios, runs),), LIMITS,
+        {"killed_at_s": KILL_AT_S, "back_after_s": RESTART_AFTER_S, "by_seed": measured},
     )  # fmt: skip
 
 
@@ -70,17 +70,21 @@ def measures_of(record: RunRecord) -> dict[str, float]:
     Recovery is the time from the kill to the arrival of the last affected request, or 0.0 without any. A request is affected if it failed
     or its TTFT exceeded twice the p99 before the kill.
     """
-    before = [request.ttft_s for request in record.requests if request.is_served and request.arrival_s + request.sojourn_s < AT_S]
-    usual_s = quantile(before, 0.99) if before else 0.0
-    after = [request for request in record.requests if request.arrival_s >= AT_S]
-    hurt = [request for request in record.requests if not request.is_served or (request.arrival_s >= AT_S and request.ttft_s > 2 * usual_s)]
-    during = [request for request in after if request.arrival_s < AT_S + BACK_AFTER_S]
+    before = [request.ttft_s for request in record.requests if request.is_served and request.arrival_s + request.sojourn_s < KILL_AT_S]
+    baseline_s = quantile(before, 0.99) if before else 0.0
+    after = [request for request in record.requests if request.arrival_s >= KILL_AT_S]
+    affected = [
+        request
+        for request in record.requests
+        if not request.is_served or (request.arrival_s >= KILL_AT_S and request.ttft_s > 2 * baseline_s)
+    ]
+    during = [request for request in after if request.arrival_s < KILL_AT_S + RESTART_AFTER_S]
     served = [request.ttft_s for request in during if request.is_served]
     return {
         "success_rate": success_rate(record.requests),
         "success_rate_while_down": success_rate(during),
         "failed": float(sum(not request.is_served for request in record.requests)),
-        "recovery_s": max((request.arrival_s - AT_S for request in hurt if request.arrival_s >= AT_S), default=0.0),
+        "recovery_s": max((request.arrival_s - KILL_AT_S for request in affected if request.arrival_s >= KILL_AT_S), default=0.0),
         "ttft_p50_while_down_s": quantile(served, 0.5),
         "ttft_p99_while_down_s": quantile(served, 0.99),
         "retried": float(sum(request.attempts > 1 for request in after)),
@@ -99,7 +103,7 @@ def _claims(measured: dict[str, list[dict[str, float]]]) -> tuple[Claim, ...]:
         Claim(
             "During the outage, more requests succeed with gossip (one node is down) than in central mode (the coordinator is down).",
             judge(difference, expected_sign=1),
-            f"Success rate during those {BACK_AFTER_S:g} s: {interval(central):.3f} with a coordinator, "
+            f"Success rate during those {RESTART_AFTER_S:g} s: {interval(central):.3f} with a coordinator, "
             f"{interval(gossip):.3f} with gossip; difference {difference:.3f}.",
         )
     )
@@ -125,11 +129,11 @@ def _claims(measured: dict[str, list[dict[str, float]]]) -> tuple[Claim, ...]:
     return tuple(claims)
 
 
-def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, float]]], found: dict[str, list[RunRecord]]) -> Table:
+def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, float]]], runs: dict[str, list[RunRecord]]) -> Table:
     rows = []
     for scenario in scenarios:
         name = scenario.name
-        results = Counter(request.result for record in found[name] for request in record.requests)
+        results = Counter(request.result for record in runs[name] for request in record.requests)
         rows.append(
             (
                 scenario.title,
@@ -142,14 +146,16 @@ def _table(scenarios: Sequence[Scenario], measured: dict[str, list[dict[str, flo
             )
         )
     columns = ("scenario", "served", "served while down", "recovery, s", "p99 TTFT while down, s", "retried", "all seeds")
-    return Table(f"Killed at {AT_S:g} s, restarted {BACK_AFTER_S:g} s later; means over seeds with 95 % intervals", columns, tuple(rows))
+    return Table(
+        f"Killed at {KILL_AT_S:g} s, restarted {RESTART_AFTER_S:g} s later; means over seeds with 95 % intervals", columns, tuple(rows)
+    )
 
 
-def _figure(scenarios: Sequence[Scenario], found: dict[str, list[RunRecord]]) -> Figure:
+def _figure(scenarios: Sequence[Scenario], runs: dict[str, list[RunRecord]]) -> Figure:
     served, waits = [], []
     for scenario in scenarios:
         bins: dict[int, list[tuple[bool, float]]] = {}
-        for record in found[scenario.name]:
+        for record in runs[scenario.name]:
             for request in record.requests:
                 bins.setdefault(int(request.arrival_s / BIN_S), []).append((request.is_served, request.ttft_s))
         xs = tuple((number + 0.5) * BIN_S for number in sorted(bins))
@@ -157,7 +163,7 @@ def _figure(scenarios: Sequence[Scenario], found: dict[str, list[RunRecord]]) ->
         medians = tuple(quantile([ttft for is_served, ttft in bins[number] if is_served], 0.5) for number in sorted(bins))
         served.append(Curve(scenario.title, xs, shares))
         waits.append(Curve(scenario.title, xs, medians))
-    marks = ((AT_S, "killed"), (AT_S + BACK_AFTER_S, "back"))
+    marks = ((KILL_AT_S, "killed"), (KILL_AT_S + RESTART_AFTER_S, "back"))
     return Figure(
         "faults",
         "By second of arrival, all seeds together.",

@@ -11,16 +11,16 @@ from roost.lab.experiments.reporting.statistics import Verdict
 from roost.lab.experiments.rules.demands import DemandCase
 from roost.lab.experiments.rules.eviction import clairvoyant_hits, hits
 from roost.lab.experiments.rules.keep_alive import (
-    Asks,
-    Fixed,
+    FixedKeepAlive,
     HoldingCost,
     HybridHistogram,
-    Learned,
+    LearnedKeepAlive,
+    ModelArrivals,
     clairvoyant,
+    evaluate_keep_alive,
     least_recently_used,
-    play,
 )
-from roost.lab.experiments.rules.replicas import Mean, Peak, ReplicaRule, clairvoyant_s
+from roost.lab.experiments.rules.replicas import MeanRule, PeakRule, ReplicaRule, clairvoyant_s
 from roost.lab.experiments.rules.replicas import play as play_copies
 from roost.placement.forecast.idle_gaps import COLD_START_LOADS
 from roost.worker.core.cache.eviction import EVICTIONS
@@ -28,43 +28,43 @@ from roost.worker.core.cache.eviction import EVICTIONS
 NUMBER, TITLE = 6, "Foresight"
 QUESTION = "How close does learning from request patterns get to a clairvoyant optimum?"
 LOAD_S: Final = 1.35  # as in the other experiments
-WORTH_S: Final = COLD_START_LOADS * LOAD_S
-MOST_COST: Final = 1.45  # relative to the clairvoyant optimum
-LEAST_WAY: Final = 0.25  # share of the hit-rate gap between LRU and the clairvoyant optimum
-ROOMS: Final = (2, 4, 8, 12, 16, 20)
+COLD_START_COST_S: Final = COLD_START_LOADS * LOAD_S
+MAX_COST: Final = 1.45  # relative to the clairvoyant optimum
+MIN_GAP_CLOSED: Final = 0.25  # share of the hit-rate gap between LRU and the clairvoyant optimum
+CAPACITIES: Final = (2, 4, 8, 12, 16, 20)
 SWEPT: Final = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # multiples of COLD_START_COST_S
 KEEP_ALIVE_S: Final = 600.0  # a common default
 SLOTS: Final = 8  # per replica
-MOST_WITHOUT_SLOT: Final = 0.01
-MOST_COPIES: Final = 1.35  # relative to the clairvoyant optimum
+MAX_WITHOUT_SLOT: Final = 0.01
+MAX_REPLICA_COST: Final = 1.35  # relative to the clairvoyant optimum
 PEAK: Final = "the most at once of late"
 OURS, OURS_AHEAD, LRU, BELADY = "learned", "learned, with loads ahead", "lru", "clairvoyant"
 
-Plays = Callable[[Asks, float], HoldingCost]
+RuleEvaluator = Callable[[ModelArrivals, float], HoldingCost]
 """Evaluate a keep-alive rule, given the requests and the cost of a cold start in seconds."""
-RULES: Final[Mapping[str, Plays]] = {
-    "fixed, 600 s": lambda asks, _: play(asks, Fixed(KEEP_ALIVE_S)),
-    "hybrid histogram": lambda asks, _: play(asks, HybridHistogram()),
+RULES: Final[Mapping[str, RuleEvaluator]] = {
+    "fixed, 600 s": lambda asks, _: evaluate_keep_alive(asks, FixedKeepAlive(KEEP_ALIVE_S)),
+    "hybrid histogram": lambda asks, _: evaluate_keep_alive(asks, HybridHistogram()),
     "LRU, best room": lambda asks, worth_s: min(CURVES["LRU"](asks), key=lambda kept: kept.cost_s(worth_s)),
-    "break-even": lambda asks, worth_s: play(asks, Fixed(worth_s)),
-    OURS: lambda asks, worth_s: play(asks, Learned(worth_s, is_ahead=False)),
-    OURS_AHEAD: lambda asks, worth_s: play(asks, Learned(worth_s)),
+    "break-even": lambda asks, worth_s: evaluate_keep_alive(asks, FixedKeepAlive(worth_s)),
+    OURS: lambda asks, worth_s: evaluate_keep_alive(asks, LearnedKeepAlive(worth_s, prewarms=False)),
+    OURS_AHEAD: lambda asks, worth_s: evaluate_keep_alive(asks, LearnedKeepAlive(worth_s)),
 }
-CURVES: Final[Mapping[str, Callable[[Asks], list[HoldingCost]]]] = {
-    "LRU": lambda asks: [least_recently_used(asks, room) for room in ROOMS],
-    "fixed": lambda asks: [play(asks, Fixed(share * WORTH_S)) for share in SWEPT],
-    "hybrid histogram": lambda asks: [play(asks, HybridHistogram(8 * share * WORTH_S)) for share in SWEPT],
-    OURS_AHEAD: lambda asks: [play(asks, Learned(share * WORTH_S)) for share in SWEPT],
-    BELADY: lambda asks: [clairvoyant(asks, share * WORTH_S) for share in SWEPT],
+CURVES: Final[Mapping[str, Callable[[ModelArrivals], list[HoldingCost]]]] = {
+    "LRU": lambda asks: [least_recently_used(asks, room) for room in CAPACITIES],
+    "fixed": lambda asks: [evaluate_keep_alive(asks, FixedKeepAlive(share * COLD_START_COST_S)) for share in SWEPT],
+    "hybrid histogram": lambda asks: [evaluate_keep_alive(asks, HybridHistogram(8 * share * COLD_START_COST_S)) for share in SWEPT],
+    OURS_AHEAD: lambda asks: [evaluate_keep_alive(asks, LearnedKeepAlive(share * COLD_START_COST_S)) for share in SWEPT],
+    BELADY: lambda asks: [clairvoyant(asks, share * COLD_START_COST_S) for share in SWEPT],
 }
-COPY_RULES: Final[Mapping[str, Callable[[], ReplicaRule]]] = {PEAK: lambda: Peak(WORTH_S), "the mean of late": Mean}
+REPLICA_RULES: Final[Mapping[str, Callable[[], ReplicaRule]]] = {PEAK: lambda: PeakRule(COLD_START_COST_S), "the mean of late": MeanRule}
 # Report labels for rules whose keys in results.json must stay stable.
 LABELS: Final = {"LRU, best room": "LRU, best capacity", PEAK: "recent peak", "the mean of late": "recent mean"}
-CopyShares = Mapping[str, Mapping[str, tuple[float, float]]]
+ReplicaResults = Mapping[str, Mapping[str, tuple[float, float]]]
 """By trace and rule: the share of requests without a free slot, and replica-seconds relative to the clairvoyant optimum."""
 Costs = Mapping[str, Mapping[str, float]]
 """By workload and rule: cost relative to the clairvoyant optimum."""
-Ways = Mapping[str, Mapping[int, Mapping[str, float]]]
+HitRates = Mapping[str, Mapping[int, Mapping[str, float]]]
 """Hit rate by workload, cache capacity and eviction order."""
 
 LIMITS = (
@@ -84,9 +84,9 @@ def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> 
     for demand in demands:
         progress(f"{demand.name}: {sum(map(len, demand.runs))} requests")
         costs[demand.name], cold[demand.name] = _costs(demand)
-        found[demand.name] = {room: _found(demand, room) for room in ROOMS}
+        found[demand.name] = {capacity: _hit_rates(demand, capacity) for capacity in CAPACITIES}
     recorded = [demand.name for demand in demands if demand.is_recorded]
-    copies = {demand.name: _copies(demand) for demand in demands if demand.is_recorded}
+    copies = {demand.name: _replica_results(demand) for demand in demands if demand.is_recorded}
     return ExperimentResult(
         NUMBER,
         TITLE,
@@ -94,13 +94,13 @@ def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> 
         (
             _claim_of_cost(costs),
             _claim_of_others(costs),
-            _claim_of_loads_ahead(costs, cold),
+            _claim_of_prewarming(costs, cold),
             _claim_of_lru(found),
-            _claim_of_way(found, recorded),
-            _claim_of_copies(copies),
+            _claim_of_gap_closed(found, recorded),
+            _claim_of_replicas(copies),
         ),
-        (_table_of_costs(costs, cold), _table_of_hits(found), *([_table_of_copies(copies)] if copies else ())),
-        (_figure_of_keeping(demands), _figure_of_hits(found)),
+        (_table_of_costs(costs, cold), _table_of_hits(found), *([_table_of_replicas(copies)] if copies else ())),
+        (_figure_of_keep_alive(demands), _figure_of_hits(found)),
         LIMITS,
         {"cost_by_clairvoyant": costs, "cold_start_share": cold, "hit_rate": found, "copies": copies},
         setting=_setting(demands),
@@ -110,7 +110,8 @@ def conclude(demands: Sequence[DemandCase], progress: Callable[[str], None]) -> 
 def _setting(demands: Sequence[DemandCase]) -> str:
     recorded = "; ".join(f"{demand.name}: {len(demand.runs[0]):,} requests" for demand in demands if demand.is_recorded) or "none"
     return (
-        f"Traces: {recorded}. A cold start costs as much as holding a model for {WORTH_S:.1f} s, which is {COLD_START_LOADS:g} loads of "
+        f"Traces: {recorded}. A cold start costs as much as holding a model for {COLD_START_COST_S:.1f} s, "
+        f"which is {COLD_START_LOADS:g} loads of "
         f"{LOAD_S:g} s. Runs start with empty caches, and the warm-up is included."
     )
 
@@ -120,32 +121,37 @@ def _setting(demands: Sequence[DemandCase]) -> str:
 
 def _costs(demand: DemandCase) -> tuple[dict[str, float], dict[str, float]]:
     """Return each rule's cost relative to the clairvoyant optimum, and its cold start rate, averaged over seeds."""
-    best = [clairvoyant(asks, WORTH_S) for asks in demand.runs]
-    costs, cold = {}, {BELADY: fmean(kept.cold_starts / len(asks) for kept, asks in zip(best, demand.runs, strict=True))}
-    for name, plays in RULES.items():
-        kept = [plays(asks, WORTH_S) for asks in demand.runs]
-        costs[name] = geometric_mean(one.cost_s(WORTH_S) / other.cost_s(WORTH_S) for one, other in zip(kept, best, strict=True))
-        cold[name] = fmean(one.cold_starts / len(asks) for one, asks in zip(kept, demand.runs, strict=True))
+    best = [clairvoyant(arrivals, COLD_START_COST_S) for arrivals in demand.runs]
+    costs, cold = {}, {BELADY: fmean(kept.cold_starts / len(arrivals) for kept, arrivals in zip(best, demand.runs, strict=True))}
+    for name, evaluate in RULES.items():
+        kept = [evaluate(arrivals, COLD_START_COST_S) for arrivals in demand.runs]
+        costs[name] = geometric_mean(
+            one.cost_s(COLD_START_COST_S) / other.cost_s(COLD_START_COST_S) for one, other in zip(kept, best, strict=True)
+        )
+        cold[name] = fmean(one.cold_starts / len(arrivals) for one, arrivals in zip(kept, demand.runs, strict=True))
     return costs, cold
 
 
-def _found(demand: DemandCase, room: int) -> dict[str, float]:
+def _hit_rates(demand: DemandCase, capacity: int) -> dict[str, float]:
     """Return the hit rate of each eviction order and of the clairvoyant optimum."""
-    shares = {name: fmean(hits(asks, room, make) / len(asks) for asks in demand.runs) for name, make in EVICTIONS.items()}
-    return {**shares, BELADY: fmean(clairvoyant_hits(asks, room) / len(asks) for asks in demand.runs)}
+    shares = {name: fmean(hits(arrivals, capacity, make) / len(arrivals) for arrivals in demand.runs) for name, make in EVICTIONS.items()}
+    return {**shares, BELADY: fmean(clairvoyant_hits(arrivals, capacity) / len(arrivals) for arrivals in demand.runs)}
 
 
-def _copies(demand: DemandCase) -> dict[str, tuple[float, float]]:
+def _replica_results(demand: DemandCase) -> dict[str, tuple[float, float]]:
     """Return each replica rule's share of requests without a free slot, and its replica-seconds relative to the optimum."""
-    requests, best_s = sum(map(len, demand.stays.values())), sum(clairvoyant_s(stays, SLOTS, WORTH_S) for stays in demand.stays.values())
-    played = {name: [play_copies(stays, make(), SLOTS) for stays in demand.stays.values()] for name, make in COPY_RULES.items()}
+    requests, best_s = (
+        sum(map(len, demand.spans.values())),
+        sum(clairvoyant_s(stays, SLOTS, COLD_START_COST_S) for stays in demand.spans.values()),
+    )
+    played = {name: [play_copies(stays, make(), SLOTS) for stays in demand.spans.values()] for name, make in REPLICA_RULES.items()}
     return {
         name: (sum(each.without_slot for each in costs) / requests, sum(each.held_s for each in costs) / best_s)
         for name, costs in played.items()
     }
 
 
-def _way(shares: Mapping[str, float], order: str) -> float:
+def _gap_closed(shares: Mapping[str, float], order: str) -> float:
     """Return the share of the hit-rate gap between LRU and the optimum that an eviction order closes; 0.0 without a gap."""
     whole = shares[BELADY] - shares[LRU]
     return (shares[order] - shares[LRU]) / whole if whole > 0 else 0.0
@@ -158,8 +164,8 @@ def _claim_of_cost(costs: Costs) -> Claim:
     worst = max(costs, key=lambda name: costs[name][OURS_AHEAD])
     most = costs[worst][OURS_AHEAD]
     return Claim(
-        f"A keep-alive time learned from idle gaps costs at most {MOST_COST:g} times the clairvoyant optimum on every workload.",
-        _verdict(is_so=most <= MOST_COST),
+        f"A keep-alive time learned from idle gaps costs at most {MAX_COST:g} times the clairvoyant optimum on every workload.",
+        _verdict(holds=most <= MAX_COST),
         f"{min(each[OURS_AHEAD] for each in costs.values()):.2f} to {most:.2f} times; highest on workload: {worst}.",
     )
 
@@ -177,55 +183,55 @@ def _claim_of_others(costs: Costs) -> Claim:
     )
     return Claim(
         "Neither a static rule nor the hybrid histogram costs less.",
-        _verdict(is_so=not lost),
+        _verdict(holds=not lost),
         f"Means over the workloads: {means}. {'Beaten on: ' + '; '.join(lost) if lost else 'Never beaten'}.",
     )
 
 
-def _claim_of_loads_ahead(costs: Costs, cold: Costs) -> Claim:
+def _claim_of_prewarming(costs: Costs, cold: Costs) -> Claim:
     changes = {name: rules[OURS_AHEAD] / rules[OURS] - 1.0 for name, rules in costs.items()}
     best, worst = min(changes, key=changes.__getitem__), max(changes, key=changes.__getitem__)
     spared = 1.0 - cold[best][OURS_AHEAD] / cold[best][OURS]
     return Claim(
         "Prewarming saves at least 10% of the cost on periodic workloads, and adds at most 2% on others.",
-        _verdict(is_so=changes[best] <= -0.1 and changes[worst] <= 0.02),
+        _verdict(holds=changes[best] <= -0.1 and changes[worst] <= 0.02),
         f"Cost {changes[best]:+.1%} and {spared:.0%} fewer cold starts on workload: {best}; at worst {changes[worst]:+.1%}: {worst}.",
     )
 
 
-def _claim_of_lru(found: Ways) -> Claim:
-    played = [(f"{name} with capacity {room}", shares) for name, rooms in found.items() for room, shares in rooms.items()]
+def _claim_of_lru(found: HitRates) -> Claim:
+    played = [(f"{name} with capacity {capacity}", shares) for name, capacities in found.items() for capacity, shares in capacities.items()]
     behind = [where for where, shares in played if shares["adaptive"] < shares[LRU]]
     return Claim(
         "`--eviction adaptive` has at least the hit rate of `lru` at every cache capacity.",
-        _verdict(is_so=not behind),
+        _verdict(holds=not behind),
         f"In {len(played) - len(behind)} of {len(played)} cases{': not at ' + '; '.join(behind) if behind else ''}.",
     )
 
 
-def _claim_of_way(found: Ways, recorded: Sequence[str]) -> Claim:
-    ways = {name: fmean(_way(shares, "adaptive") for shares in rooms.values()) for name, rooms in found.items()}
-    far = [name for name in recorded if ways[name] >= LEAST_WAY]
+def _claim_of_gap_closed(found: HitRates, recorded: Sequence[str]) -> Claim:
+    gaps_closed = {name: fmean(_gap_closed(shares, "adaptive") for shares in capacities.values()) for name, capacities in found.items()}
+    far = [name for name in recorded if gaps_closed[name] >= MIN_GAP_CLOSED]
     return Claim(
         "`adaptive` closes at least 25% of the gap between `lru` and the clairvoyant optimum on 2 of 3 traces.",
-        _verdict(is_so=3 * len(far) >= 2 * len(recorded)) if recorded else Verdict.OPEN,
-        "Mean over the capacities: " + ", ".join(f"{name} {share:.0%}" for name, share in ways.items()) + ".",
+        _verdict(holds=3 * len(far) >= 2 * len(recorded)) if recorded else Verdict.OPEN,
+        "Mean over the capacities: " + ", ".join(f"{name} {share:.0%}" for name, share in gaps_closed.items()) + ".",
     )
 
 
-def _claim_of_copies(copies: CopyShares) -> Claim:
+def _claim_of_replicas(copies: ReplicaResults) -> Claim:
     found = [rules[PEAK] for rules in copies.values()]
-    told = (f"{name} {rules[PEAK][0]:.2%} at {rules[PEAK][1]:.2f}" for name, rules in copies.items())
+    parts = (f"{name} {rules[PEAK][0]:.2%} at {rules[PEAK][1]:.2f}" for name, rules in copies.items())
     return Claim(
         "Sizing replicas for the recent peak leaves under 1 % of requests without a slot, at up to 1.35 times the optimal replica-seconds.",
-        _verdict(is_so=all(without < MOST_WITHOUT_SLOT and held <= MOST_COPIES for without, held in found)) if found else Verdict.OPEN,
-        "; ".join(told) + "." if found else "No trace was given.",
+        _verdict(holds=all(without < MAX_WITHOUT_SLOT and held <= MAX_REPLICA_COST for without, held in found)) if found else Verdict.OPEN,
+        "; ".join(parts) + "." if found else "No trace was given.",
     )
 
 
-def _verdict(*, is_so: bool) -> Verdict:
+def _verdict(*, holds: bool) -> Verdict:
     """Convert a comparison of means to a verdict. Intervals are not used: seeds vary little, and each trace runs once."""
-    return Verdict.SUPPORTED if is_so else Verdict.CONTRADICTED
+    return Verdict.SUPPORTED if holds else Verdict.CONTRADICTED
 
 
 # --- tables and figures ---
@@ -243,25 +249,25 @@ def _table_of_costs(costs: Costs, cold: Costs) -> Table:
     )
 
 
-def _table_of_hits(found: Ways) -> Table:
+def _table_of_hits(found: HitRates) -> Table:
     rows = tuple(
-        (name, str(room), *(f"{shares[order]:.3f}" for order in (*EVICTIONS, BELADY)), f"{_way(shares, 'adaptive'):+.0%}")
-        for name, rooms in found.items()
-        for room, shares in rooms.items()
+        (name, str(capacity), *(f"{shares[order]:.3f}" for order in (*EVICTIONS, BELADY)), f"{_gap_closed(shares, 'adaptive'):+.0%}")
+        for name, capacities in found.items()
+        for capacity, shares in capacities.items()
     )
     return Table("Hit rate by cache capacity", ("workload", "capacity", *EVICTIONS, BELADY, "gap closed by adaptive"), rows)
 
 
-def _table_of_copies(copies: CopyShares) -> Table:
+def _table_of_replicas(copies: ReplicaResults) -> Table:
     rows = tuple((name, *(f"{without:.2%} ({held:.2f})" for without, held in rules.values())) for name, rules in copies.items())
     return Table(
         f"Requests without a free slot, with replicas of {SLOTS} slots (replica-seconds relative to the optimum in brackets)",
-        ("workload", *(LABELS[rule] for rule in COPY_RULES)),
+        ("workload", *(LABELS[rule] for rule in REPLICA_RULES)),
         rows,
     )
 
 
-def _figure_of_keeping(demands: Sequence[DemandCase]) -> Figure:
+def _figure_of_keep_alive(demands: Sequence[DemandCase]) -> Figure:
     shown = [*[demand for demand in demands if demand.is_recorded][:1], *[demand for demand in demands if not demand.is_recorded][-1:]]
     return Figure(
         "keeping",
@@ -270,23 +276,25 @@ def _figure_of_keeping(demands: Sequence[DemandCase]) -> Figure:
     )
 
 
-def _curves(asks: Asks) -> tuple[Curve, ...]:
-    lasts_s = asks[-1][0] - asks[0][0]
+def _curves(arrivals: ModelArrivals) -> tuple[Curve, ...]:
+    lasts_s = arrivals[-1][0] - arrivals[0][0]
     return tuple(
-        Curve(name, tuple(each.held_s / lasts_s for each in kept), tuple(each.cold_starts / len(asks) for each in kept))
-        for name, kept in ((name, points(asks)) for name, points in CURVES.items())
+        Curve(name, tuple(each.held_s / lasts_s for each in kept), tuple(each.cold_starts / len(arrivals) for each in kept))
+        for name, kept in ((name, points(arrivals)) for name, points in CURVES.items())
     )
 
 
-def _figure_of_hits(found: Ways) -> Figure:
+def _figure_of_hits(found: HitRates) -> Figure:
     orders = ("cost-aware", "adaptive")
-    rooms = tuple(map(float, ROOMS))
+    capacities = tuple(map(float, CAPACITIES))
     charts = tuple(
         Chart(
             name,
             "models that fit",
             "hit rate",
-            tuple(Curve(order, rooms, tuple(found[name][room][order] for room in ROOMS)) for order in (LRU, *orders, BELADY)),
+            tuple(
+                Curve(order, capacities, tuple(found[name][capacity][order] for capacity in CAPACITIES)) for order in (LRU, *orders, BELADY)
+            ),
         )
         for name in dict.fromkeys((next(iter(found)), "in bursts"))
         if name in found

@@ -12,7 +12,7 @@ from roost.lab.experiments.foresight import LOAD_S
 from roost.lab.experiments.plan import CENTRAL, GOSSIP
 from roost.lab.experiments.reporting.outcome import Chart, Claim, Curve, ExperimentResult, Figure, Progress, Table
 from roost.lab.experiments.reporting.statistics import Verdict, at_most, interval
-from roost.lab.experiments.runners.pool import side_by_side
+from roost.lab.experiments.runners.pool import parallel_map
 from roost.lab.experiments.runners.simulated import LOOPBACK, TIMEOUT_S
 from roost.placement.plans.migration import PAUSE_S
 from roost.placement.plans.registry import DEFAULT_PLANS
@@ -26,16 +26,16 @@ QUESTION = "When is it worth migrating running generations to free memory for a 
 
 FAST, SLOW = frozenset({"worker-0", "worker-1"}), frozenset({"worker-2", "worker-3"})
 SLOTS: Final = 4
-ROOM: Final = 3.0  # slow workers have this many times the memory of fast ones, which hold 1 model
+SLOW_MEMORY_FACTOR: Final = 3.0  # slow workers have this many times the memory of fast ones, which hold 1 model
 FACTORS: Final = (2.0, 5.0, 10.0)  # load time of slow workers relative to fast ones
-ANSWERS_S: Final = (5.0, 40.0)
+GENERATION_TIMES_S: Final = (5.0, 40.0)
 BUSY: Final = (1, 3)  # busy slots per worker
 COLD: Final = 2  # cold requests, each for a different model
 COLD_S: Final = 2.0  # service time of a cold request
 WAIT, ELSEWHERE, MOVE = "wait", "load elsewhere", "MIGRATE"
-WAYS: Final = {WAIT: SLOW, ELSEWHERE: FAST, MOVE: frozenset[str]()}  # workers excluded for cold requests, by strategy
-MUCH: Final = 5.0  # slowdown factor from which migration should win clearly
-WINS, LOSES = 0.7, 1.02  # TTFT relative to the better alternative
+STRATEGIES: Final = {WAIT: SLOW, ELSEWHERE: FAST, MOVE: frozenset[str]()}  # workers excluded for cold requests, by strategy
+CLEAR_WIN_FACTOR: Final = 5.0  # slowdown factor from which migration should win clearly
+MAX_WIN_RATIO, MAX_LOSS_RATIO = 0.7, 1.02  # TTFT relative to the better alternative
 
 LIMITS = (
     "There is 1 popular model, resident on all workers, and 2 cold requests. Many simultaneous migrations were not tested.",
@@ -61,13 +61,13 @@ class Episode:
     """One simulation: a case with a strategy, a scheduling plane and a seed."""
 
     case: Case
-    way: str
+    strategy: str
     plane: str
     seed: int
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class EpisodeResult:
     """An episode's mean TTFT of cold requests in seconds, and its number of migrated generations."""
 
     first_token_s: float
@@ -79,11 +79,11 @@ class Found:
         return self.first_token_s + PAUSE_S * self.moved / COLD
 
 
-CASES: Final = tuple(Case(factor, answer_s, busy) for factor in FACTORS for answer_s in ANSWERS_S for busy in BUSY)
-Runs = Mapping[Episode, Found]
+CASES: Final = tuple(Case(factor, answer_s, busy) for factor in FACTORS for answer_s in GENERATION_TIMES_S for busy in BUSY)
+Runs = Mapping[Episode, EpisodeResult]
 
 
-def asks(episode: Episode) -> list[Ask]:
+def build_requests(episode: Episode) -> list[Ask]:
     """Build an episode's requests: warm-up requests that teach the service time, long generations, then cold requests 2.5 s apart."""
     case, rng = episode.case, random.Random(f"{episode.seed} {episode.case}")  # noqa: S311 - seeded on purpose
     begins_s = 1.1 * case.answer_s + 3 * LOAD_S * case.factor
@@ -91,24 +91,24 @@ def asks(episode: Episode) -> list[Ask]:
     count = case.busy * len(FAST | SLOW)
     held = [Ask(begins_s + 0.05 * number, 0, service_s=case.answer_s * rng.uniform(0.5, 1.5)) for number in range(count)]
     cold = [Ask(begins_s + 1.0 + 2.5 * number + rng.random(), 1 + number, service_s=COLD_S) for number in range(COLD)]
-    return sorted(known + held + [ask._replace(excluded=WAYS[episode.way]) for ask in cold])
+    return sorted(known + held + [request._replace(excluded=STRATEGIES[episode.strategy]) for request in cold])
 
 
-def play(episode: Episode) -> Found:
+def run_episode(episode: Episode) -> EpisodeResult:
     """Simulate an episode. Deterministic."""
-    slow = Tier(episode.case.factor, ROOM)
+    slow = Tier(episode.case.factor, SLOW_MEMORY_FACTOR)
     simulation = Simulation(
         workers=len(FAST | SLOW),
         slots=SLOTS,
         tiers=(Tier(), Tier(), slow, slow),
-        trace=asks(episode),
+        trace=build_requests(episode),
         service="trace",
         load=LOAD_S,
         models=1 + COLD,
         cache_models=1,
         warm=False,
         may_queue=True,
-        plans=tuple(plan for plan in DEFAULT_PLANS if episode.way == MOVE or plan != "migration"),
+        plans=tuple(plan for plan in DEFAULT_PLANS if episode.strategy == MOVE or plan != "migration"),
         plane=episode.plane,
         reports=Reports(delay_s=LOOPBACK.send_s),
         delays=LOOPBACK,
@@ -119,7 +119,7 @@ def play(episode: Episode) -> Found:
     for machine in simulation.machines:
         simulation.agenda.at(0.01, machine.preload, popular)
     records = list(simulation.run().ledger.records())
-    return Found(
+    return EpisodeResult(
         fmean(record.ttft_s for record in records if record.model != popular),
         sum(record.attempts - 1 for record in records if record.model == popular),
     )
@@ -127,13 +127,15 @@ def play(episode: Episode) -> Found:
 
 def conclude(seeds: Sequence[int], jobs: int, progress: Progress) -> ExperimentResult:
     """Simulate all cases in both planes and return the experiment's result."""
-    episodes = [Episode(case, way, plane, seed) for plane in (GOSSIP, CENTRAL) for case in CASES for way in WAYS for seed in seeds]
+    episodes = [
+        Episode(case, strategy, plane, seed) for plane in (GOSSIP, CENTRAL) for case in CASES for strategy in STRATEGIES for seed in seeds
+    ]
 
     def done(count: int, last: Episode) -> None:
         if count % max(1, len(episodes) // 20) == 0:
-            progress(f"{count} of {len(episodes)} episodes; latest: {last.plane}, {last.way}")
+            progress(f"{count} of {len(episodes)} episodes; latest: {last.plane}, {last.strategy}")
 
-    return outcome(side_by_side(play, episodes, jobs, done), seeds)
+    return outcome(parallel_map(run_episode, episodes, jobs, done), seeds)
 
 
 def outcome(runs: Runs, seeds: Sequence[int]) -> ExperimentResult:
@@ -162,31 +164,32 @@ def _ratio(runs: Runs, case: Case, plane: str, seeds: Sequence[int]) -> float:
 
 
 def _means(runs: Runs, case: Case, plane: str, seeds: Sequence[int]) -> dict[str, float]:
-    by_way = {way: [runs[Episode(case, way, plane, seed)] for seed in seeds] for way in WAYS}
-    found = {way: fmean(one.first_token_s for one in ones) for way, ones in by_way.items()}
-    moved = by_way[MOVE]
+    by_strategy = {strategy: [runs[Episode(case, strategy, plane, seed)] for seed in seeds] for strategy in STRATEGIES}
+    found = {strategy: fmean(one.first_token_s for one in ones) for strategy, ones in by_strategy.items()}
+    moved = by_strategy[MOVE]
     return {**found, "with pauses": fmean(one.charged_s for one in moved), "moved": fmean(one.moved for one in moved)}
 
 
 def _claim_of_winning(runs: Runs, plane: str, seeds: Sequence[int]) -> Claim:
-    cases = [case for case in CASES if case.factor >= MUCH]
+    cases = [case for case in CASES if case.factor >= CLEAR_WIN_FACTOR]
     ratios = interval([fmean(_ratio(runs, case, plane, [seed]) for case in cases) for seed in seeds])
     worst = max(cases, key=lambda case: _ratio(runs, case, plane, seeds))
     return Claim(
-        f"When loads elsewhere take {MUCH:g} times as long or longer, migration cuts TTFT to at most {WINS:g} times that of "
+        f"When loads elsewhere take {CLEAR_WIN_FACTOR:g} times as long or longer, "
+        f"migration cuts TTFT to at most {MAX_WIN_RATIO:g} times that of "
         f"the better of waiting and loading elsewhere ({plane}).",
-        at_most(ratios, WINS),
+        at_most(ratios, MAX_WIN_RATIO),
         f"{ratios:.2f} times on average, including pauses; at worst {_ratio(runs, worst, plane, seeds):.2f} times ({_name(worst)}).",
     )
 
 
 def _claim_of_not_losing(runs: Runs, plane: str, seeds: Sequence[int]) -> Claim:
-    cases = [case for case in CASES if case.factor < MUCH]
+    cases = [case for case in CASES if case.factor < CLEAR_WIN_FACTOR]
     worst = max(cases, key=lambda case: _ratio(runs, case, plane, seeds))
     ratio = _ratio(runs, worst, plane, seeds)
     return Claim(
-        f"In the other cases, migration never takes more than {LOSES:g} times as long ({plane}).",
-        Verdict.SUPPORTED if ratio <= LOSES else Verdict.CONTRADICTED,
+        f"In the other cases, migration never takes more than {MAX_LOSS_RATIO:g} times as long ({plane}).",
+        Verdict.SUPPORTED if ratio <= MAX_LOSS_RATIO else Verdict.CONTRADICTED,
         f"At worst {ratio:.2f} times ({_name(worst)}).",
     )
 
@@ -207,17 +210,17 @@ def _table(runs: Runs, plane: str, seeds: Sequence[int]) -> Table:
 
 
 def _figure(runs: Runs, seeds: Sequence[int]) -> Figure:
-    def line(way: str, plane: str) -> Curve:
-        key = "with pauses" if way == MOVE else way
+    def line(strategy: str, plane: str) -> Curve:
+        key = "with pauses" if strategy == MOVE else strategy
         ys = [fmean(_means(runs, case, plane, seeds)[key] for case in CASES if case.factor == factor) for factor in FACTORS]
-        return Curve(way, FACTORS, tuple(ys))
+        return Curve(strategy, FACTORS, tuple(ys))
 
     charts = tuple(
         Chart(
             f"Cold requests: {plane}",
             "load slowdown on the other workers",
             "mean time to first token (s)",
-            tuple(line(way, plane) for way in WAYS),
+            tuple(line(strategy, plane) for strategy in STRATEGIES),
             x_scale="log",
             y_scale="log",
         )

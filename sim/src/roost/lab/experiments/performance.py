@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from roost.lab.experiments.plan import CENTRAL, GOSSIP, RunPlan, Setup
-from roost.lab.experiments.reporting.outcome import Carry, Chart, Claim, Curve, ExperimentResult, Figure, Table, distribution
+from roost.lab.experiments.reporting.outcome import Chart, Claim, Curve, ExperimentResult, Figure, PlanRunner, Table, distribution
 from roost.lab.experiments.reporting.statistics import Interval, Verdict, interval, judge, paired
 from roost.lab.experiments.runners.hit_rate import summarized
 from roost.sim.records import RunRecord
@@ -15,7 +15,7 @@ from roost.sim.summary import Summary
 NUMBER, TITLE = 1, "Performance"
 QUESTION = "Which scheduling plane has the higher hit rate and lower latency? When does a global view stop helping?"
 PLANES = (CENTRAL, GOSSIP)
-TOLD_EVERY_S = {CENTRAL: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0), GOSSIP: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0)}
+REPORT_INTERVALS_S = {CENTRAL: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0), GOSSIP: (0.0, 0.5, 1.0, 2.0, 5.0, 10.0)}
 SHORT_S = 30.0  # run length in the staleness sweep
 SIZES = (5, 10, 30, 100, 300, 1000)
 SIZE_RUN_S = {5: 60.0, 10: 60.0, 30: 30.0, 100: 15.0, 300: 8.0, 1000: 5.0}  # keeps request counts similar, as far as run time allows
@@ -34,21 +34,23 @@ def plans(setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> tup
     """Return all run plans that `conclude` needs. `has_sweeps` adds sweeps over the report interval and the cluster size."""
     wanted = [RunPlan(plane, setup, seed) for seed in seeds for plane in PLANES]
     if has_sweeps:
-        wanted += [_aged(setup, plane, every_s, seed) for plane in PLANES for every_s in TOLD_EVERY_S[plane] for seed in seeds]
-        wanted += [RunPlan(plane, scaled(setup, size), seed) for size in SIZES for plane in PLANES for seed in _some(seeds, size)]
+        wanted += [
+            _staleness_plan(setup, plane, every_s, seed) for plane in PLANES for every_s in REPORT_INTERVALS_S[plane] for seed in seeds
+        ]
+        wanted += [RunPlan(plane, scaled(setup, size), seed) for size in SIZES for plane in PLANES for seed in _seeds_for_size(seeds, size)]
     return tuple(wanted)
 
 
-def conclude(carry: Carry, setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> ExperimentResult:
+def conclude(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int], *, has_sweeps: bool = True) -> ExperimentResult:
     """Evaluate the runs and return the experiment's claims, tables and figures."""
-    found: dict[str, list[RunRecord]] = {plane: [carry(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
+    found: dict[str, list[RunRecord]] = {plane: [run_plan(RunPlan(plane, setup, seed)) for seed in seeds] for plane in PLANES}
     base = {plane: [summarized(record) for record in records] for plane, records in found.items()}
     claims, tables, figures = list(_base_claims(base)), [_base_table(base)], [_base_figure(found)]
     measured: dict[str, object] = {"base": base}
     if has_sweeps:
-        ages, sizes = _sweep_ages(carry, setup, seeds), _sweep_sizes(carry, setup, seeds)
+        ages, sizes = _sweep_staleness(run_plan, setup, seeds), _sweep_sizes(run_plan, setup, seeds)
         measured |= {"told_every_s": ages, "workers": sizes}
-        tables += [_sweep_table(ages, "report interval, s", _age_name), _sweep_table(sizes, "workers", lambda _, size: f"{size:g}")]
+        tables += [_sweep_table(ages, "report interval, s", _interval_label), _sweep_table(sizes, "workers", lambda _, size: f"{size:g}")]
         figures += [_sweep_figure("staleness", "Effect of the report interval", ages, "report interval, s", is_age=True)]
         figures += [
             _sweep_figure("sizes", "Effect of the cluster size, with load and model count scaled along", sizes, "workers", is_age=False)
@@ -72,35 +74,38 @@ def scaled(setup: Setup, workers: int) -> Setup:
     return replace(setup, workers=workers, models=models, rate=setup.rate * share, duration_s=SIZE_RUN_S[workers])
 
 
-def _aged(setup: Setup, plane: str, every_s: float, seed: int) -> RunPlan:
-    return RunPlan(plane, replace(setup, duration_s=SHORT_S), seed, told_every_s=every_s)
+def _staleness_plan(setup: Setup, plane: str, every_s: float, seed: int) -> RunPlan:
+    return RunPlan(plane, replace(setup, duration_s=SHORT_S), seed, report_interval_s=every_s)
 
 
-def _some(seeds: Sequence[int], size: int) -> Sequence[int]:
+def _seeds_for_size(seeds: Sequence[int], size: int) -> Sequence[int]:
     return seeds if size <= 100 else seeds[:3]
 
 
-def _sweep_ages(carry: Carry, setup: Setup, seeds: Sequence[int]) -> Sweep:
+def _sweep_staleness(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
     return {
-        plane: {every_s: [summarized(carry(_aged(setup, plane, every_s, seed))) for seed in seeds] for every_s in TOLD_EVERY_S[plane]}
+        plane: {
+            every_s: [summarized(run_plan(_staleness_plan(setup, plane, every_s, seed))) for seed in seeds]
+            for every_s in REPORT_INTERVALS_S[plane]
+        }
         for plane in PLANES
     }
 
 
-def _sweep_sizes(carry: Carry, setup: Setup, seeds: Sequence[int]) -> Sweep:
+def _sweep_sizes(run_plan: PlanRunner, setup: Setup, seeds: Sequence[int]) -> Sweep:
     def at(plane: str, size: int) -> list[Summary]:
-        return [summarized(carry(RunPlan(plane, scaled(setup, size), seed))) for seed in _some(seeds, size)]
+        return [summarized(run_plan(RunPlan(plane, scaled(setup, size), seed))) for seed in _seeds_for_size(seeds, size)]
 
     return {plane: {float(size): at(plane, size) for size in SIZES} for plane in PLANES}
 
 
-def _of(summaries: Sequence[Summary], name: str) -> list[float]:
+def _values(summaries: Sequence[Summary], name: str) -> list[float]:
     return [float(getattr(summary, name)) for summary in summaries]
 
 
 def _base_claims(base: dict[str, list[Summary]]) -> tuple[Claim, ...]:
     def claim(hypothesis: str, name: str, what: str, spec: str, sign: int) -> Claim:
-        central, gossip = (_of(base[plane], name) for plane in PLANES)
+        central, gossip = (_values(base[plane], name) for plane in PLANES)
         difference = paired(central, gossip)
         because = (
             f"{what}: {interval(central):{spec}} with a coordinator, {interval(gossip):{spec}} with gossip; difference {difference:{spec}}."
@@ -118,7 +123,7 @@ def _base_claims(base: dict[str, list[Summary]]) -> tuple[Claim, ...]:
 def _base_table(base: dict[str, list[Summary]]) -> Table:
     rows = []
     for name, title, spec in MEASURES:
-        central, gossip = (_of(base[plane], name) for plane in PLANES)
+        central, gossip = (_values(base[plane], name) for plane in PLANES)
         shown: list[Interval] = [interval(central), interval(gossip), paired(gossip, central)]
         rows.append((title, *(format(each, spec) for each in shown)))
     return Table(
@@ -144,15 +149,16 @@ def _base_figure(found: dict[str, list[RunRecord]]) -> Figure:
     )
 
 
-def _age_name(plane: str, every_s: float) -> str:
+def _interval_label(plane: str, every_s: float) -> str:
     usual = "on change, ≤ 20/s" if plane == CENTRAL else "every 0.2 s"
     return f"default ({usual})" if every_s == 0 else f"{every_s:g}"
 
 
 def _sweep_table(sweep: Sweep, what: str, name_of: Callable[[str, float], str]) -> Table:
     rows = [
-        (plane, name_of(plane, value), f"{interval(_of(summaries, 'hit_rate')):.3f}", f"{interval(_of(summaries, 'ttft_p50_s')):.3f}",
-         f"{interval(_of(summaries, 'ttft_p95_s')):.3f}")
+        (plane, name_of(plane, value), f"{interval(_values(summaries, 'hit_rate')):.3f}",
+         f"{interval(_values(summaries, 'ttft_p50_s')):.3f}",
+         f"{interval(_values(summaries, 'ttft_p95_s')):.3f}")
         for plane in PLANES
         for value, summaries in sweep[plane].items()
     ]  # fmt: skip
@@ -166,7 +172,7 @@ def _sweep_figure(name: str, caption: str, sweep: Sweep, x_label: str, *, is_age
         for plane in PLANES:
             usual_s = 0.05 if plane == CENTRAL else 0.2
             xs = tuple((value or usual_s) if is_age else value for value in sweep[plane])
-            intervals = [interval(_of(summaries, measure)) for summaries in sweep[plane].values()]
+            intervals = [interval(_values(summaries, measure)) for summaries in sweep[plane].values()]
             lines.append(Curve(plane, xs, tuple(each.mean for each in intervals), tuple(each.low for each in intervals),
                               tuple(each.high for each in intervals)))  # fmt: skip
         charts.append(Chart(title, x_label, label, tuple(lines), x_scale="log"))
@@ -175,8 +181,8 @@ def _sweep_figure(name: str, caption: str, sweep: Sweep, x_label: str, *, is_age
 
 def _staleness_claim(ages: Sweep, name: str, what: str, worse_sign: int) -> Claim:
     """Find the report interval at which the coordinator falls behind default gossip. `worse_sign` is the sign of a worse result."""
-    fresh = _of(ages[GOSSIP][0.0], name)
-    leads = {every_s: paired(_of(summaries, name), fresh) for every_s, summaries in ages[CENTRAL].items()}
+    fresh = _values(ages[GOSSIP][0.0], name)
+    leads = {every_s: paired(_values(summaries, name), fresh) for every_s, summaries in ages[CENTRAL].items()}
     lost_at = [every_s for every_s, lead in leads.items() if judge(lead, expected_sign=worse_sign) is Verdict.SUPPORTED]
     if not lost_at:
         found, verdict = "at none of the tested intervals", Verdict.OPEN
@@ -190,7 +196,7 @@ def _staleness_claim(ages: Sweep, name: str, what: str, worse_sign: int) -> Clai
 
 
 def _size_claim(sizes: Sweep) -> Claim:
-    leads = {size: paired(_of(sizes[CENTRAL][size], "hit_rate"), _of(sizes[GOSSIP][size], "hit_rate")) for size in sizes[CENTRAL]}
+    leads = {size: paired(_values(sizes[CENTRAL][size], "hit_rate"), _values(sizes[GOSSIP][size], "hit_rate")) for size in sizes[CENTRAL]}
     small, large = leads[min(leads)], leads[max(leads)]
     grows = large.count > 1 and small.count > 1 and large.low > small.high
     shrinks = large.count > 1 and small.count > 1 and large.high < small.low

@@ -83,7 +83,7 @@ class PlannedFault:
 
     at_s: float
     victim: str
-    back_after_s: float
+    restart_after_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,16 +98,16 @@ class RunPlan:
     setup: Setup
     seed: int
     faults: tuple[PlannedFault, ...] = ()
-    told_every_s: float = 0.0
+    report_interval_s: float = 0.0
 
-    def asks(self) -> tuple[PlannedRequest, ...]:
+    def requests(self) -> tuple[PlannedRequest, ...]:
         """Generate the requests in arrival order. They depend only on the seed and the setup, not on the plane."""
         setup = self.setup
         rng = random.Random(f"asks {self.seed}")  # noqa: S311 - seeded on purpose
         popularity = ModelMix(setup.model_names, setup.zipf)
-        asks: list[PlannedRequest] = []
+        requests: list[PlannedRequest] = []
         at_s = next_arrival_s(setup.rate, rng)
         while at_s < setup.duration_s:
-            asks.append(PlannedRequest(at_s, popularity.choose(rng), setup.prompt_tokens, setup.output_tokens))
+            requests.append(PlannedRequest(at_s, popularity.choose(rng), setup.prompt_tokens, setup.output_tokens))
             at_s += next_arrival_s(setup.rate, rng)
-        return tuple(asks)
+        return tuple(requests)

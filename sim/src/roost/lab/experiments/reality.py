@@ -21,7 +21,7 @@ QUESTION = "Does the simulator match real processes?"
 PLANES = (CENTRAL, GOSSIP)
 HIT_POINTS = 0.02
 TTFT_SHARE = 0.15
-CHANCES = 5  # simulated runs per plan; the order of simultaneous events varies, as in real runs
+VARIANTS = 5  # simulated runs per plan; the order of simultaneous events varies, as in real runs
 
 Live = Callable[[RunPlan], tuple[RunRecord, Delays]]
 Simulate = Callable[[RunPlan, Delays, int], RunRecord]  # the int selects a random variant of the plan
@@ -39,7 +39,7 @@ def run(
             plan = RunPlan(plane, setup, seed)
             real, delays = live(plan)
             progress(f"reality: {plane}, seed {seed}, simulated")
-            pairs[plane].append((real, [simulate(plan, delays, chance) for chance in range(CHANCES)]))
+            pairs[plane].append((real, [simulate(plan, delays, variant) for variant in range(VARIANTS)]))
             measured[f"{plane} {seed}"] = {
                 "delays": asdict(delays), "real": summarized(real), "simulated": [summarized(run) for run in pairs[plane][-1][1]]
             }  # fmt: skip

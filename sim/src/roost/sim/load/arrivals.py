@@ -40,7 +40,7 @@ class Renewal:
 
 
 @dataclass(frozen=True, slots=True)
-class Changing:
+class VaryingPoisson:
     """Poisson arrivals at the varying rate `mean_per_s` (1 + `swing` sin(2π t / `period_s`)), plus an optional burst.
 
     Sampled by thinning (Lewis and Shedler, 1979). The burst adds `burst_per_s` from `burst_at_s` for `burst_s` seconds. If `burst_model` is
@@ -50,25 +50,25 @@ class Changing:
     mean_per_s: float
     swing: float = 0.0
     period_s: float = 86_400.0
-    crowd_per_s: float = 0.0
-    crowd_at_s: float = 0.0
-    crowd_s: float = 0.0
-    crowd_model: int | None = None
+    burst_per_s: float = 0.0
+    burst_at_s: float = 0.0
+    burst_s: float = 0.0
+    burst_model: int | None = None
 
     def rate(self, at_s: float) -> float:
         """Return the arrival rate at time `at_s`, excluding the burst."""
         return self.mean_per_s * (1.0 + self.swing * math.sin(2.0 * math.pi * at_s / self.period_s))
 
     def times(self, rng: Random) -> Iterator[Arrival]:
-        most = self.mean_per_s * (1.0 + self.swing) + self.crowd_per_s
+        peak_rate = self.mean_per_s * (1.0 + self.swing) + self.burst_per_s
         now = 0.0
         while True:
-            now += rng.expovariate(most)
-            drawn, usual = rng.random() * most, self.rate(now)
+            now += rng.expovariate(peak_rate)
+            drawn, usual = rng.random() * peak_rate, self.rate(now)
             if drawn < usual:
                 yield Arrival(now)
-            elif drawn < usual + self.crowd_per_s and self.crowd_at_s <= now < self.crowd_at_s + self.crowd_s:
-                yield Arrival(now, self.crowd_model)
+            elif drawn < usual + self.burst_per_s and self.burst_at_s <= now < self.burst_at_s + self.burst_s:
+                yield Arrival(now, self.burst_model)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,18 +95,18 @@ def renewal(gap: Distribution | float) -> Renewal:
     return Renewal(as_distribution(gap))
 
 
-def diurnal(mean_per_s: float, *, swing: float = 0.8, period_s: float = 86_400.0) -> Changing:
+def diurnal(mean_per_s: float, *, swing: float = 0.8, period_s: float = 86_400.0) -> VaryingPoisson:
     """Return Poisson arrivals with a daily cycle: the rate varies by the fraction `swing` (0.0-1.0) around its mean."""
     if not 0.0 <= swing <= 1.0:
         raise ValueError(f"swing must be 0.0-1.0 (got {swing})")
-    return Changing(_positive("mean_per_s", mean_per_s), swing, _positive("period_s", period_s))
+    return VaryingPoisson(_positive("mean_per_s", mean_per_s), swing, _positive("period_s", period_s))
 
 
-def flash_crowd(base_per_s: float, crowd_per_s: float, *, at_s: float, for_s: float, model: int | None = 0) -> Changing:
+def flash_crowd(base_per_s: float, crowd_per_s: float, *, at_s: float, for_s: float, model: int | None = 0) -> VaryingPoisson:
     """Return Poisson arrivals plus a burst of `crowd_per_s` from `at_s` for `for_s` seconds, all for `model` (None: usual popularity)."""
     _positive("crowd_per_s", crowd_per_s)
-    return Changing(
-        _positive("base_per_s", base_per_s), crowd_per_s=crowd_per_s, crowd_at_s=at_s, crowd_s=_positive("for_s", for_s), crowd_model=model
+    return VaryingPoisson(
+        _positive("base_per_s", base_per_s), burst_per_s=crowd_per_s, burst_at_s=at_s, burst_s=_positive("for_s", for_s), burst_model=model
     )
 
 

@@ -59,7 +59,7 @@ class Delays:
 NO_DELAYS = Delays()
 
 
-USUAL_TIMEOUT_S = 300.0
+DEFAULT_TIMEOUT_S = 300.0
 _COMPLETED = Completed(FinishReason.LENGTH, Usage(), Timings(), None)
 _RESULTS = {found: found.value for found in CacheResult}  # `Enum.value` is slow
 _FIRST_TOKEN = Token(0, -1, "")
@@ -79,11 +79,11 @@ class ClientConfig:
     timeout_s: float | None = None
     may_queue: bool = False
 
-    def terms(self) -> FlowConfig:
+    def flow_config(self) -> FlowConfig:
         """Return the flow config used for every request."""
         return FlowConfig(
-            self.timeout_s or USUAL_TIMEOUT_S,
-            is_told=self.timeout_s is not None,
+            self.timeout_s or DEFAULT_TIMEOUT_S,
+            is_timeout_explicit=self.timeout_s is not None,
             max_attempts=self.max_attempts,
             may_wait=self.may_queue,
         )
@@ -94,253 +94,253 @@ class Clients(SchedulerClient):
 
     def __init__(  # noqa: PLR0913
         self,
-        agenda: EventQueue,
+        event_queue: EventQueue,
         plane: SimPlane,
         machines: Sequence[SimWorker],
-        ledger: RequestLog,
+        request_log: RequestLog,
         rng: Rng,
         delay_rng: Rng,
         *,
         delays: Delays,
-        manners: ClientConfig,
+        config: ClientConfig,
     ) -> None:
-        self._agenda = agenda
-        self._doors = {door.name: door for door in plane.doors}
-        self._deciders = SchedulerPool(tuple(self._doors)[:1], tuple(self._doors)[1:])
+        self._event_queue = event_queue
+        self._endpoints = {endpoint.name: endpoint for endpoint in plane.endpoints}
+        self._schedulers = SchedulerPool(tuple(self._endpoints)[:1], tuple(self._endpoints)[1:])
         self._is_probing = False
         self._machines = {machine.node_id: machine for machine in machines}
-        self._ledger = ledger
+        self._request_log = request_log
         self._rng = rng
         self._delay_rng = delay_rng
         self._delays = delays
-        self._terms = manners.terms()
+        self._flow_config = config.flow_config()
         self._served_times = ObservedServiceTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
         self.ended: Callable[[SimRequest], None] | None = None
-        self._recalls = {model: partial(self._recall, model) for model in ledger.models}
+        self._recalls = {model: partial(self._recall, model) for model in request_log.models}
         self._requests: dict[tuple[str, int, bool, Tenant | None], PlacementRequest] = {}
-        self._cut: dict[int, float] = {}
+        self._partitioned_at: dict[int, float] = {}
         self._held: list[SimRequest] = []
         for machine in machines:
             machine.ended = self.served
-            machine.refused = self._lost_place
-            machine.handed_over = self._handed_over
+            machine.rejected = self._rejected_while_queued
+            machine.migrated = self._migrated
 
-    def begin(self, flight: SimRequest) -> None:
+    def begin(self, req: SimRequest) -> None:
         """Start a newly arrived request."""
-        terms, served_s = self._terms, 0.0
-        if terms.is_told:
-            served_s = self._served_times.expected_s((flight.model, flight.output_tokens))
-            self._agenda.at(flight.arrival_s + terms.timeout_s, self._time_out, flight)
+        flow_config, served_s = self._flow_config, 0.0
+        if flow_config.is_timeout_explicit:
+            served_s = self._served_times.expected_s((req.model, req.output_tokens))
+            self._event_queue.at(req.arrival_s + flow_config.timeout_s, self._time_out, req)
         flow: Flow[str, Decision] = Flow(
-            terms, self._deciders, self._rng, self._agenda.now, served_s=served_s, recall=self._recalls[flight.model]
+            flow_config, self._schedulers, self._rng, self._event_queue.now, served_s=served_s, recall=self._recalls[req.model]
         )
-        flight.flow = flow
-        self._do(flight, flow.begin(), FAILED)
+        req.flow = flow
+        self._perform(req, flow.begin(), FAILED)
 
-    def _do(self, flight: SimRequest, effect: Effect[str, Decision], otherwise: str) -> None:
+    def _perform(self, req: SimRequest, effect: Effect[str, Decision], failure_result: str) -> None:
         """Perform the flow's next step. If the flow gives up, close the request with `failure_result`."""
-        now, delays = self._agenda.now, self._delays
+        now, delays = self._event_queue.now, self._delays
         match effect:
             case CallScheduler():
                 if delays.ask_s:
-                    self._agenda.at(now + self._drawn_s(delays.ask_s), self._ask, (flight, effect))
+                    self._event_queue.at(now + self._jittered_s(delays.ask_s), self._call_scheduler, (req, effect))
                 else:
-                    self._ask((flight, effect))
+                    self._call_scheduler((req, effect))
             case CallWorker():
                 decision = effect.decision
                 machine = self._machines[decision.worker_id]
-                flight.decision = decision
-                self._ledger.sent(flight.number, machine.number, decision.action)
+                req.decision = decision
+                self._request_log.sent(req.number, machine.number, decision.action)
                 if delays.send_s:
-                    self._agenda.at(now + self._drawn_s(delays.send_s), self._reach, (flight, machine))
+                    self._event_queue.at(now + self._jittered_s(delays.send_s), self._arrive_at_worker, (req, machine))
                 else:
-                    self._reach((flight, machine))
+                    self._arrive_at_worker((req, machine))
             case Pause():
-                self._agenda.at(now + effect.wait_s, self._wake, flight)
+                self._event_queue.at(now + effect.wait_s, self._wake, req)
             case Fail():
-                self._close(flight, otherwise)
+                self._close(req, failure_result)
 
-    def _drawn_s(self, mean_s: float) -> float:
+    def _jittered_s(self, mean_s: float) -> float:
         spread = self._delays.spread
         return mean_s if not spread else mean_s * (1.0 + spread * (2.0 * self._delay_rng.random() - 1.0))
 
-    def _hear(self, flight: SimRequest, heard: FlowEvent[Decision], otherwise: str) -> None:
-        flow = flight.flow
+    def _handle_event(self, req: SimRequest, event: FlowEvent[Decision], failure_result: str) -> None:
+        flow = req.flow
         assert flow is not None  # noqa: S101  # it has begun
         if not flow.is_over:  # otherwise the client has already given up
-            self._do(flight, flow.hear(heard, self._agenda.now), otherwise)
+            self._perform(req, flow.handle_event(event, self._event_queue.now), failure_result)
 
-    def _recall(self, model: str, left_out: frozenset[str]) -> Decision | None:
+    def _recall(self, model: str, excluded: frozenset[str]) -> Decision | None:
         """Pick a known worker when no scheduler is reachable. The decision has no ID, so nothing is reserved or reported."""
-        known = self._known_workers.recall(model, left_out)
+        known = self._known_workers.recall(model, excluded)
         return None if known is None else replace(known, decision_id="", action=Action.SERVE, moves=())
 
-    def _wake(self, flight: SimRequest) -> None:
-        assert flight.flow is not None  # noqa: S101  # it has begun
-        self._do(flight, flight.flow.handle_timer(self._agenda.now), FAILED)
+    def _wake(self, req: SimRequest) -> None:
+        assert req.flow is not None  # noqa: S101  # it has begun
+        self._perform(req, req.flow.handle_timer(self._event_queue.now), FAILED)
 
-    def _time_out(self, flight: SimRequest) -> None:
+    def _time_out(self, req: SimRequest) -> None:
         """Handle the client's timeout: cancel the request on its worker and fail it."""
-        flow = flight.flow
+        flow = req.flow
         if flow is None or flow.is_over:
             return
-        if flight.machine is not None:
-            flight.machine.leave(flight, is_ok=False)
-        self._do(flight, flow.handle_timer(self._agenda.now), FAILED)
+        if req.machine is not None:
+            req.machine.leave(req, is_ok=False)
+        self._perform(req, flow.handle_timer(self._event_queue.now), FAILED)
 
-    def _ask(self, asked: tuple[SimRequest, CallScheduler[str]]) -> None:
-        flight, ask = asked
-        self._doors[ask.target].ask(flight, self._request(flight, ask), self)
+    def _call_scheduler(self, pending: tuple[SimRequest, CallScheduler[str]]) -> None:
+        req, call = pending
+        self._endpoints[call.target].schedule(req, self._request(req, call), self)
 
-    def _request(self, flight: SimRequest, ask: CallScheduler[str]) -> PlacementRequest:
-        if ask.excluded or ask.deadline_s or flight.excluded:
+    def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
+        if call.excluded or call.deadline_s or req.excluded:
             return PlacementRequest(
                 "",
-                flight.model,
-                flight.priority,
-                deadline_s=ask.deadline_s,
-                excluded=ask.excluded | flight.excluded,
-                may_queue=ask.may_wait,
-                tenant=flight.tenant,
+                req.model,
+                req.priority,
+                deadline_s=call.deadline_s,
+                excluded=call.excluded | req.excluded,
+                may_queue=call.may_wait,
+                tenant=req.tenant,
             )
-        key = (flight.model, flight.priority, ask.may_wait, flight.tenant)
+        key = (req.model, req.priority, call.may_wait, req.tenant)
         request = self._requests.get(key)
         if request is None:
-            request = PlacementRequest("", flight.model, flight.priority, may_queue=ask.may_wait, tenant=flight.tenant)
+            request = PlacementRequest("", req.model, req.priority, may_queue=call.may_wait, tenant=req.tenant)
             self._requests[key] = request
         return request
 
     # --- scheduler responses (`SchedulerClient`) ---
 
-    def decided(self, flight: SimRequest, decision: Decision) -> None:
-        self._hear(flight, Decided(decision), FAILED)
+    def decided(self, req: SimRequest, decision: Decision) -> None:
+        self._handle_event(req, Decided(decision), FAILED)
 
-    def refused(self, flight: SimRequest, error: RoostError) -> None:
-        self._hear(flight, SchedulerRejected(error), REFUSED)
+    def rejected(self, req: SimRequest, error: RoostError) -> None:
+        self._handle_event(req, SchedulerRejected(error), REFUSED)
 
-    def unreachable(self, flight: SimRequest) -> None:
-        self._hear(flight, _UNREACHABLE, FAILED)
+    def unreachable(self, req: SimRequest) -> None:
+        self._handle_event(req, _UNREACHABLE, FAILED)
         if not self._is_probing:
             self._probe_later()
 
     def _probe_later(self) -> None:
-        at = self._deciders.next_probe()
+        at = self._schedulers.next_probe()
         self._is_probing = at is not None
         if at is not None:
-            self._agenda.at(at, self._probe, None)
+            self._event_queue.at(at, self._probe, None)
 
     def _probe(self, _: None) -> None:
-        now = self._agenda.now
-        for target in self._deciders.to_probe(now):
-            (self._deciders.answered if self._doors[target].answers else self._deciders.failed)(target, now)
+        now = self._event_queue.now
+        for target in self._schedulers.to_probe(now):
+            (self._schedulers.record_success if self._endpoints[target].is_reachable else self._schedulers.record_failure)(target, now)
         self._probe_later()
 
     # --- at the worker ----------------------------------------------------------------------------
 
-    def _reach(self, sent: tuple[SimRequest, SimWorker]) -> None:
-        flight, machine = sent
-        if flight.flow is None or flight.flow.is_over:
+    def _arrive_at_worker(self, sent: tuple[SimRequest, SimWorker]) -> None:
+        req, machine = sent
+        if req.flow is None or req.flow.is_over:
             return
-        if machine.number in self._cut:
-            self._agenda.at(self._agenda.now + SILENCE_S, self._unanswered, flight)
+        if machine.number in self._partitioned_at:
+            self._event_queue.at(self._event_queue.now + SILENCE_S, self._worker_timed_out, req)
             return
         if not machine.is_up:
-            self._hear(flight, _DIED, FAILED)
+            self._handle_event(req, _DIED, FAILED)
             return
         try:
-            machine.arrive(flight)
+            machine.arrive(req)
         except NoCapacity as error:
-            self._hear(flight, WorkerRejected(error, FailureKind.BUSY, error.retry_after_s), REFUSED)
+            self._handle_event(req, WorkerRejected(error, FailureKind.BUSY, error.retry_after_s), REFUSED)
         except RoostError as error:
-            self._hear(flight, WorkerRejected(error, failure_kind_of(error)), REFUSED)
+            self._handle_event(req, WorkerRejected(error, failure_kind_of(error)), REFUSED)
 
-    def _unanswered(self, flight: SimRequest) -> None:
-        self._hear(flight, WorkerLost("it accepted the call but did not respond"), FAILED)
+    def _worker_timed_out(self, req: SimRequest) -> None:
+        self._handle_event(req, WorkerLost("it accepted the call but did not respond"), FAILED)
 
-    def _lost_place(self, flight: SimRequest, error: RoostError) -> None:
-        flight.job, flight.first_at = None, -1.0 if flight.told_share == 0 else flight.first_at
-        self._hear(flight, WorkerRejected(error, failure_kind_of(error)), REFUSED)
+    def _rejected_while_queued(self, req: SimRequest, error: RoostError) -> None:
+        req.job, req.first_at = None, -1.0 if req.delivered_share == 0 else req.first_at
+        self._handle_event(req, WorkerRejected(error, failure_kind_of(error)), REFUSED)
 
     def crashed(self, lost: Sequence[SimRequest]) -> None:
         """Fail over the requests that were on a crashed worker."""
-        self._go_on(lost, _DIED)
+        self._resume_elsewhere(lost, _DIED)
 
-    def _handed_over(self, flights: Sequence[SimRequest]) -> None:
+    def _migrated(self, reqs: Sequence[SimRequest]) -> None:
         """Resume the requests that a worker has released for migration."""
-        self._go_on(flights, _HANDED_OVER)
+        self._resume_elsewhere(reqs, _HANDED_OVER)
 
-    def _go_on(self, flights: Sequence[SimRequest], heard: FlowEvent[Decision]) -> None:
+    def _resume_elsewhere(self, reqs: Sequence[SimRequest], event: FlowEvent[Decision]) -> None:
         """Move requests to another worker. Those that received tokens resume after the last one, and the others restart."""
-        for flight in flights:
-            if flight.told_share == 0:
-                flight.first_at = -1.0
-            elif flight.job is not None and flight.flow is not None and not flight.flow.told:
-                self._note_wait(flight, flight.job)
-                self._hear(flight, _FIRST_TOKEN, FAILED)
-            flight.job = None
-            self._hear(flight, heard, FAILED)
+        for req in reqs:
+            if req.delivered_share == 0:
+                req.first_at = -1.0
+            elif req.job is not None and req.flow is not None and not req.flow.token_count:
+                self._record_wait(req, req.job)
+                self._handle_event(req, _FIRST_TOKEN, FAILED)
+            req.job = None
+            self._handle_event(req, event, FAILED)
 
     # --- completion ---
 
-    def served(self, flight: SimRequest) -> None:
+    def served(self, req: SimRequest) -> None:
         """Record a request whose worker has sent its last token."""
-        job, ledger, number = flight.job, self._ledger, flight.number
+        job, request_log, number = req.job, self._request_log, req.number
         if job is None or job.granted_at is None:
             raise AssertionError("a request that never ran was served")
-        if self._cut and ledger.worker[number] in self._cut:
-            self._held.append(flight)
+        if self._partitioned_at and request_log.worker[number] in self._partitioned_at:
+            self._held.append(req)
             return
-        reply_s, is_resumed = self._delays.reply_s, flight.told_share > 0
-        ledger.ttft_s[number] = flight.first_at - flight.arrival_s + reply_s
+        reply_s, is_resumed = self._delays.reply_s, req.delivered_share > 0
+        request_log.ttft_s[number] = req.first_at - req.arrival_s + reply_s
         if not is_resumed:
-            self._note_wait(flight, job)
-        self._hear(flight, _COMPLETED, FAILED)
-        if flight.decision is not None:
-            self._known_workers.served(flight.model, flight.decision, job.cache_result)
-        if self._terms.is_told and not is_resumed:
-            self._served_times.note((flight.model, flight.output_tokens), self._agenda.now - job.granted_at)
-        self._close(flight, _RESULTS[job.cache_result], reply_s)
+            self._record_wait(req, job)
+        self._handle_event(req, _COMPLETED, FAILED)
+        if req.decision is not None:
+            self._known_workers.record(req.model, req.decision, job.cache_result)
+        if self._flow_config.is_timeout_explicit and not is_resumed:
+            self._served_times.record((req.model, req.output_tokens), self._event_queue.now - job.granted_at)
+        self._close(req, _RESULTS[job.cache_result], reply_s)
 
-    def _note_wait(self, flight: SimRequest, job: Job) -> None:
+    def _record_wait(self, req: SimRequest, job: Job) -> None:
         """Record the request's wait times on the worker that produced its first token."""
-        ledger, number = self._ledger, flight.number
+        request_log, number = self._request_log, req.number
         if job.granted_at is None:
             raise AssertionError("a request that never ran has no token")
-        ledger.wait_s[number] = job.granted_at - flight.arrival_s
+        request_log.wait_s[number] = job.granted_at - req.arrival_s
         queue_s = job.granted_at - job.accepted_at
         if job.cache_result is not CacheResult.HIT:
             load_s = min(queue_s, max(0.0, job.lease.residency.ready_at - job.accepted_at))
-            ledger.load_s[number] = load_s
+            request_log.load_s[number] = load_s
             queue_s -= load_s
         if queue_s:
-            ledger.queue_s[number] = queue_s
+            request_log.queue_s[number] = queue_s
 
-    def _close(self, flight: SimRequest, result: str, reply_s: float = 0.0) -> None:
-        flight.job = None
-        attempts = 0 if flight.flow is None else flight.flow.attempt
-        self._ledger.close(flight.number, result, self._agenda.now - flight.arrival_s + reply_s, attempts)
+    def _close(self, req: SimRequest, result: str, reply_s: float = 0.0) -> None:
+        req.job = None
+        attempts = 0 if req.flow is None else req.flow.attempt
+        self._request_log.close(req.number, result, self._event_queue.now - req.arrival_s + reply_s, attempts)
         if self.ended is not None:
-            self.ended(flight)
+            self.ended(req)
 
     # --- network partitions ---
 
     def part(self, numbers: Sequence[int]) -> None:
         """Block all traffic to and from these workers."""
         for number in numbers:
-            self._cut[number] = self._agenda.now
+            self._partitioned_at[number] = self._event_queue.now
 
     def heal(self, numbers: Sequence[int]) -> None:
         """Reconnect these workers, and deliver the responses that they finished during the partition."""
-        cut_at = {number: self._cut.pop(number) for number in numbers if number in self._cut}
+        partitioned_at = {number: self._partitioned_at.pop(number) for number in numbers if number in self._partitioned_at}
         held, self._held = self._held, []
-        for flight in held:
-            if flight.flow is None or flight.flow.is_over:  # the client timed out during the partition
+        for req in held:
+            if req.flow is None or req.flow.is_over:  # the client timed out during the partition
                 continue
-            since = cut_at.get(self._ledger.worker[flight.number])
-            if since is not None and flight.first_at >= since:
-                flight.first_at = self._agenda.now
-            self.served(flight)
+            since = partitioned_at.get(self._request_log.worker[req.number])
+            if since is not None and req.first_at >= since:
+                req.first_at = self._event_queue.now
+            self.served(req)
 
     def __repr__(self) -> str:
-        return f"<Clients {self._ledger!r}, {len(self._cut)} workers cut off>"
+        return f"<Clients {self._request_log!r}, {len(self._partitioned_at)} workers cut off>"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-from roost.cluster.limits import HAND_ON_ATTEMPTS
+from roost.cluster.limits import REROUTE_ATTEMPTS
 from roost.flow.flow import Flow
 from roost.placement.decision import Decision
 from roost.placement.queueing.fairness import Tenant
@@ -19,10 +19,10 @@ class RequestHost(Protocol):
     def number(self) -> int:
         """The worker's index, from 0."""
 
-    def leave(self, flight: SimRequest, *, is_ok: bool) -> None:
+    def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove the request and release its slot and its model."""
 
-    def finish(self, flight: SimRequest) -> None:
+    def finish(self, req: SimRequest) -> None:
         """Complete the request if its last token is due now."""
 
 
@@ -56,8 +56,8 @@ class SimRequest:
     tokens_left: float = 0.0
     as_of: float = 0.0
     token_s: float = 0.0
-    told_share: float = 0.0  # fraction of the response already delivered before a failover or migration
-    has_state: bool = False  # migrated with its KV cache, so the next worker copies it instead of running prefill
+    delivered_share: float = 0.0  # fraction of the response already delivered before a failover or migration
+    has_kv_cache: bool = False  # migrated with its KV cache, so the next worker copies it instead of running prefill
 
     @property
     def decision_id(self) -> str:
@@ -70,6 +70,6 @@ class SimRequest:
         return () if self.decision is None else self.decision.spare_copies
 
     @property
-    def may_be_handed_on(self) -> bool:
+    def can_reroute(self) -> bool:
         """Whether the request may be re-routed while queued. As in the real client, only its first few attempts allow that."""
-        return self.flow is not None and self.flow.attempt in HAND_ON_ATTEMPTS
+        return self.flow is not None and self.flow.attempt in REROUTE_ATTEMPTS

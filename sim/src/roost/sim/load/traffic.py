@@ -11,84 +11,92 @@ from roost.sim.load.arrivals import ClosedLoop
 from roost.sim.load.clients import Clients
 from roost.sim.load.request import SimRequest
 from roost.sim.request_log import RequestLog
-from roost.sim.workload import Ask, Drawn
+from roost.sim.workload import Ask, RequestSampler
 
 
 class TrafficSource:
     """Base class of request sources. `homes` sidecars are the first contacts, assigned round-robin per request or closed-loop client."""
 
-    def __init__(self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int) -> None:
-        self.is_asking = True
+    def __init__(self, event_queue: EventQueue, request_log: RequestLog, clients: Clients, homes: int) -> None:
+        self.is_generating = True
         self.last_s = math.inf
-        self._agenda = agenda
-        self._ledger = ledger
+        self._event_queue = event_queue
+        self._request_log = request_log
         self._clients = clients
         self._homes = homes
-        self._left = 0
+        self._remaining = 0
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         """Start generating at most `requests` requests, for at most `duration_s` seconds."""
-        self._left = 1 << 60 if requests is None else requests
+        self._remaining = 1 << 60 if requests is None else requests
         self.last_s = math.inf if duration_s is None else duration_s
 
     def has_ended(self) -> bool:
         """Return whether all requests have arrived and finished."""
-        return not self.is_asking and self._ledger.closed == len(self._ledger)
+        return not self.is_generating and self._request_log.closed == len(self._request_log)
 
     def _start(self, ask: Ask, client: int) -> None:
-        self._left -= 1
-        number = self._ledger.open(ask.at_s, ask.model)
-        flight = SimRequest(number, self._ledger.models[ask.model], ask.at_s, ask.service_s, ask.prompt_tokens, ask.output_tokens, client)
-        flight.priority, flight.tenant, flight.excluded = ask.priority, ask.tenant, ask.excluded
-        flight.home = (number if client < 0 else client) % self._homes
-        self._clients.begin(flight)
+        self._remaining -= 1
+        number = self._request_log.open(ask.at_s, ask.model)
+        req = SimRequest(number, self._request_log.models[ask.model], ask.at_s, ask.service_s, ask.prompt_tokens, ask.output_tokens, client)
+        req.priority, req.tenant, req.excluded = ask.priority, ask.tenant, ask.excluded
+        req.home = (number if client < 0 else client) % self._homes
+        self._clients.begin(req)
 
 
 class OpenSource(TrafficSource):
     """An open loop: requests arrive on schedule, whether or not earlier ones have finished."""
 
-    def __init__(self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int, asks: Iterator[Ask]) -> None:
-        super().__init__(agenda, ledger, clients, homes)
+    def __init__(self, event_queue: EventQueue, request_log: RequestLog, clients: Clients, homes: int, asks: Iterator[Ask]) -> None:
+        super().__init__(event_queue, request_log, clients, homes)
         self._asks = asks
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         super().begin(requests, duration_s)
-        self._expect()
+        self._schedule_next()
 
-    def _expect(self) -> None:
+    def _schedule_next(self) -> None:
         ask = next(self._asks, None)
-        if ask is None or ask.at_s > self.last_s or self._left <= 0:
-            self.is_asking = False
+        if ask is None or ask.at_s > self.last_s or self._remaining <= 0:
+            self.is_generating = False
         else:
-            self._agenda.arrival(ask.at_s, self._arrive, ask)
+            self._event_queue.arrival(ask.at_s, self._arrive, ask)
 
     def _arrive(self, ask: Ask) -> None:
         self._start(ask, -1)
-        self._expect()
+        self._schedule_next()
 
 
 class ClosedSource(TrafficSource):
     """A closed loop: each client waits for its response, pauses for a random think time, and sends its next request."""
 
     def __init__(  # noqa: PLR0913
-        self, agenda: EventQueue, ledger: RequestLog, clients: Clients, homes: int, *, loop: ClosedLoop, drawn: Drawn, rng: Random
+        self,
+        event_queue: EventQueue,
+        request_log: RequestLog,
+        clients: Clients,
+        homes: int,
+        *,
+        loop: ClosedLoop,
+        sampler: RequestSampler,
+        rng: Random,
     ) -> None:
-        super().__init__(agenda, ledger, clients, homes)
+        super().__init__(event_queue, request_log, clients, homes)
         self._loop = loop
-        self._drawn = drawn
+        self._sampler = sampler
         self._rng = rng
         clients.ended = self._think
 
     def begin(self, requests: int | None, duration_s: float | None) -> None:
         super().begin(requests, duration_s)
         for client in range(self._loop.clients):
-            self._agenda.at(self._loop.ramp_s * client / self._loop.clients, self._ask, client)
+            self._event_queue.at(self._loop.ramp_s * client / self._loop.clients, self._send_next, client)
 
-    def _ask(self, client: int) -> None:
-        if self._left <= 0 or self._agenda.now >= self.last_s:
-            self.is_asking = False
+    def _send_next(self, client: int) -> None:
+        if self._remaining <= 0 or self._event_queue.now >= self.last_s:
+            self.is_generating = False
         else:
-            self._start(self._drawn.ask(self._agenda.now), client)
+            self._start(self._sampler.sample(self._event_queue.now), client)
 
-    def _think(self, flight: SimRequest) -> None:
-        self._agenda.at(self._agenda.now + self._loop.think.sample(self._rng), self._ask, flight.client)
+    def _think(self, req: SimRequest) -> None:
+        self._event_queue.at(self._event_queue.now + self._loop.think.sample(self._rng), self._send_next, req.client)

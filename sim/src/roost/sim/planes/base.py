@@ -13,11 +13,11 @@ from roost.sim.load.request import SimRequest
 class SchedulerClient(Protocol):
     """Receives the result of a scheduling call."""
 
-    def decided(self, flight: SimRequest, decision: Decision) -> None: ...
+    def decided(self, req: SimRequest, decision: Decision) -> None: ...
 
-    def refused(self, flight: SimRequest, error: RoostError) -> None: ...
+    def rejected(self, req: SimRequest, error: RoostError) -> None: ...
 
-    def unreachable(self, flight: SimRequest) -> None:
+    def unreachable(self, req: SimRequest) -> None:
         """Handle a call that reached no scheduler."""
 
 
@@ -28,10 +28,10 @@ class SchedulerEndpoint(Protocol):
     def name(self) -> str: ...
 
     @property
-    def answers(self) -> bool:
+    def is_reachable(self) -> bool:
         """Whether the endpoint is up."""
 
-    def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
+    def schedule(self, req: SimRequest, request: PlacementRequest, client: SchedulerClient) -> None:
         """Schedule a request, and pass the result to `client` now or later."""
 
 
@@ -42,7 +42,7 @@ class SimPlane(Protocol):
     def name(self) -> str: ...
 
     @property
-    def doors(self) -> tuple[SchedulerEndpoint, ...]:
+    def endpoints(self) -> tuple[SchedulerEndpoint, ...]:
         """The scheduler endpoints, in order of preference."""
 
     def start(self) -> None:
@@ -54,13 +54,13 @@ class SimPlane(Protocol):
     def worker_booted(self, number: int) -> None:
         """Handle the restart of a worker and its sidecar, both with empty state."""
 
-    def crash_decider(self) -> None:
+    def crash_coordinator(self) -> None:
         """Crash the coordinator, if the plane has one."""
 
-    def boot_decider(self) -> None:
+    def boot_coordinator(self) -> None:
         """Restart the coordinator with empty state, if the plane has one."""
 
-    def part(self, numbers: frozenset[int]) -> None:
+    def partition(self, numbers: frozenset[int]) -> None:
         """Cut these workers and their sidecars off from the rest of the cluster."""
 
     def heal(self, numbers: frozenset[int]) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from roost.cluster.view import NEVER_S, ClusterView
 from roost.cluster.worker_state import WorkerState
 from roost.placement.decider import Decider
-from roost.placement.effects import ChangedEffect, Errand, LivenessEffect
+from roost.placement.effects import ChangedEffect, CommandEffect, LivenessEffect
 from roost.placement.inputs import Reported, SilenceJudged, StreamLost
 from roost.placement.placer import Placer
 from roost.placement.request import PlacementRequest
@@ -45,7 +45,7 @@ class ViewConfig:
 
 MakeDecider = Callable[[ClusterView, str, float], Decider]
 """Builds a scheduler from its view, its name and the reservation timeout in seconds."""
-_WORDS = {LivenessEffect.SUSPECTED: "suspect", LivenessEffect.DIED: "dead", LivenessEffect.FORGOTTEN: "forgotten"}
+_LIVENESS_TEXT = {LivenessEffect.SUSPECTED: "suspect", LivenessEffect.DIED: "dead", LivenessEffect.FORGOTTEN: "forgotten"}
 
 
 class SimCentralPlane(ReportReceiver):
@@ -55,58 +55,58 @@ class SimCentralPlane(ReportReceiver):
 
     def __init__(
         self,
-        agenda: EventQueue,
+        event_queue: EventQueue,
         machines: Sequence[SimWorker],
-        knowing: ViewConfig,
+        view_config: ViewConfig,
         make_decider: MakeDecider,
         *,
         seed: int,
         note: Callable[[str], None],
     ) -> None:
         self._is_up = False
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._machines = machines
         self._by_name = {machine.node_id: machine for machine in machines}
-        self._knowing = knowing
+        self._view_config = view_config
         self._make_decider = make_decider
         self.deciders: list[Decider] = []  # one per coordinator start
         self._note = note
-        self._lives = 0
+        self._epoch = 0
         self._links: list[SimReportLink] = []
-        self._board: SnapshotLink | None = None
-        if knowing.reports is not None:
+        self._snapshots: SnapshotLink | None = None
+        if view_config.reports is not None:
             rng = rng_for(seed, "links to the coordinator")
-            self._links = [SimReportLink(machine, self, knowing.reports, agenda, rng) for machine in machines]
+            self._links = [SimReportLink(machine, self, view_config.reports, event_queue, rng) for machine in machines]
 
     def start(self) -> None:
         """Start the coordinator, and run until time 0 so that the workers' first reports arrive."""
-        self.boot_decider()
-        self._agenda.run_until(0.0)
+        self.boot_coordinator()
+        self._event_queue.run_until(0.0)
 
     # --- scheduling ---
 
     @property
-    def doors(self) -> tuple[SchedulerEndpoint, ...]:
+    def endpoints(self) -> tuple[SchedulerEndpoint, ...]:
         return (self,)
 
     @property
-    def answers(self) -> bool:
+    def is_reachable(self) -> bool:
         return self._is_up
 
-    def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
+    def schedule(self, req: SimRequest, request: PlacementRequest, client: SchedulerClient) -> None:
         if self._is_up:
-            self._deciding.ask(flight, request, asker)
+            self._scheduler.schedule(req, request, client)
         else:
-            asker.unreachable(flight)
+            client.unreachable(req)
 
     def _refresh(self) -> None:
-        if self._board is not None and self._board.is_fresh:
-            self._board.renew()
+        if self._snapshots is not None and self._snapshots.is_fresh:
+            self._snapshots.renew()
 
-    def _have_done(self, errand: Errand) -> None:
+    def _send_command(self, command: CommandEffect) -> None:
         """Send a command to a worker, with the same delay as a report."""
-        delay_s = 0.0 if self._knowing.reports is None else self._knowing.reports.delay_s
-        self._agenda.at(self._agenda.now + delay_s, self._by_name[errand.node_id].obey, errand)
+        delay_s = 0.0 if self._view_config.reports is None else self._view_config.reports.delay_s
+        self._event_queue.at(self._event_queue.now + delay_s, self._by_name[command.node_id].run_command, command)
 
     # --- worker reports ---
 
@@ -116,82 +116,82 @@ class SimCentralPlane(ReportReceiver):
 
     def report(self, state: WorkerState, stream: int) -> None:
         """Apply a worker's report."""
-        self._deciding.hear(Reported(state, True, stream), self._agenda.now)
+        self._scheduler.handle_event(Reported(state, True, stream), self._event_queue.now)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
         """Handle the loss of a worker's report stream."""
-        if self._is_up and self._deciding.hear(StreamLost(node_id, epoch, stream), self._agenda.now):
+        if self._is_up and self._scheduler.handle_event(StreamLost(node_id, epoch, stream), self._event_queue.now):
             self._note(f"coordinator suspects {node_id}")
 
-    def _somebody_changed(self) -> None:
+    def _on_worker_changed(self) -> None:
         """Re-evaluate queued requests as soon as a worker changes. Used only when the view is always current."""
-        if self._is_up and self._deciding.awaits_news:
-            self._agenda.at(self._agenda.now, self._renew, None)
+        if self._is_up and self._scheduler.needs_fresh_view:
+            self._event_queue.at(self._event_queue.now, self._renew, None)
 
     def _renew(self, _: None) -> None:
-        if self._is_up and self._deciding.awaits_news:
+        if self._is_up and self._scheduler.needs_fresh_view:
             self._refresh()
 
-    def _tick(self, life: int) -> None:
-        if life != self._lives or not self._is_up:
+    def _tick(self, epoch: int) -> None:
+        if epoch != self._epoch or not self._is_up:
             return
-        self._deciding.hear(SilenceJudged(TICK_S), self._agenda.now)
-        self._agenda.at(self._agenda.now + TICK_S, self._tick, life)
+        self._scheduler.handle_event(SilenceJudged(TICK_S), self._event_queue.now)
+        self._event_queue.at(self._event_queue.now + TICK_S, self._tick, epoch)
 
-    def _befell(self, changed: ChangedEffect) -> None:
+    def _on_liveness_changed(self, changed: ChangedEffect) -> None:
         """Log a liveness change caused by missing reports. Broken streams are logged in `stream_lost`."""
         if changed.silent_s:
-            self._note(f"coordinator: {changed.node_id} is {_WORDS[changed.life]}")
+            self._note(f"coordinator: {changed.node_id} is {_LIVENESS_TEXT[changed.change]}")
 
     # --- crashes and restarts ---
 
-    def boot_decider(self) -> None:
+    def boot_coordinator(self) -> None:
         if self._is_up:
             return
-        self._lives += 1
-        is_told = self._knowing.reports is not None
-        view = ClusterView() if is_told else ClusterView(dead_after_s=NEVER_S)
-        decider = self._make_decider(view, f"c{self._lives}", self._knowing.bound_s)
+        self._epoch += 1
+        uses_reports = self._view_config.reports is not None
+        view = ClusterView() if uses_reports else ClusterView(dead_after_s=NEVER_S)
+        decider = self._make_decider(view, f"c{self._epoch}", self._view_config.bound_s)
         self.deciders.append(decider)
-        self._deciding = SimScheduler(self._agenda, decider, load=self._have_done, changed=self._befell)
-        self._deciding.refresh = self._refresh
+        self._scheduler = SimScheduler(self._event_queue, decider, load=self._send_command, changed=self._on_liveness_changed)
+        self._scheduler.refresh = self._refresh
         self._is_up = True
-        if is_told:
-            self._agenda.at(self._agenda.now + TICK_S, self._tick, self._lives)
-            if self._lives == 1:
+        if uses_reports:
+            self._event_queue.at(self._event_queue.now + TICK_S, self._tick, self._epoch)
+            if self._epoch == 1:
                 for link in self._links:
                     link.connect()
             return
-        later_s = 0.0 if decider.placer.is_patient or self._knowing.staleness_s else self._knowing.bound_s / 2
-        self._board = SnapshotLink(self._agenda, self, every_s=self._knowing.staleness_s, arrivals_later_s=later_s)
+        later_s = 0.0 if decider.placer.can_defer or self._view_config.staleness_s else self._view_config.bound_s / 2
+        self._snapshots = SnapshotLink(self._event_queue, self, every_s=self._view_config.staleness_s, arrivals_later_s=later_s)
         for machine in self._machines:
-            self._board.add(machine)
-            if self._board.is_fresh:
-                machine.on_change.append(self._somebody_changed)
+            self._snapshots.add(machine)
+            if self._snapshots.is_fresh:
+                machine.on_change.append(self._on_worker_changed)
 
-    def crash_decider(self) -> None:
+    def crash_coordinator(self) -> None:
         if not self._is_up:
             return
         self._is_up = False
         for link in self._links:
             link.lost()
-        for flight, asker in self._deciding.fall():
-            asker.unreachable(flight)
+        for req, client in self._scheduler.crash():
+            client.unreachable(req)
 
     def worker_crashed(self, number: int) -> None:
         if self._links:
             self._links[number].lost()
         elif self._is_up:
             machine = self._machines[number]
-            self._deciding.hear(StreamLost(machine.node_id, machine.lives), self._agenda.now)
+            self._scheduler.handle_event(StreamLost(machine.node_id, machine.epoch), self._event_queue.now)
 
     def worker_booted(self, number: int) -> None:
         if self._links:
             self._links[number].connect()
-        elif self._board is not None:
-            self._board.show(self._machines[number], has_catalogue=True)
+        elif self._snapshots is not None:
+            self._snapshots.send_snapshot(self._machines[number], has_catalogue=True)
 
-    def part(self, numbers: frozenset[int]) -> None:
+    def partition(self, numbers: frozenset[int]) -> None:
         for number in sorted(numbers):
             self._links[number].is_cut = True
 
@@ -207,7 +207,7 @@ class SimCentralPlane(ReportReceiver):
     @property
     def placer(self) -> Placer:
         """The placer of the current coordinator process."""
-        return self._deciding.decider.placer
+        return self._scheduler.decider.placer
 
     def __repr__(self) -> str:
-        return f"<SimCentralPlane {self._deciding!r}>" if self._is_up else "<SimCentralPlane down>"
+        return f"<SimCentralPlane {self._scheduler!r}>" if self._is_up else "<SimCentralPlane down>"

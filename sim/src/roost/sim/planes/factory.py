@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from roost.cluster.view import ClusterView
-from roost.gossip.core.local_view import sidecar_terms
+from roost.gossip.core.local_view import sidecar_scheduler_config
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.plans.registry import DEFAULT_PLANS
@@ -34,13 +34,15 @@ class DeciderFactory:
         self._make_policy = policy_named(policy)
 
     def coordinator(self, view: ClusterView, name: str, reservation_bound_s: float) -> Decider:
-        return self._of(view, SchedulerConfig(name, self.policy, can_tell=True, reservation_bound_s=reservation_bound_s, plans=self.plans))
+        return self._build(
+            view, SchedulerConfig(name, self.policy, can_send_commands=True, reservation_bound_s=reservation_bound_s, plans=self.plans)
+        )
 
     def sidecar(self, view: ClusterView, name: str, beside: str) -> Decider:
-        return self._of(view, sidecar_terms(name, self.policy, beside=beside, plans=self.plans))
+        return self._build(view, sidecar_scheduler_config(name, self.policy, beside=beside, plans=self.plans))
 
-    def _of(self, view: ClusterView, terms: SchedulerConfig) -> Decider:
-        return Decider(view, terms, rng=rng_for(self.seed, f"placer {terms.decider}"), make_policy=self._make_policy)
+    def _build(self, view: ClusterView, config: SchedulerConfig) -> Decider:
+        return Decider(view, config, rng=rng_for(self.seed, f"placer {config.scheduler_id}"), make_policy=self._make_policy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +70,9 @@ class GossipSetting:
 class PlaneParts:
     """The inputs that all planes share. `note` receives event descriptions for the run's log."""
 
-    agenda: EventQueue
+    event_queue: EventQueue
     machines: Sequence[SimWorker]
-    knowing: ViewConfig
+    view_config: ViewConfig
     deciders: DeciderFactory
     note: Callable[[str], None]
 
@@ -83,14 +85,16 @@ class PlaneParts:
         return self._gossip(gossip, is_second=False)
 
     def _central(self) -> SimCentralPlane:
-        return SimCentralPlane(self.agenda, self.machines, self.knowing, self.deciders.coordinator, seed=self.deciders.seed, note=self.note)
+        return SimCentralPlane(
+            self.event_queue, self.machines, self.view_config, self.deciders.coordinator, seed=self.deciders.seed, note=self.note
+        )
 
     def _gossip(self, setting: GossipSetting, *, is_second: bool) -> SimGossipPlane:
         workers = len(self.machines)
         return SimGossipPlane(
-            self.agenda,
+            self.event_queue,
             self.machines,
-            self.knowing.reports or Reports(),
+            self.view_config.reports or Reports(),
             self.deciders.sidecar,
             seed=self.deciders.seed,
             note=self.note,
@@ -102,7 +106,7 @@ class PlaneParts:
         )
 
 
-def knowing(plane: str, faults: Sequence[Fault], reports: Reports | None, staleness_s: float, *, counts_own: bool) -> ViewConfig:
+def choose_view_config(plane: str, faults: Sequence[Fault], reports: Reports | None, staleness_s: float, *, counts_own: bool) -> ViewConfig:
     """Choose how schedulers learn worker state. Faults and gossip require reports. Raises ValueError for conflicting arguments."""
     if reports is not None and staleness_s:
         raise ValueError("give either staleness_s (periodic snapshots) or reports")

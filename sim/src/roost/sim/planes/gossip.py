@@ -16,7 +16,7 @@ from roost.cluster.worker_state import WorkerState
 from roost.flow.config import REACH_TIMEOUT_S
 from roost.gossip.protocol.events import Event, MemberChanged
 from roost.placement.decider import Decider
-from roost.placement.effects import Errand, LoadEffect
+from roost.placement.effects import CommandEffect, LoadEffect
 from roost.placement.inputs import TimePassed
 from roost.placement.request import PlacementRequest
 from roost.sim.event_queue import EventQueue
@@ -41,11 +41,11 @@ MakeDecider = Callable[[ClusterView, str, str], Decider]
 
 @dataclass(slots=True)
 class _Sidecar:
-    known: SidecarView
-    deciding: SimScheduler
+    view: SidecarView
+    scheduler: SimScheduler
 
 
-class _Ear:
+class _SidecarReportReceiver:
     """Delivers one worker's reports to its sidecar, if the sidecar is up."""
 
     def __init__(self, plane: SimGossipPlane, number: int) -> None:
@@ -59,14 +59,14 @@ class _Ear:
     def report(self, state: WorkerState, stream: int) -> None:
         sidecar = self._plane.sidecar(self._number)
         if sidecar is not None:
-            sidecar.known.own_report(state, stream)
-            self._plane.granted.reported(sidecar.deciding, state)
+            sidecar.view.own_report(state, stream)
+            self._plane.granted.share_report(sidecar.scheduler, state)
 
     def stream_lost(self, node_id: str, epoch: int, stream: int) -> None:
         del epoch, stream
         sidecar = self._plane.sidecar(self._number)
         if sidecar is not None:
-            sidecar.known.own_lost(node_id)
+            sidecar.view.own_lost(node_id)
 
 
 class SimGossipPlane:
@@ -80,7 +80,7 @@ class SimGossipPlane:
 
     def __init__(  # noqa: PLR0913  # mirrors Simulation's arguments
         self,
-        agenda: EventQueue,
+        event_queue: EventQueue,
         machines: Sequence[SimWorker],
         reports: Reports,
         make_decider: MakeDecider,
@@ -95,8 +95,8 @@ class SimGossipPlane:
     ) -> None:
         if granted and not is_protocol:
             raise ValueError('granted: requires the real gossip protocol; pass gossip_model="protocol"')
-        self.granted = Oracles(granted, agenda, self._living)
-        self._agenda = agenda
+        self.granted = Oracles(granted, event_queue, self._live_schedulers)
+        self._event_queue = event_queue
         self._machines = machines
         self._names = [machine.node_id for machine in machines]
         self._numbers = {name: number for number, name in enumerate(self._names)}
@@ -107,24 +107,26 @@ class SimGossipPlane:
         self._is_protocol = is_protocol
         self._entries = range(len(machines)) if is_protocol else range(entries)
         self._sidecars: list[_Sidecar | None] = [None] * len(machines)
-        self._lives = 0
+        self._starts = 0
         self._noted: set[tuple[str, str]] = set()
-        self._network = GossipNetwork(agenda, self._names, seed, self._heard, interval_s=interval_s)
-        self._rumours = DelayedRecords(agenda, Staleness(len(machines)), rng_for(seed, "rumours"))
+        self._network = GossipNetwork(event_queue, self._names, seed, self._on_node_event, interval_s=interval_s)
+        self._delayed_records = DelayedRecords(event_queue, Staleness(len(machines)), rng_for(seed, "rumours"))
         self._seeds = rng_for(seed, "seeds of joiners")
         rng = rng_for(seed, "links to sidecars")
         self._links: list[SimReportLink] = []
         for machine in machines:
             if is_second:
-                machine.also_tell()
-            self._links.append(SimReportLink(machine, _Ear(self, machine.number), reports, agenda, rng, is_second=is_second))
+                machine.add_second_scheduler()
+            self._links.append(
+                SimReportLink(machine, _SidecarReportReceiver(self, machine.number), reports, event_queue, rng, is_second=is_second)
+            )
 
     def sidecar(self, number: int) -> _Sidecar | None:
         """Return the worker's sidecar, or None while it is down."""
         return self._sidecars[number]
 
-    def _living(self) -> Iterator[SimScheduler]:
-        return (sidecar.deciding for sidecar in self._sidecars if sidecar is not None)
+    def _live_schedulers(self) -> Iterator[SimScheduler]:
+        return (sidecar.scheduler for sidecar in self._sidecars if sidecar is not None)
 
     def start(self) -> None:
         """Form the cluster, connect the workers, and run until time 0 so that all views are complete."""
@@ -132,99 +134,101 @@ class SimGossipPlane:
             self._network.form()
         for number in range(len(self._machines)):
             self._boot(number)
-        self._agenda.run_until(0.0)
+        self._event_queue.run_until(0.0)
 
     # --- scheduling ---
 
     @property
-    def doors(self) -> tuple[SchedulerEndpoint, ...]:
+    def endpoints(self) -> tuple[SchedulerEndpoint, ...]:
         return (self,)
 
     @property
-    def answers(self) -> bool:
+    def is_reachable(self) -> bool:
         return any(self._sidecars[number] is not None for number in self._entries)
 
-    def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
-        self._ask_from((flight, request, asker, 0))
+    def schedule(self, req: SimRequest, request: PlacementRequest, client: SchedulerClient) -> None:
+        self._try_sidecars((req, request, client, 0))
 
-    def _ask_from(self, question: tuple[SimRequest, PlacementRequest, SchedulerClient, int]) -> None:
+    def _try_sidecars(self, call: tuple[SimRequest, PlacementRequest, SchedulerClient, int]) -> None:
         """Call the client's home sidecar, or the next one that is up. Each partitioned sidecar on the way costs a timeout."""
-        flight, request, asker, passed = question
+        req, request, client, passed = call
         count = len(self._entries)
         for step in range(passed, count):
-            number = (flight.home + step) % count
+            number = (req.home + step) % count
             sidecar = self._sidecars[number]
-            if number in self._cut():
-                later = (flight, request, asker, step + 1)
-                self._agenda.at(self._agenda.now + REACH_TIMEOUT_S, self._ask_from, later)
+            if number in self._partitioned():
+                later = (req, request, client, step + 1)
+                self._event_queue.at(self._event_queue.now + REACH_TIMEOUT_S, self._try_sidecars, later)
                 return
             if sidecar is not None:
-                self.granted.asked(sidecar.deciding, request)
-                sidecar.deciding.ask(flight, request, asker)
+                self.granted.share_demand(sidecar.scheduler, request)
+                sidecar.scheduler.schedule(req, request, client)
                 return
-        asker.unreachable(flight)
+        client.unreachable(req)
 
-    def _cut(self) -> set[int]:
-        return self._network.cut if self._is_protocol else self._rumours.cut
+    def _partitioned(self) -> set[int]:
+        return self._network.partitioned if self._is_protocol else self._delayed_records.partitioned
 
     # --- gossip events and commands ---
 
-    def _heard(self, number: int, event: Event) -> None:
+    def _on_node_event(self, number: int, event: Event) -> None:
         sidecar = self._sidecars[number]
-        if sidecar is None or not isinstance(sidecar.known, ProtocolView):
+        if sidecar is None or not isinstance(sidecar.view, ProtocolView):
             return
-        sidecar.known.happened(event)
+        sidecar.view.handle_node_event(event)
         if isinstance(event, MemberChanged):
-            self._note_once(event.member.name, event.happening.value)
-        if sidecar.deciding.awaits_news:
-            sidecar.known.refresh()
+            self._note_once(event.member.name, event.transition.value)
+        if sidecar.scheduler.needs_fresh_view:
+            sidecar.view.refresh()
 
-    def _have_done(self, errand: Errand) -> None:
+    def _send_command(self, command: CommandEffect) -> None:
         """Send a command to a worker through its sidecar."""
-        if isinstance(errand, LoadEffect):
-            self.granted.told_to_load(errand.node_id, errand.model)
-        self._agenda.at(self._agenda.now + 2 * self._delay_s, self._reach, errand)
+        if isinstance(command, LoadEffect):
+            self.granted.share_load(command.node_id, command.model)
+        self._event_queue.at(self._event_queue.now + 2 * self._delay_s, self._deliver_command, command)
 
-    def _reach(self, errand: Errand) -> None:
-        number = self._numbers[errand.node_id]
-        if number not in self._cut():
-            self._machines[number].obey(errand)
+    def _deliver_command(self, command: CommandEffect) -> None:
+        number = self._numbers[command.node_id]
+        if number not in self._partitioned():
+            self._machines[number].run_command(command)
 
     def _note_once(self, name: str, what: str) -> None:
         """Log a membership change only for the first sidecar that detects it."""
-        if self._agenda.now > 0 and (name, what) not in self._noted:
+        if self._event_queue.now > 0 and (name, what) not in self._noted:
             self._noted.add((name, what))
             self._note(f"a sidecar finds {name} {what}")
 
-    def _tick(self, told: tuple[int, _Sidecar]) -> None:
-        number, sidecar = told
+    def _tick(self, target: tuple[int, _Sidecar]) -> None:
+        number, sidecar = target
         node = self._network.nodes[number]
-        if self._sidecars[number] is sidecar and node is not None and isinstance(sidecar.known, ProtocolView):
-            sidecar.known.local.forget_pruned([peer.name for peer in node.peers()], self._names[number], self._agenda.now)
-            if sidecar.deciding.decider.planning.initiative.acts:
-                sidecar.known.refresh()
-            sidecar.deciding.hear(TimePassed(), self._agenda.now)
-            self._agenda.at(self._agenda.now + PRUNE_S, self._tick, told)
+        if self._sidecars[number] is sidecar and node is not None and isinstance(sidecar.view, ProtocolView):
+            sidecar.view.local.forget_pruned([peer.name for peer in node.peers()], self._names[number], self._event_queue.now)
+            if sidecar.scheduler.decider.planner.background.is_active:
+                sidecar.view.refresh()
+            sidecar.scheduler.handle_event(TimePassed(), self._event_queue.now)
+            self._event_queue.at(self._event_queue.now + PRUNE_S, self._tick, target)
 
     # --- crashes and restarts ---
 
     def _boot(self, number: int) -> None:
-        self._lives += 1
+        self._starts += 1
         catalogue = self._machines[number].catalogue_models()
-        decider = self._make_decider(ClusterView(dead_after_s=NEVER_S, catalogue=catalogue), f"g{self._lives}", self._names[number])
+        decider = self._make_decider(ClusterView(dead_after_s=NEVER_S, catalogue=catalogue), f"g{self._starts}", self._names[number])
         self.deciders.append(decider)
-        deciding = SimScheduler(self._agenda, decider, load=self._have_done)
-        known: SidecarView
+        scheduler = SimScheduler(self._event_queue, decider, load=self._send_command)
+        view: SidecarView
         if self._is_protocol:
-            known = ProtocolView(number, deciding, self._network, self._agenda, self.granted)
+            view = ProtocolView(number, scheduler, self._network, self._event_queue, self.granted)
         else:
-            known = DelayedView(number, self._names, deciding, self._rumours, self._agenda, is_listening=number in self._entries)
-        deciding.refresh, deciding.decided = known.refresh, partial(self.granted.decided, deciding)
-        sidecar = _Sidecar(known, deciding)
+            view = DelayedView(
+                number, self._names, scheduler, self._delayed_records, self._event_queue, is_listening=number in self._entries
+            )
+        scheduler.refresh, scheduler.decided = view.refresh, partial(self.granted.share_decision, scheduler)
+        sidecar = _Sidecar(view, scheduler)
         self._sidecars[number] = sidecar
         if self._is_protocol:
-            self._agenda.at(self._agenda.now + PRUNE_S, self._tick, (number, sidecar))
-            self._network.settle(number)
+            self._event_queue.at(self._event_queue.now + PRUNE_S, self._tick, (number, sidecar))
+            self._network.flush(number)
         self._links[number].connect()
 
     def worker_crashed(self, number: int) -> None:
@@ -235,11 +239,11 @@ class SimGossipPlane:
             self._network.crash(number)
         if sidecar is None:
             return
-        if isinstance(sidecar.known, DelayedView):
-            sidecar.known.fall()
-            self._rumours.miss([number])
-        for flight, asker in sidecar.deciding.fall():
-            asker.unreachable(flight)
+        if isinstance(sidecar.view, DelayedView):
+            sidecar.view.crash()
+            self._delayed_records.mark_silent([number])
+        for req, client in sidecar.scheduler.crash():
+            client.unreachable(req)
 
     def worker_booted(self, number: int) -> None:
         if self._is_protocol:
@@ -248,24 +252,24 @@ class SimGossipPlane:
             self._network.boot(number, seeds)
         self._boot(number)
 
-    def crash_decider(self) -> None:
+    def crash_coordinator(self) -> None:
         """Do nothing: this plane has no coordinator."""
 
-    def boot_decider(self) -> None:
+    def boot_coordinator(self) -> None:
         """Do nothing: this plane has no coordinator."""
 
-    def part(self, numbers: frozenset[int]) -> None:
-        self._network.cut = self._network.cut | numbers
-        self._rumours.cut = self._rumours.cut | numbers
+    def partition(self, numbers: frozenset[int]) -> None:
+        self._network.partitioned = self._network.partitioned | numbers
+        self._delayed_records.partitioned = self._delayed_records.partitioned | numbers
         if not self._is_protocol:
             inside = sorted(numbers)
             outside = [number for number in range(len(self._machines)) if number not in numbers]
-            self._rumours.miss(inside, among=outside)
-            self._rumours.miss(outside, among=inside)
+            self._delayed_records.mark_silent(inside, among=outside)
+            self._delayed_records.mark_silent(outside, among=inside)
 
     def heal(self, numbers: frozenset[int]) -> None:
-        self._network.cut = self._network.cut - numbers
-        self._rumours.cut = self._rumours.cut - numbers
+        self._network.partitioned = self._network.partitioned - numbers
+        self._delayed_records.partitioned = self._delayed_records.partitioned - numbers
 
     def __repr__(self) -> str:
         up = sum(sidecar is not None for sidecar in self._sidecars)

@@ -18,9 +18,9 @@ from roost.gossip.wire.codec import ObjectCodec
 from roost.sim.event_queue import EventQueue
 from roost.sim.seeds import rng_for
 
-Said = Packet | StreamMessage
-SimNode = Node[Said]
-Heard = Callable[[int, Event], None]
+SimMessage = Packet | StreamMessage
+SimNode = Node[SimMessage]
+NetworkEventListener = Callable[[int, Event], None]
 
 FASTEST_S = 0.0002
 SPREAD_S = 0.0018
@@ -34,7 +34,7 @@ def address_of(number: int) -> Address:
     return (f"10.{number // 62_500}.{number // 250 % 250}.{number % 250 + 1}", 7946)
 
 
-def _rarer(interval_s: float) -> StateParameters:
+def _slower_parameters(interval_s: float) -> StateParameters:
     """Return state parameters with rounds every `interval_s`. Load records and heartbeats are no more frequent than that."""
     usual = StateParameters()
     return replace(
@@ -53,16 +53,18 @@ class GossipNetwork:
     `interval_s` is the time between state exchange rounds, and the minimum between load records. 0.0 uses the sidecar's defaults.
     """
 
-    def __init__(self, agenda: EventQueue, names: Sequence[str], seed: int, heard: Heard, *, interval_s: float = 0.0) -> None:
-        self._state = _rarer(interval_s) if interval_s else StateParameters()
+    def __init__(
+        self, event_queue: EventQueue, names: Sequence[str], seed: int, on_event: NetworkEventListener, *, interval_s: float = 0.0
+    ) -> None:
+        self._state = _slower_parameters(interval_s) if interval_s else StateParameters()
         self.nodes: list[SimNode | None] = [None] * len(names)
-        self.cut: set[int] = set()  # partitioned nodes, which reach only each other
-        self._agenda = agenda
+        self.partitioned: set[int] = set()  # partitioned nodes, which reach only each other
+        self._event_queue = event_queue
         self._names = names
         self._seed = seed
-        self._heard = heard
+        self._on_event = on_event
         self._rng = rng_for(seed, "gossip network")
-        self._lives = [0] * len(names)
+        self._starts = [0] * len(names)
         self._wakes_at = [math.inf] * len(names)  # each node's current wake-up time; wake-ups for other times are ignored
         self._numbers = {address_of(number): number for number in range(len(names))}
 
@@ -78,20 +80,20 @@ class GossipNetwork:
                 continue
             for number, claim in claims:
                 if number != own:
-                    node.swim.receive_claim(claim, self._agenda.now)
+                    node.swim.receive_claim(claim, self._event_queue.now)
                     node.rumours.drop(claim.name)
-            self.settle(own)
+            self.flush(own)
 
     def boot(self, number: int, seeds: Sequence[int]) -> SimNode:
         """Start a node with a new epoch, and join it through `seeds`."""
-        self._lives[number] += 1
-        life = self._lives[number]
-        config = Config(state=self._state, name=self._names[number], address=address_of(number), epoch=life * EPOCH_STEP)
-        rng: Random = rng_for(self._seed, f"node {number} life {life}")
-        node = Node(config, rng, codec=ObjectCodec(config.bounds), now=self._agenda.now)
+        self._starts[number] += 1
+        start_count = self._starts[number]
+        config = Config(state=self._state, name=self._names[number], address=address_of(number), epoch=start_count * EPOCH_STEP)
+        rng: Random = rng_for(self._seed, f"node {number} life {start_count}")
+        node = Node(config, rng, codec=ObjectCodec(config.bounds), now=self._event_queue.now)
         self.nodes[number] = node
-        node.join([address_of(seed) for seed in seeds], self._agenda.now)
-        self.settle(number)
+        node.join([address_of(seed) for seed in seeds], self._event_queue.now)
+        self.flush(number)
         return node
 
     def crash(self, number: int) -> None:
@@ -100,48 +102,48 @@ class GossipNetwork:
 
     def reaches(self, one: int, other: int) -> bool:
         """Return whether two nodes are on the same side of the partition."""
-        return (one in self.cut) is (other in self.cut)
+        return (one in self.partitioned) is (other in self.partitioned)
 
     # --- driving a node ---------------------------------------------------------------------------
 
-    def settle(self, number: int) -> None:
+    def flush(self, number: int) -> None:
         """Collect a node's datagrams, stream requests and events, and schedule its next timer."""
         node = self.nodes[number]
         if node is None:
             return
-        now = self._agenda.now
+        now = self._event_queue.now
         for datagram in node.datagrams_to_send(now):
             self._send(number, datagram)
         for request in node.stream_requests(now):
             _Exchange(self, number, node, request)
         while (event := node.next_event()) is not None:
-            self._heard(number, event)
+            self._on_event(number, event)
         due = node.next_timer()
         if due is not None and due < self._wakes_at[number]:
             self._wakes_at[number] = due
-            self._agenda.at(due, self._wake, (number, due))
+            self._event_queue.at(due, self._wake, (number, due))
 
-    def _wake(self, told: tuple[int, float]) -> None:
+    def _wake(self, wakeup: tuple[int, float]) -> None:
         """Run a node's timers. If the deadline has moved later, nothing is due and another wake-up is scheduled."""
-        number, due = told
+        number, due = wakeup
         node = self.nodes[number]
         if node is None or self._wakes_at[number] != due:
             return
         self._wakes_at[number] = math.inf
-        node.handle_timer(self._agenda.now)
-        self.settle(number)
+        node.handle_timer(self._event_queue.now)
+        self.flush(number)
 
-    def _send(self, source: int, datagram: Datagram[Said]) -> None:
+    def _send(self, source: int, datagram: Datagram[SimMessage]) -> None:
         target = self._numbers.get(datagram.address)
         if target is not None and self.reaches(source, target):
-            self._agenda.at(self._agenda.now + self.delay_s(), self._arrive, (source, target, datagram.data))
+            self._event_queue.at(self._event_queue.now + self.delay_s(), self._arrive, (source, target, datagram.data))
 
-    def _arrive(self, sent: tuple[int, int, Said]) -> None:
+    def _arrive(self, sent: tuple[int, int, SimMessage]) -> None:
         source, target, data = sent
         node = self.nodes[target]
         if node is not None:
-            node.receive_datagram(data, address_of(source), self._agenda.now)
-            self.settle(target)
+            node.receive_datagram(data, address_of(source), self._event_queue.now)
+            self.flush(target)
 
     def delay_s(self) -> float:
         return FASTEST_S + SPREAD_S * self._rng.random()
@@ -150,46 +152,46 @@ class GossipNetwork:
         return self._numbers.get(address)
 
     @property
-    def agenda(self) -> EventQueue:
-        return self._agenda
+    def event_queue(self) -> EventQueue:
+        return self._event_queue
 
 
 class _Exchange:
     """One simulated TCP exchange, which ends exactly once with a response or a failure."""
 
-    def __init__(self, network: GossipNetwork, source: int, node: SimNode, request: StreamRequest[Said]) -> None:
+    def __init__(self, network: GossipNetwork, source: int, node: SimNode, request: StreamRequest[SimMessage]) -> None:
         self._network = network
         self._source = source
         self._node = node
         self._request = request
         self._is_over = False
-        agenda, target = network.agenda, network.number_at(request.address)
-        agenda.at(agenda.now + request.timeout_s, self._fail, None)
+        event_queue, target = network.event_queue, network.number_at(request.address)
+        event_queue.at(event_queue.now + request.timeout_s, self._fail, None)
         if target is not None and network.reaches(source, target):
-            agenda.at(agenda.now + 2 * network.delay_s(), self._reach, target)
+            event_queue.at(event_queue.now + 2 * network.delay_s(), self._deliver_request, target)
 
-    def _reach(self, target: int) -> None:
-        network, agenda = self._network, self._network.agenda
+    def _deliver_request(self, target: int) -> None:
+        network, event_queue = self._network, self._network.event_queue
         other = network.nodes[target]
         if other is None:
-            agenda.at(agenda.now + REFUSED_S, self._fail, None)
+            event_queue.at(event_queue.now + REFUSED_S, self._fail, None)
             return
-        reply = other.receive_stream(self._request.data, agenda.now)
-        network.settle(target)
+        reply = other.receive_stream(self._request.data, event_queue.now)
+        network.flush(target)
         if reply is not None and network.reaches(self._source, target):
-            agenda.at(agenda.now + 2 * network.delay_s(), self._answered, reply)
+            event_queue.at(event_queue.now + 2 * network.delay_s(), self._deliver_response, reply)
 
-    def _answered(self, reply: Said) -> None:
-        if self._is_current():
-            self._node.receive_stream_reply(self._request.request, reply, self._network.agenda.now)
-            self._network.settle(self._source)
+    def _deliver_response(self, reply: SimMessage) -> None:
+        if self._try_finish():
+            self._node.receive_stream_reply(self._request.request, reply, self._network.event_queue.now)
+            self._network.flush(self._source)
 
     def _fail(self, _: None) -> None:
-        if self._is_current():
+        if self._try_finish():
             self._node.stream_failed(self._request.request)
-            self._network.settle(self._source)
+            self._network.flush(self._source)
 
-    def _is_current(self) -> bool:
+    def _try_finish(self) -> bool:
         """Mark the exchange as over. Return True only the first time, and only if the requesting node is still running."""
         was_over, self._is_over = self._is_over, True
         return not was_over and self._network.nodes[self._source] is self._node

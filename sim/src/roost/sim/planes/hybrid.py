@@ -17,11 +17,11 @@ class HybridPlane:
         self._gossip = gossip
 
     def start(self) -> None:
-        self._central.boot_decider()
+        self._central.boot_coordinator()
         self._gossip.start()
 
     @property
-    def doors(self) -> tuple[SchedulerEndpoint, ...]:
+    def endpoints(self) -> tuple[SchedulerEndpoint, ...]:
         return (self._central, self._gossip)
 
     def worker_crashed(self, number: int) -> None:
@@ -32,15 +32,15 @@ class HybridPlane:
         self._central.worker_booted(number)
         self._gossip.worker_booted(number)
 
-    def crash_decider(self) -> None:
-        self._central.crash_decider()
+    def crash_coordinator(self) -> None:
+        self._central.crash_coordinator()
 
-    def boot_decider(self) -> None:
-        self._central.boot_decider()
+    def boot_coordinator(self) -> None:
+        self._central.boot_coordinator()
 
-    def part(self, numbers: frozenset[int]) -> None:
-        self._central.part(numbers)
-        self._gossip.part(numbers)
+    def partition(self, numbers: frozenset[int]) -> None:
+        self._central.partition(numbers)
+        self._gossip.partition(numbers)
 
     def heal(self, numbers: frozenset[int]) -> None:
         self._central.heal(numbers)

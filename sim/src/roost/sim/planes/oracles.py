@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from roost.cluster.worker_state import Liveness, WorkerState
-from roost.gossip.core.local_view import ARRIVAL_S, Hear
+from roost.gossip.core.local_view import ARRIVAL_S, EventSink
 from roost.placement.decision import Action, Decision
-from roost.placement.inputs import Fact, Gossiped, RemoteDemand
+from roost.placement.inputs import Gossiped, RemoteDemand, SchedulerInput
 from roost.placement.request import PlacementRequest
 from roost.placement.state.reservations import Reservation
 from roost.sim.event_queue import EventQueue
@@ -27,45 +27,45 @@ PIECES: Final = (DEMAND, RESERVATIONS, LOADS, NEWS)
 class Oracles:
     """Shares the selected knowledge among the schedulers that `living` returns. Raises ValueError for an unknown name in `pieces`."""
 
-    def __init__(self, pieces: Collection[str], agenda: EventQueue, living: Callable[[], Iterator[SimScheduler]]) -> None:
+    def __init__(self, pieces: Collection[str], event_queue: EventQueue, living: Callable[[], Iterator[SimScheduler]]) -> None:
         if unknown := sorted(set(pieces) - set(PIECES)):
             raise ValueError(f"granted: {unknown[0]!r} is not one of {', '.join(PIECES)}")
         self._pieces = frozenset(pieces)
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._living = living
 
-    def by_gossip(self, hear: Hear) -> Hear:
+    def filter_gossip(self, emit: EventSink) -> EventSink:
         """Wrap `emit` to drop gossip that an oracle already provides, because it would arrive as a stale duplicate."""
 
-        def hear_the_rest(fact: Fact, now: float) -> bool:
+        def emit_unless_granted(fact: SchedulerInput, now: float) -> bool:
             is_granted = NEWS in self._pieces if isinstance(fact, Gossiped) else isinstance(fact, RemoteDemand) and DEMAND in self._pieces
-            return is_granted or hear(fact, now)
+            return is_granted or emit(fact, now)
 
-        return hear_the_rest if self._pieces else hear
+        return emit_unless_granted if self._pieces else emit
 
-    def asked(self, at: SimScheduler, request: PlacementRequest) -> None:
+    def share_demand(self, at: SimScheduler, request: PlacementRequest) -> None:
         for other in self._others(DEMAND, at):
-            other.decider.placer.demand.arrived(request.model, self._agenda.now)
+            other.decider.placer.demand.record_arrival(request.model, self._event_queue.now)
 
-    def decided(self, by: SimScheduler, request: PlacementRequest, decision: Decision) -> None:
+    def share_decision(self, by: SimScheduler, request: PlacementRequest, decision: Decision) -> None:
         if decision.action is not Action.SERVE:
-            self.told_to_load(decision.worker_id, request.model)
+            self.share_load(decision.worker_id, request.model)
             return
         for other in self._others(RESERVATIONS, by):
             placer = other.decider.placer
             if (candidate := placer.fleet.get(decision.worker_id)) is not None:
-                reservation = Reservation(decision.worker_id, request.model, request.priority, self._agenda.now)
+                reservation = Reservation(decision.worker_id, request.model, request.priority, self._event_queue.now)
                 placer._reservations.make(decision.decision_id, reservation)  # noqa: SLF001  # real schedulers cannot share reservations
                 candidate.reserve()
 
-    def told_to_load(self, node_id: str, model: str) -> None:
+    def share_load(self, node_id: str, model: str) -> None:
         for each in self._others(LOADS, None):  # the deciding sidecar already knows, and ignores this
-            each.decider.placer.told_to_load(node_id, model, self._agenda.now)
+            each.decider.placer.record_load_command(node_id, model, self._event_queue.now)
 
-    def reported(self, to: SimScheduler, state: WorkerState) -> None:
-        now = self._agenda.now
+    def share_report(self, to: SimScheduler, state: WorkerState) -> None:
+        now = self._event_queue.now
         for other in self._others(NEWS, to):
-            other.hear(Gossiped(state, Liveness.LIVE, now, now - ARRIVAL_S), now)
+            other.handle_event(Gossiped(state, Liveness.LIVE, now, now - ARRIVAL_S), now)
 
     def _others(self, piece: str, one: SimScheduler | None) -> list[SimScheduler]:
         return [each for each in self._living() if each is not one] if piece in self._pieces else []

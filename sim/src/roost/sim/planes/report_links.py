@@ -44,17 +44,17 @@ class SimReportLink:
     """
 
     def __init__(
-        self, machine: SimWorker, hears: ReportReceiver, reports: Reports, agenda: EventQueue, rng: Rng, *, is_second: bool = False
+        self, machine: SimWorker, receiver: ReportReceiver, reports: Reports, event_queue: EventQueue, rng: Rng, *, is_second: bool = False
     ) -> None:
         self.is_open = False
         self.is_cut = False
         self._machine = machine
-        self._hears = hears
+        self._receiver = receiver
         self._reports = reports
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._is_second = is_second
         self._backoff = ReconnectBackoff(rng)
-        self._pace = ReportSchedule(reports.interval_s)
+        self._schedule = ReportSchedule(reports.interval_s)
         self._stream = 0
         self._last = 0  # sequence number of the last report on this stream
         self._sent_at = 0.0
@@ -67,17 +67,17 @@ class SimReportLink:
         """Open the stream, or retry with backoff if the receiver is unreachable."""
         if not self._machine.is_up or self.is_open:
             return
-        if not self._hears.is_up or self.is_cut:
-            self._retry_at = self._agenda.now + self._backoff.next_wait_s()
-            self._agenda.at(self._retry_at, self._retry, self._retry_at)
+        if not self._receiver.is_up or self.is_cut:
+            self._retry_at = self._event_queue.now + self._backoff.next_wait_s()
+            self._event_queue.at(self._retry_at, self._retry, self._retry_at)
             return
         self._backoff.succeeded()
         self.is_open = True
         self._stream += 1
         self._last = 0
-        self._pace = ReportSchedule(self._reports.interval_s)
+        self._schedule = ReportSchedule(self._reports.interval_s)
         self._send(has_catalogue=True)
-        self._agenda.at(self._agenda.now + self._reports.interval_s, self._beat, self._stream)
+        self._event_queue.at(self._event_queue.now + self._reports.interval_s, self._heartbeat, self._stream)
 
     def lost(self) -> None:
         """Handle a broken stream, after a crash of either side or a network fault, and reconnect."""
@@ -85,58 +85,58 @@ class SimReportLink:
             return
         self.is_open = False
         self._due_at = -1.0
-        self._outcomes().stream_lost(self._agenda.now)
-        if self._hears.is_up and not self.is_cut:
-            told = (self._machine.node_id, self._machine.lives, self._stream)
-            self._agenda.at(self._agenda.now + self._reports.delay_s, self._tell_lost, told)
+        self._outcomes().stream_lost(self._event_queue.now)
+        if self._receiver.is_up and not self.is_cut:
+            lost_stream = (self._machine.node_id, self._machine.epoch, self._stream)
+            self._event_queue.at(self._event_queue.now + self._reports.delay_s, self._notify_lost, lost_stream)
         self.connect()
 
     def changed(self) -> None:
         """Schedule a report, because the worker's state changed."""
-        if self.is_open and self._pace.changed(self._machine.failing):
-            now = self._agenda.now
-            self._due_at = now + self._pace.due_in(now)
-            self._agenda.at(self._due_at, self._due, self._due_at)
+        if self.is_open and self._schedule.changed(self._machine.failing):
+            now = self._event_queue.now
+            self._due_at = now + self._schedule.due_in(now)
+            self._event_queue.at(self._due_at, self._due, self._due_at)
 
     def _outcomes(self) -> Outcomes:
-        return self._machine.further if self._is_second else self._machine.outcomes
+        return self._machine.second_outcomes if self._is_second else self._machine.outcomes
 
     def _retry(self, at: float) -> None:
         if at == self._retry_at:
             self.connect()
 
-    def _tell_lost(self, told: tuple[str, int, int]) -> None:
-        self._hears.stream_lost(*told)
+    def _notify_lost(self, lost_stream: tuple[str, int, int]) -> None:
+        self._receiver.stream_lost(*lost_stream)
 
     def _due(self, at: float) -> None:
         if at == self._due_at and self.is_open:
             self._send()
 
-    def _beat(self, stream: int) -> None:
+    def _heartbeat(self, stream: int) -> None:
         """Send a heartbeat report if none was sent for `interval_s`."""
         if stream != self._stream or not self.is_open:
             return
-        now = self._agenda.now
+        now = self._event_queue.now
         due_at = self._sent_at + self._reports.interval_s
         if due_at <= now:
             self._send()
             due_at = now + self._reports.interval_s
-        self._agenda.at(due_at, self._beat, stream)
+        self._event_queue.at(due_at, self._heartbeat, stream)
 
     def _send(self, *, has_catalogue: bool = False) -> None:
-        now, outcomes = self._agenda.now, self._outcomes()
+        now, outcomes = self._event_queue.now, self._outcomes()
         unsent = outcomes.unsent()
         state = self._machine.next_report(has_catalogue=has_catalogue, outcomes=unsent, follows=self._last)
         self._last = state.sequence
         outcomes.sent(len(unsent), now)
-        self._pace.sent(now, state.failing)
+        self._schedule.sent(now, state.failing)
         self._sent_at, self._due_at = now, -1.0
         if not self.is_cut:
-            self._agenda.at(now + self._reports.delay_s, self._deliver, (state, self._stream))
+            self._event_queue.at(now + self._reports.delay_s, self._deliver, (state, self._stream))
 
     def _deliver(self, sent: tuple[WorkerState, int]) -> None:
-        if self._hears.is_up:
-            self._hears.report(sent[0], sent[1])
+        if self._receiver.is_up:
+            self._receiver.report(sent[0], sent[1])
 
 
 class SnapshotLink:
@@ -146,17 +146,17 @@ class SnapshotLink:
     `arrivals_later_s`, which halves the number of snapshots without changing the load that the scheduler sees.
     """
 
-    def __init__(self, agenda: EventQueue, hears: ReportReceiver, *, every_s: float, arrivals_later_s: float = 0.0) -> None:
-        self._agenda = agenda
-        self._hears = hears
+    def __init__(self, event_queue: EventQueue, receiver: ReportReceiver, *, every_s: float, arrivals_later_s: float = 0.0) -> None:
+        self._event_queue = event_queue
+        self._receiver = receiver
         self._every_s = every_s
         self._later_s = arrivals_later_s
         self._changed: dict[int, SimWorker] = {}
         self._arrived: dict[int, float] = {}  # worker index -> time of its first unreported arrival, oldest first
         self._machines: dict[int, SimWorker] = {}
-        self._shown: dict[int, int] = {}  # worker index -> sequence number of its last report
+        self._last_sequence: dict[int, int] = {}  # worker index -> sequence number of its last report
         if every_s > 0:
-            agenda.at(every_s, self._renew_again, None)
+            event_queue.at(every_s, self._renew_again, None)
 
     @property
     def is_fresh(self) -> bool:
@@ -164,7 +164,7 @@ class SnapshotLink:
 
     def add(self, machine: SimWorker) -> None:
         """Send a snapshot of the worker, and track its changes from now on."""
-        changed, arrived, agenda, number = self._changed, self._arrived, self._agenda, machine.number
+        changed, arrived, event_queue, number = self._changed, self._arrived, self._event_queue, machine.number
         self._machines[number] = machine
 
         def note() -> None:
@@ -172,17 +172,17 @@ class SnapshotLink:
 
         def note_arrival() -> None:
             if number not in changed:
-                arrived.setdefault(number, agenda.now)
+                arrived.setdefault(number, event_queue.now)
 
         machine.on_change.append(note)
         machine.on_arrival.append(note_arrival if self._later_s else note)
-        self.show(machine, has_catalogue=True)
+        self.send_snapshot(machine, has_catalogue=True)
 
     def renew(self) -> None:
         """Send snapshots of the workers that changed."""
         arrived = self._arrived
         if arrived:
-            until = self._agenda.now - self._later_s
+            until = self._event_queue.now - self._later_s
             for number in list(self._old(until)):
                 self._changed[number] = self._machines[number]
         if self._changed:
@@ -191,7 +191,7 @@ class SnapshotLink:
             for machine in machines:
                 arrived.pop(machine.number, None)
                 if machine.is_up:
-                    self.show(machine)
+                    self.send_snapshot(machine)
 
     def _old(self, until: float) -> Iterator[int]:
         for number, since in self._arrived.items():
@@ -199,14 +199,14 @@ class SnapshotLink:
                 return
             yield number
 
-    def show(self, machine: SimWorker, *, has_catalogue: bool = False) -> None:
+    def send_snapshot(self, machine: SimWorker, *, has_catalogue: bool = False) -> None:
         outcomes = machine.outcomes
         unsent = outcomes.unsent()
-        state = machine.next_report(has_catalogue=has_catalogue, outcomes=unsent, follows=self._shown.get(machine.number, 0))
-        self._shown[machine.number] = state.sequence
-        outcomes.sent(len(unsent), self._agenda.now)
-        self._hears.report(state, machine.lives)
+        state = machine.next_report(has_catalogue=has_catalogue, outcomes=unsent, follows=self._last_sequence.get(machine.number, 0))
+        self._last_sequence[machine.number] = state.sequence
+        outcomes.sent(len(unsent), self._event_queue.now)
+        self._receiver.report(state, machine.epoch)
 
     def _renew_again(self, _: None) -> None:
         self.renew()
-        self._agenda.at(self._agenda.now + self._every_s, self._renew_again, None)
+        self._event_queue.at(self._event_queue.now + self._every_s, self._renew_again, None)

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from roost.cluster.errors import RoostError
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import AnswerEffect, ChangedEffect, Effect, Errand
-from roost.placement.inputs import Fact
+from roost.placement.effects import AnswerEffect, ChangedEffect, CommandEffect, Effect
+from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
 from roost.sim.event_queue import EventQueue
@@ -17,7 +17,7 @@ from roost.sim.load.request import SimRequest
 from roost.sim.planes.base import SchedulerClient
 
 
-def _nobody(_effect: object) -> None:
+def _ignore(_effect: object) -> None:
     """Ignore the effect."""
 
 
@@ -28,87 +28,92 @@ class SimScheduler:
     """
 
     def __init__(
-        self, agenda: EventQueue, decider: Decider, *, load: Callable[[Errand], None], changed: Callable[[ChangedEffect], None] = _nobody
+        self,
+        event_queue: EventQueue,
+        decider: Decider,
+        *,
+        load: Callable[[CommandEffect], None],
+        changed: Callable[[ChangedEffect], None] = _ignore,
     ) -> None:
         self.is_up = True
         self.decider = decider
         self.refresh: Callable[[], None] = lambda: None
         self.decided: Callable[[PlacementRequest, Decision], None] | None = None
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._load = load
         self._changed = changed
         self._callers: dict[Ticket, tuple[SimRequest, SchedulerClient]] = {}
         self._wakes_at = math.inf
 
     @property
-    def awaits_news(self) -> bool:
-        return self.decider.awaits_news
+    def needs_fresh_view(self) -> bool:
+        return self.decider.needs_prompt_updates
 
-    def ask(self, flight: SimRequest, request: PlacementRequest, asker: SchedulerClient) -> None:
+    def schedule(self, req: SimRequest, request: PlacementRequest, client: SchedulerClient) -> None:
         """Schedule or queue a request. The result goes to `client`."""
-        flight.waited_for_load = False
+        req.waited_for_load = False
         self.refresh()
         try:
-            answer = self.decider.ask(request, self._agenda.now)
+            result = self.decider.schedule(request, self._event_queue.now)
         except RoostError as error:
-            asker.refused(flight, error)
+            client.rejected(req, error)
             return
-        if isinstance(answer, Ticket):
-            self._callers[answer] = (flight, asker)
-            self._carry_out()
+        if isinstance(result, Ticket):
+            self._callers[result] = (req, client)
+            self._perform_effects()
         else:
             for effect in self.decider.effects():
-                self._do(effect)
+                self._perform(effect)
             if self.decided is not None:
-                self.decided(request, answer)
-            asker.decided(flight, answer)
+                self.decided(request, result)
+            client.decided(req, result)
 
-    def hear(self, fact: Fact, now: float) -> bool:
+    def handle_event(self, fact: SchedulerInput, now: float) -> bool:
         """Pass an event to the scheduler and perform its effects. Return False if the event changed nothing."""
-        is_new = self.decider.hear(fact, now)
-        self._carry_out()
+        is_new = self.decider.handle_event(fact, now)
+        self._perform_effects()
         return is_new
 
-    def fall(self) -> list[tuple[SimRequest, SchedulerClient]]:
+    def crash(self) -> list[tuple[SimRequest, SchedulerClient]]:
         """Stop the scheduler, and return the queued requests with their clients."""
         self.is_up = False
         callers, self._callers = list(self._callers.values()), {}
         return callers
 
-    def _carry_out(self) -> None:
+    def _perform_effects(self) -> None:
         for effect in self.decider.effects():
-            self._do(effect)
+            self._perform(effect)
         if self._callers:
             at = self.decider.next_timer()
             if at is not None and at < self._wakes_at:
                 self._wakes_at = at
-                self._agenda.at(at, self._wake, at)
+                self._event_queue.at(at, self._wake, at)
 
-    def _do(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         if isinstance(effect, AnswerEffect):
             if self.decided is not None and not isinstance(effect.result, RoostError):
                 self.decided(effect.ticket.request, effect.result)
             caller = self._callers.pop(effect.ticket, None)
             if caller is not None:
-                self._tell(*caller, effect.result)
-        elif isinstance(effect, Errand):
+                self._respond(*caller, effect.result)
+        elif isinstance(effect, CommandEffect):
             self._load(effect)
         else:
             self._changed(effect)
 
-    def _tell(self, flight: SimRequest, asker: SchedulerClient, result: Decision | RoostError) -> None:
+    def _respond(self, req: SimRequest, client: SchedulerClient, result: Decision | RoostError) -> None:
         if isinstance(result, RoostError):
-            asker.refused(flight, result)
+            client.rejected(req, result)
         else:
-            flight.waited_for_load = result.waited_for_load
-            asker.decided(flight, result)
+            req.waited_for_load = result.waited_for_load
+            client.decided(req, result)
 
     def _wake(self, at: float) -> None:
         if at == self._wakes_at and self.is_up:
             self._wakes_at = math.inf
             self.refresh()
-            self.decider.handle_timer(self._agenda.now)
-            self._carry_out()
+            self.decider.handle_timer(self._event_queue.now)
+            self._perform_effects()
 
     def __repr__(self) -> str:
         return f"<SimScheduler {self.decider!r}, {len(self._callers)} queued>"

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from roost.placement.rng import Rng
 
 SHARES = (0.0, 0.05, 0.25, 0.5, 0.75, 0.95, 1.0)
-HEARS_AFTER_S: dict[int, tuple[float, ...]] = {
+PROPAGATION_S: dict[int, tuple[float, ...]] = {
     5: (0.0002, 0.0003, 0.0007, 0.0010, 0.0015, 0.0019, 0.0020),
     10: (0.0002, 0.0003, 0.0008, 0.0014, 0.0171, 0.0943, 0.2019),
     25: (0.0002, 0.0006, 0.0019, 0.0592, 0.1194, 0.1976, 0.3918),
@@ -24,7 +24,7 @@ HEARS_AFTER_S: dict[int, tuple[float, ...]] = {
     100: (0.0002, 0.0017, 0.0954, 0.1631, 0.2281, 0.3162, 0.5381),
     200: (0.0002, 0.0339, 0.1672, 0.2515, 0.3315, 0.4511, 0.9993),
 }
-NOTICES_AFTER_S: dict[int, tuple[float, ...]] = {
+DETECTION_S: dict[int, tuple[float, ...]] = {
     5: (1.0082, 1.0176, 1.0352, 1.0536, 1.0857, 1.0976, 1.0978),
     10: (1.0497, 1.0512, 1.1911, 1.1987, 1.2547, 1.5580, 1.6631),
     25: (1.1757, 1.2357, 1.2675, 1.4824, 1.5698, 1.6468, 1.6992),
@@ -38,19 +38,19 @@ class Staleness:
     """Samples gossip delays for a cluster of `nodes` members."""
 
     def __init__(self, nodes: int) -> None:
-        self._hears = between(HEARS_AFTER_S, nodes)
-        self._notices = between(NOTICES_AFTER_S, nodes)
+        self._propagation = quantiles_for_size(PROPAGATION_S, nodes)
+        self._detection = quantiles_for_size(DETECTION_S, nodes)
 
-    def hears_after_s(self, rng: Rng) -> float:
+    def propagation_delay_s(self, rng: Rng) -> float:
         """Sample the time from writing a record until another sidecar has it."""
-        return drawn(self._hears, rng)
+        return sample_from_quantiles(self._propagation, rng)
 
-    def notices_after_s(self, rng: Rng) -> float:
+    def detection_delay_s(self, rng: Rng) -> float:
         """Sample the time from a crash until another sidecar suspects the member."""
-        return drawn(self._notices, rng)
+        return sample_from_quantiles(self._detection, rng)
 
 
-def between(table: dict[int, tuple[float, ...]], nodes: int) -> tuple[float, ...]:
+def quantiles_for_size(table: dict[int, tuple[float, ...]], nodes: int) -> tuple[float, ...]:
     """Return the quantiles for a cluster size, linear in log size through the two nearest rows. Smaller sizes use the first row."""
     sizes = sorted(table)
     if nodes <= sizes[0]:
@@ -61,7 +61,7 @@ def between(table: dict[int, tuple[float, ...]], nodes: int) -> tuple[float, ...
     return tuple(max(0.0, a + place * (b - a)) for a, b in zip(table[low], table[above], strict=True))
 
 
-def drawn(quantiles: Sequence[float], rng: Rng) -> float:
+def sample_from_quantiles(quantiles: Sequence[float], rng: Rng) -> float:
     """Sample a value by linear interpolation between `quantiles`, which are given at SHARES."""
     share = rng.random()
     for left in range(len(SHARES) - 1):

@@ -32,7 +32,7 @@ SIZES = (0.5, 0.75, 1.0, 1.75)  # relative sizes of unequal models, assigned in 
 LENGTHS = (0.2, 1.0, 5.0)  # relative response lengths, assigned at random to unlike models
 DRIFTS = 3  # popularity rotations per run
 QUEUE_CAPACITY = 256  # the worker's default
-MOST_REQUESTS = 3_000  # target number of requests, unless the run would be shorter than SHORTEST_S
+TARGET_REQUESTS = 3_000  # target number of requests, unless the run would be shorter than SHORTEST_S
 SHORTEST_S, LONGEST_S = 40.0, 300.0
 HIGHEST_RATE_PER_S = 400.0  # regimes with higher rates take minutes to simulate
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
@@ -68,7 +68,7 @@ class Regime:
     def duration_s(self) -> float:
         """The run's duration: long enough for 20 model loads, if the request limit allows."""
         rate = self.rate_per_s
-        wanted_s = min(max(60.0, 20.0 * self.load_s), MOST_REQUESTS / rate) if rate > 10.0 else LONGEST_S
+        wanted_s = min(max(60.0, 20.0 * self.load_s), TARGET_REQUESTS / rate) if rate > 10.0 else LONGEST_S
         return max(SHORTEST_S, wanted_s)
 
     @property
@@ -81,15 +81,15 @@ class Regime:
             f"{self.load_s:g} s loads, {self.busy:g} busy{extras}"
         )
 
-    def asks(self, seed: int) -> Iterator[Ask]:
+    def requests(self, seed: int) -> Iterator[Ask]:
         """Generate the requests of one run, in arrival order."""
         if self.answers == ALIKE:
-            return self._alike(seed)
-        asks, lengths = list(self._alike(seed)), rng_for(seed, "lengths").choices(LENGTHS, k=self.models)
-        mean = fmean(lengths[ask.model] for ask in asks)
-        return (ask._replace(service_s=ask.service_s * lengths[ask.model] / mean) for ask in asks)
+            return self._equal_length_requests(seed)
+        requests, lengths = list(self._equal_length_requests(seed)), rng_for(seed, "lengths").choices(LENGTHS, k=self.models)
+        mean = fmean(lengths[ask.model] for ask in requests)
+        return (ask._replace(service_s=ask.service_s * lengths[ask.model] / mean) for ask in requests)
 
-    def _alike(self, seed: int) -> Iterator[Ask]:
+    def _equal_length_requests(self, seed: int) -> Iterator[Ask]:
         popularity = zipf(self.models, self.skew)
         if self.popularity == DRIFTING:
             popularity = drifting(popularity, self.duration_s / (DRIFTS + 1))
@@ -104,8 +104,8 @@ class Regime:
         begins_s = self.duration_s / 2.0 if self.arrivals == BURST else float("inf")
         now = 0.0
         for _ in count():
-            hasty = 2.0 if begins_s <= now < begins_s + BURST_S else 1.0
-            now += gap.sample(rng) / hasty
+            speedup = 2.0 if begins_s <= now < begins_s + BURST_S else 1.0
+            now += gap.sample(rng) / speedup
             yield now
 
     def specs(self) -> tuple[ModelSpec, ...]:
@@ -129,7 +129,7 @@ class Regime:
         return Simulation(
             workers=self.workers,
             slots=self.slots,
-            trace=self.asks(seed),
+            trace=self.requests(seed),
             service="trace",
             models=specs,
             memory_bytes=memory_bytes,
@@ -146,14 +146,14 @@ class Regime:
         )
 
 
-def drawn_regimes(number: int, seed: int) -> list[Regime]:
+def random_regimes(number: int, seed: int) -> list[Regime]:
     """Return `number` random regimes, skipping those that would take too long to simulate."""
     rng = rng_for(seed, "regimes")
-    playable = (regime for regime in iter(lambda: _drawn(rng), None) if regime.rate_per_s <= HIGHEST_RATE_PER_S)
+    playable = (regime for regime in iter(lambda: _random_regime(rng), None) if regime.rate_per_s <= HIGHEST_RATE_PER_S)
     return list(islice(playable, number))
 
 
-def _drawn(rng: Random) -> Regime:
+def _random_regime(rng: Random) -> Regime:
     workers, slots, spaces = rng.choice([3, 5, 8, 12, 20]), rng.choice([1, 2, 4, 8]), rng.choice([1, 2, 3, 4])
     models_per_space = rng.choice([0.15, 0.3, 0.5, 0.8, 1.0, 1.3, 2.0])
     return Regime(

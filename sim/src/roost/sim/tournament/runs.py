@@ -52,16 +52,16 @@ def play(game: Game) -> GameResult:
 
 def outcome_of(run: Run) -> GameResult:
     """Summarise a run. If no request was served, all times are infinite."""
-    ledger, waits_s = run.ledger, sorted(run.ttfts)
+    request_log, waits_s = run.ledger, sorted(run.ttfts)
     if not waits_s:
         never = float("inf")
-        return GameResult(0, len(ledger), never, never, never, never, never, int(run.totals["loads"]), 0.0)
+        return GameResult(0, len(request_log), never, never, never, never, never, int(run.totals["loads"]), 0.0)
     by_model: dict[int, list[float]] = {}
-    for number in ledger.served():
-        by_model.setdefault(ledger.model[number], []).append(ledger.ttft_s[number])
+    for number in request_log.served():
+        by_model.setdefault(request_log.model[number], []).append(request_log.ttft_s[number])
     return GameResult(
         served=len(waits_s),
-        failed=len(ledger) - len(waits_s),
+        failed=len(request_log) - len(waits_s),
         mean=fmean(waits_s),
         p50=quantile(waits_s, 0.5),
         p95=quantile(waits_s, 0.95),

@@ -20,7 +20,7 @@ from roost.worker.core.cache.residency import Residency
 from roost.worker.core.published_speeds import SimulatedSpeed
 
 
-class Work(Protocol):
+class TimingModel(Protocol):
     """The timing model of simulated workers."""
 
     def load_s(self, spec: ModelSpec) -> float:
@@ -29,119 +29,121 @@ class Work(Protocol):
     def expected_load_s(self, spec: ModelSpec) -> float:
         """Return the load time that a worker expects before it has measured one."""
 
-    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+    def started(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
         """Schedule the completion of a request that just got a slot."""
 
-    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+    def stopped(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
         """Handle a request releasing its slot."""
 
-    def broke_off(self, flight: SimRequest) -> None:
+    def interrupted(self, req: SimRequest) -> None:
         """Record how much of an interrupted request was delivered, so that the next worker does not repeat it."""
 
     def forget(self, machine: RequestHost) -> None:
         """Drop all running requests of a restarted worker."""
 
 
-class Loads:
+class LoadTimes:
     """Model load times: sampled from one distribution, or computed from each model's size and storage tier."""
 
-    def __init__(self, drawn: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
-        self._drawn = drawn
+    def __init__(self, distribution: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
+        self._distribution = distribution
         self._rng = rng
         self._load_s = {name: speed.load_s() for name, speed in speeds.items()}
 
     def load_s(self, spec: ModelSpec) -> float:
-        return self._load_s[spec.name] if self._drawn is None else self._drawn.sample(self._rng)
+        return self._load_s[spec.name] if self._distribution is None else self._distribution.sample(self._rng)
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        return self._load_s[spec.name] if self._drawn is None else self._drawn.mean
+        return self._load_s[spec.name] if self._distribution is None else self._distribution.mean
 
 
-class DrawnWork(Loads, Work):
+class SampledTiming(LoadTimes, TimingModel):
     """Timing from sampled service times. The first token comes after the fraction `first_share` of the service time."""
 
     def __init__(
-        self, agenda: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed], *, first_share: float
+        self, event_queue: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed], *, first_share: float
     ) -> None:
         super().__init__(loads, rng, speeds)
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._first_share = first_share
 
-    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+    def started(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
         del residency
-        now = self._agenda.now
-        if flight.told_share == 0:
-            flight.first_at = now + self._first_share * flight.service_s
-        flight.due_at = due_at = now + (1.0 - flight.told_share) * flight.service_s
-        self._agenda.at(due_at, machine.finish, flight)
+        now = self._event_queue.now
+        if req.delivered_share == 0:
+            req.first_at = now + self._first_share * req.service_s
+        req.due_at = due_at = now + (1.0 - req.delivered_share) * req.service_s
+        self._event_queue.at(due_at, machine.finish, req)
 
-    def broke_off(self, flight: SimRequest) -> None:
-        now = self._agenda.now
-        if flight.due_at >= now >= flight.first_at and flight.service_s > 0:
-            flight.told_share = 1.0 - (flight.due_at - now) / flight.service_s
+    def interrupted(self, req: SimRequest) -> None:
+        now = self._event_queue.now
+        if req.due_at >= now >= req.first_at and req.service_s > 0:
+            req.delivered_share = 1.0 - (req.due_at - now) / req.service_s
 
-    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+    def stopped(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
         """Do nothing: sampled service times do not depend on other requests."""
 
     def forget(self, machine: RequestHost) -> None:
         """Do nothing: this model keeps no state per worker."""
 
 
-class TokenWork(Loads, Work):
+class TokenTiming(LoadTimes, TimingModel):
     """Timing from token counts. Tracks the running requests of each resident model, because they share its decode speed."""
 
-    def __init__(self, agenda: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
+    def __init__(self, event_queue: EventQueue, loads: Distribution | None, rng: Random, speeds: Mapping[str, SimulatedSpeed]) -> None:
         super().__init__(loads, rng, speeds)
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._speeds = speeds
         self._running: dict[tuple[int, int], list[tuple[RequestHost, SimRequest]]] = {}
 
-    def started(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
-        beside = self._running.setdefault((machine.number, residency.key), [])
-        beside.append((machine, flight))
-        speed, now = self._speeds[residency.name], self._agenda.now
-        whole = max(1, flight.output_tokens)
-        told = round(flight.told_share * whole)
-        flight.tokens_left = float(whole - told)
-        known = max(1, flight.prompt_tokens) + told
-        flight.as_of = now + (speed.copy_s(known) if told and flight.has_state else speed.prefill_s(known, len(beside)))
-        if not told:
-            flight.first_at = -1.0
-        self._pace(beside, speed)
+    def started(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
+        batch = self._running.setdefault((machine.number, residency.key), [])
+        batch.append((machine, req))
+        speed, now = self._speeds[residency.name], self._event_queue.now
+        total_tokens = max(1, req.output_tokens)
+        delivered = round(req.delivered_share * total_tokens)
+        req.tokens_left = float(total_tokens - delivered)
+        context_tokens = max(1, req.prompt_tokens) + delivered
+        req.as_of = now + (
+            speed.kv_transfer_s(context_tokens) if delivered and req.has_kv_cache else speed.prefill_s(context_tokens, len(batch))
+        )
+        if not delivered:
+            req.first_at = -1.0
+        self._reschedule(batch, speed)
 
-    def stopped(self, machine: RequestHost, flight: SimRequest, residency: Residency) -> None:
+    def stopped(self, machine: RequestHost, req: SimRequest, residency: Residency) -> None:
         key = (machine.number, residency.key)
-        beside = [pair for pair in self._running.get(key, ()) if pair[1] is not flight]
-        if beside:
-            self._running[key] = beside
+        batch = [pair for pair in self._running.get(key, ()) if pair[1] is not req]
+        if batch:
+            self._running[key] = batch
             if residency.max_parallel > 1:
-                self._pace(beside, self._speeds[residency.name])
+                self._reschedule(batch, self._speeds[residency.name])
         else:
             self._running.pop(key, None)
 
-    def broke_off(self, flight: SimRequest) -> None:
-        now, whole = self._agenda.now, max(1, flight.output_tokens)
-        if flight.as_of < now and flight.token_s > 0:
-            left = max(0.0, flight.tokens_left - (now - flight.as_of) / flight.token_s)
-            flight.told_share = math.floor(whole - left) / whole
+    def interrupted(self, req: SimRequest) -> None:
+        now, total_tokens = self._event_queue.now, max(1, req.output_tokens)
+        if req.as_of < now and req.token_s > 0:
+            left = max(0.0, req.tokens_left - (now - req.as_of) / req.token_s)
+            req.delivered_share = math.floor(total_tokens - left) / total_tokens
 
     def forget(self, machine: RequestHost) -> None:
         for key in [key for key in self._running if key[0] == machine.number]:
             del self._running[key]
 
-    def _pace(self, beside: list[tuple[RequestHost, SimRequest]], speed: SimulatedSpeed) -> None:
+    def _reschedule(self, batch: list[tuple[RequestHost, SimRequest]], speed: SimulatedSpeed) -> None:
         """Reschedule each running request's completion at the decode speed for the current batch size."""
-        now, token_s = self._agenda.now, speed.decode_s(len(beside))
-        for machine, flight in beside:
-            whole = max(1, flight.output_tokens)
-            if flight.as_of < now:  # prefill is done and decoding has begun
-                if flight.token_s > 0:
-                    flight.tokens_left = max(0.0, flight.tokens_left - (now - flight.as_of) / flight.token_s)
-                flight.as_of = now
-            if flight.tokens_left > whole - 1:
-                flight.first_at = flight.as_of + (flight.tokens_left - (whole - 1)) * token_s
-            flight.token_s = token_s
-            due_at = flight.as_of + flight.tokens_left * token_s
-            if due_at != flight.due_at:
-                flight.due_at = max(now, due_at)
-                self._agenda.at(flight.due_at, machine.finish, flight)
+        now, token_s = self._event_queue.now, speed.decode_s(len(batch))
+        for machine, req in batch:
+            total_tokens = max(1, req.output_tokens)
+            if req.as_of < now:  # prefill is done and decoding has begun
+                if req.token_s > 0:
+                    req.tokens_left = max(0.0, req.tokens_left - (now - req.as_of) / req.token_s)
+                req.as_of = now
+            if req.tokens_left > total_tokens - 1:
+                req.first_at = req.as_of + (req.tokens_left - (total_tokens - 1)) * token_s
+            req.token_s = token_s
+            due_at = req.as_of + req.tokens_left * token_s
+            if due_at != req.due_at:
+                req.due_at = max(now, due_at)
+                self._event_queue.at(req.due_at, machine.finish, req)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from roost.sim.event_queue import EventQueue
-from roost.sim.faults import FailingLoads, Fault, Kind
+from roost.sim.faults import FailingLoads, Fault, SimFaultKind
 from roost.sim.load.clients import Clients
 from roost.sim.planes.base import SimPlane
 from roost.sim.records import WorkerSample
@@ -17,14 +17,14 @@ class FaultInjector:
 
     def __init__(
         self,
-        agenda: EventQueue,
+        event_queue: EventQueue,
         machines: Sequence[SimWorker],
         plane: SimPlane,
         clients: Clients,
         faults: Sequence[Fault],
         note: Callable[[str], None],
     ) -> None:
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._machines = machines
         self._plane = plane
         self._clients = clients
@@ -33,26 +33,26 @@ class FaultInjector:
 
     def start(self) -> None:
         for fault in self._faults:
-            self._agenda.at(fault.at_s, self._happen, fault)
+            self._event_queue.at(fault.at_s, self._apply, fault)
 
-    def _happen(self, fault: Fault) -> None:
+    def _apply(self, fault: Fault) -> None:
         names = ", ".join(self._machines[number].node_id for number in fault.workers)
         self._note(f"{names} {fault.kind.value}".strip())
         match fault.kind:
-            case Kind.KILL_COORDINATOR:
-                self._plane.crash_decider()
-            case Kind.RESTART_COORDINATOR:
-                self._plane.boot_decider()
-            case Kind.KILL_WORKER:
+            case SimFaultKind.KILL_COORDINATOR:
+                self._plane.crash_coordinator()
+            case SimFaultKind.RESTART_COORDINATOR:
+                self._plane.boot_coordinator()
+            case SimFaultKind.KILL_WORKER:
                 for number in fault.workers:
                     self._kill(number)
-            case Kind.RESTART_WORKER:
+            case SimFaultKind.RESTART_WORKER:
                 for number in fault.workers:
                     self._restart(number)
-            case Kind.PART:
+            case SimFaultKind.PART:
                 self._clients.part(fault.workers)
-                self._plane.part(frozenset(fault.workers))
-            case Kind.HEAL:
+                self._plane.partition(frozenset(fault.workers))
+            case SimFaultKind.HEAL:
                 self._clients.heal(fault.workers)
                 self._plane.heal(frozenset(fault.workers))
 
@@ -73,9 +73,9 @@ class FaultInjector:
 class WorkerSampler:
     """Samples every worker's load each `every_s` seconds (0: never)."""
 
-    def __init__(self, agenda: EventQueue, machines: Sequence[SimWorker], *, slots: int, every_s: float) -> None:
+    def __init__(self, event_queue: EventQueue, machines: Sequence[SimWorker], *, slots: int, every_s: float) -> None:
         self.samples: list[WorkerSample] = []
-        self._agenda = agenda
+        self._event_queue = event_queue
         self._machines = machines
         self._slots = slots
         self._every_s = every_s
@@ -90,10 +90,10 @@ class WorkerSampler:
             for machine in self._machines:
                 machine.count_busy()
                 self._busy_before[machine.number] = machine.busy_s
-            self._agenda.at(self._every_s, self._look, None)
+            self._event_queue.at(self._every_s, self._sample, None)
 
-    def _look(self, _: None) -> None:
-        now = self._agenda.now
+    def _sample(self, _: None) -> None:
+        now = self._event_queue.now
         for machine in self._machines:
             machine.count_busy()
             before, self._busy_before[machine.number] = self._busy_before[machine.number], machine.busy_s
@@ -101,10 +101,10 @@ class WorkerSampler:
             depth, busy = (machine.slots.queue_depth, machine.slots.busy) if machine.is_up else (0, 0)
             self.samples.append(WorkerSample(now, machine.node_id, depth, busy, self._slots, min(1.0, max(0.0, share))))
         if now + self._every_s <= self._until_s and not (self._until_s == float("inf") and self._is_over()):
-            self._agenda.at(now + self._every_s, self._look, None)
+            self._event_queue.at(now + self._every_s, self._sample, None)
 
 
-def let_fail(machines: Sequence[SimWorker], failing_loads: Iterable[FailingLoads], models: Sequence[str]) -> None:
+def inject_load_failures(machines: Sequence[SimWorker], failing_loads: Iterable[FailingLoads], models: Sequence[str]) -> None:
     """Configure the workers to fail these model loads, also after restarts. Raises ValueError for an unknown worker or model."""
     failing = tuple(failing_loads)
     for each in failing:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
-from roost.sim.workers.worker import WorkerBuild
+from roost.sim.workers.worker import SimWorkerConfig
 from roost.worker.core.published_speeds import SimulatedSpeed, speed_of
 from roost.worker.core.worker_core import Capacity
 
 MODEL_BYTES = 1_000_000_000  # default model size
-MOST_PARALLEL = 1_024  # the catalogue's limit
+MAX_PARALLEL = 1_024  # the catalogue's limit
 
 
 def equal_models(count: int, slots: int, size_bytes: int = MODEL_BYTES) -> tuple[ModelSpec, ...]:
@@ -18,7 +18,7 @@ def equal_models(count: int, slots: int, size_bytes: int = MODEL_BYTES) -> tuple
     if count < 1:
         raise ValueError(f"models must be 1 or more (got {count})")
     width = len(str(count - 1))
-    parallel = min(slots, MOST_PARALLEL)
+    parallel = min(slots, MAX_PARALLEL)
     return tuple(
         ModelSpec(f"model-{number:0{width}}", "simulated", "published", size_bytes=size_bytes, max_parallel=parallel)
         for number in range(count)
@@ -27,7 +27,7 @@ def equal_models(count: int, slots: int, size_bytes: int = MODEL_BYTES) -> tuple
 
 def named_models(names: Sequence[str], slots: int, size_bytes: int = MODEL_BYTES) -> tuple[ModelSpec, ...]:
     """Return identical models with these names. Each can run as many requests in parallel as there are slots."""
-    parallel = min(slots, MOST_PARALLEL)
+    parallel = min(slots, MAX_PARALLEL)
     return tuple(ModelSpec(name, "simulated", "published", size_bytes=size_bytes, max_parallel=parallel) for name in names)
 
 
@@ -41,7 +41,7 @@ def catalogue_of(specs: Sequence[ModelSpec]) -> Catalogue:
     return Catalogue(specs)
 
 
-def build_of(  # noqa: PLR0913  # mirrors Simulation's arguments
+def worker_config_of(  # noqa: PLR0913  # mirrors Simulation's arguments
     specs: Sequence[ModelSpec],
     *,
     slots: int,
@@ -50,9 +50,9 @@ def build_of(  # noqa: PLR0913  # mirrors Simulation's arguments
     warm: bool | None,
     eviction: str,
     queue_capacity: int,
-) -> WorkerBuild:
+) -> SimWorkerConfig:
     """Return the configuration shared by all workers. Raises ValueError for invalid or conflicting arguments."""
-    whole = sum(spec.size_bytes for spec in specs)
+    total_bytes = sum(spec.size_bytes for spec in specs)
     if cache_models is not None and memory_bytes is not None:
         raise ValueError("give either cache_models or memory_bytes")
     if cache_models is not None:
@@ -63,9 +63,9 @@ def build_of(  # noqa: PLR0913  # mirrors Simulation's arguments
         memory_bytes = cache_models * specs[0].size_bytes
     if memory_bytes is not None and memory_bytes <= 0:
         raise ValueError(f"memory_bytes must be more than 0 (got {memory_bytes})")
-    memory = whole if memory_bytes is None else memory_bytes
-    is_warm = memory >= whole if warm is None else warm
-    if is_warm and memory < whole:
+    memory = total_bytes if memory_bytes is None else memory_bytes
+    is_warm = memory >= total_bytes if warm is None else warm
+    if is_warm and memory < total_bytes:
         raise ValueError("warm workers need memory for every model")
     capacity = Capacity(memory, slots, queue_capacity, eviction=eviction)
-    return WorkerBuild(capacity, tuple(spec.name for spec in specs) if is_warm else ())
+    return SimWorkerConfig(capacity, tuple(spec.name for spec in specs) if is_warm else ())

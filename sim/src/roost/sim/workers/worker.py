@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import ModelInUse, ModelLoadFailed, RoostError
-from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
+from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CatalogueModel, DecisionOutcome, ModelFailure, WorkerState
-from roost.placement.effects import Errand, LoadEffect, RerouteEffect
+from roost.placement.effects import CommandEffect, LoadEffect, RerouteEffect
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.request import SimRequest
-from roost.sim.workers.durations import Work
+from roost.sim.workers.durations import TimingModel
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Close, Effect, Grant, Ready, Reject, ReportChange, StartLoad
 from roost.worker.core.jobs import Holder
@@ -42,14 +42,14 @@ class Tier:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerBuild:
+class SimWorkerConfig:
     """A simulated worker's configuration. `warm` names the models that are resident at startup."""
 
     capacity: Capacity
     warm: tuple[str, ...] = ()
     load_factor: float = 1.0
 
-    def of(self, tier: Tier) -> WorkerBuild:
+    def for_tier(self, tier: Tier) -> SimWorkerConfig:
         """Return this configuration scaled by `tier`."""
         memory_bytes = round(self.capacity.memory_bytes * tier.memory_factor)
         return replace(self, capacity=replace(self.capacity, memory_bytes=memory_bytes), load_factor=tier.load_factor)
@@ -60,53 +60,55 @@ class SimWorker:
     with the requests that must resume elsewhere.
     """
 
-    def __init__(self, node_id: str, number: int, build: WorkerBuild, catalogue: Catalogue, work: Work, agenda: EventQueue) -> None:
+    def __init__(
+        self, node_id: str, number: int, config: SimWorkerConfig, catalogue: Catalogue, timing: TimingModel, event_queue: EventQueue
+    ) -> None:
         self.node_id = node_id
         self.number = number
         self.is_up = False
-        self.lives = 0
+        self.epoch = 0
         self.all_loads = 0  # across restarts
         self.all_evictions = 0
         self.busy_s = 0.0  # slot-seconds of work so far
         self.failed_loads = 0  # across restarts
         self.fails_after_s: FailsAfter = _never_fails
-        self.ended: Callable[[SimRequest], None] = _nobody
-        self.refused: Callable[[SimRequest, RoostError], None] = _nobody_cares
-        self.handed_over: Callable[[Sequence[SimRequest]], None] = _nobody_goes_on
+        self.ended: Callable[[SimRequest], None] = _no_end_listener
+        self.rejected: Callable[[SimRequest, RoostError], None] = _no_rejection_listener
+        self.migrated: Callable[[Sequence[SimRequest]], None] = _no_migration_listener
         self.on_change: list[Callable[[], None]] = []
         self.on_arrival: list[Callable[[], None]] = []  # called when a request finds its model ready, so only the load changed
-        self._build = build
+        self._config = config
         self._catalogue = catalogue
-        self._work = work
-        self._agenda = agenda
+        self._timing = timing
+        self._event_queue = event_queue
         self._counted_at = 0.0
-        self._tells_further = False
+        self._has_second_scheduler = False
         self.boot()
 
     def boot(self) -> None:
         """Start the worker with a new epoch and only its warm models resident."""
-        self.lives += 1
+        self.epoch += 1
         self.is_up = True
-        core = self.core = WorkerCore(self.node_id, self._catalogue, self._build.capacity, unmeasured_load_s=self._unmeasured_load_s)
+        core = self.core = WorkerCore(self.node_id, self._catalogue, self._config.capacity, unmeasured_load_s=self._unmeasured_load_s)
         # outcomes for a second scheduler, which gets its own reports
-        self.further = core.further_outcomes() if self._tells_further else Outcomes()
-        self.flights: dict[Holder, SimRequest] = {}
-        self._reports = ReportBuilder(core, epoch=self.lives)
+        self.second_outcomes = core.add_outcome_buffer() if self._has_second_scheduler else Outcomes()
+        self.active_requests: dict[Holder, SimRequest] = {}
+        self._reports = ReportBuilder(core, epoch=self.epoch)
         self._reports.address = f"{self.node_id}:8001"
-        self._counted_at = self._agenda.now
-        self._work.forget(self)
-        self._warm(self._build.warm)
+        self._counted_at = self._event_queue.now
+        self._timing.forget(self)
+        self._warm(self._config.warm)
 
     def crash(self) -> Sequence[SimRequest]:
         """Crash the worker, and return the requests that it held, in arrival order."""
         self.count_busy()
         self.is_up = False
-        lost = sorted(self.flights.values(), key=_number)
-        self.flights = {}
-        for flight in lost:
-            if flight.job is not None and flight.job.granted_at is not None:
-                self._work.broke_off(flight)
-            flight.machine, flight.due_at, flight.has_state = None, -1.0, False
+        lost = sorted(self.active_requests.values(), key=_number)
+        self.active_requests = {}
+        for req in lost:
+            if req.job is not None and req.job.granted_at is not None:
+                self._timing.interrupted(req)
+            req.machine, req.due_at, req.has_kv_cache = None, -1.0, False
         return lost
 
     @property
@@ -118,19 +120,19 @@ class SimWorker:
     def slots(self) -> Slots:
         return self.core.slots
 
-    def also_tell(self) -> Outcomes:
+    def add_second_scheduler(self) -> Outcomes:
         """Start tracking decision outcomes for a second scheduler, and return them."""
-        if not self._tells_further:
-            self._tells_further = True
-            self.further = self.core.further_outcomes()
-        return self.further
+        if not self._has_second_scheduler:
+            self._has_second_scheduler = True
+            self.second_outcomes = self.core.add_outcome_buffer()
+        return self.second_outcomes
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the models that this worker can load, as reported to schedulers."""
         return self.core.catalogue_models()
 
     def _unmeasured_load_s(self, spec: ModelSpec) -> float:
-        return self._build.load_factor * self._work.expected_load_s(spec)
+        return self._config.load_factor * self._timing.expected_load_s(spec)
 
     @property
     def failing(self) -> Mapping[str, ModelFailure]:
@@ -139,91 +141,91 @@ class SimWorker:
 
     def next_report(self, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int) -> WorkerState:
         """Build a state report for a receiver whose last report had sequence number `follows` (0: none)."""
-        now = self._agenda.now
+        now = self._event_queue.now
         return self._reports.next_report(now, now + WALL_OFFSET_S, None, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def arrive(self, flight: SimRequest) -> None:
+    def arrive(self, req: SimRequest) -> None:
         """Admit a request. Raises NoCapacity, ModelTooLarge or UnknownModel."""
-        now = self._agenda.now
+        now = self._event_queue.now
         self.count_busy()
         try:
-            job = self.core.arrive(flight, now, waited_s=now - flight.arrival_s)
+            job = self.core.arrive(req, now, waited_s=now - req.arrival_s)
         except RoostError:
-            self._carry_out()
+            self._perform_effects()
             raise
-        flight.machine, flight.job = self, job
-        self.flights[job] = flight
-        self._carry_out()
+        req.machine, req.job = self, job
+        self.active_requests[job] = req
+        self._perform_effects()
 
-    def leave(self, flight: SimRequest, *, is_ok: bool) -> None:
+    def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove a completed or cancelled request, and release its slot or queue position and its model."""
-        job = flight.job
-        if job is None or self.flights.pop(job, None) is None:
+        job = req.job
+        if job is None or self.active_requests.pop(job, None) is None:
             return
-        flight.machine, flight.due_at = None, -1.0
+        req.machine, req.due_at = None, -1.0
         self.count_busy()
         residency = job.lease.residency
-        self.core.leave(job, self._agenda.now, is_ok=is_ok)
+        self.core.release(job, self._event_queue.now, is_ok=is_ok)
         if job.granted_at is not None:
-            self._work.stopped(self, flight, residency)
-        self._carry_out()
+            self._timing.stopped(self, req, residency)
+        self._perform_effects()
 
-    def finish(self, flight: SimRequest) -> None:
+    def finish(self, req: SimRequest) -> None:
         """Complete a request if its last token is due now. Outdated completion events are ignored."""
-        if flight.machine is self and flight.due_at == self._agenda.now:
-            self.leave(flight, is_ok=True)
-            self.ended(flight)
+        if req.machine is self and req.due_at == self._event_queue.now:
+            self.leave(req, is_ok=True)
+            self.ended(req)
 
     def count_busy(self) -> None:
         """Update `busy_s` to the current time. Call this before any event that may take or release slots."""
-        now = self._agenda.now
+        now = self._event_queue.now
         if self.is_up:
             self.busy_s += self.core.slots.busy * (now - self._counted_at)
         self._counted_at = now
 
     # --- models -----------------------------------------------------------------------------------
 
-    def obey(self, errand: Errand) -> None:
+    def run_command(self, command: CommandEffect) -> None:
         """Run a command from a scheduler."""
-        if isinstance(errand, LoadEffect):
-            self.preload(errand.model, errand.leaving)
-        elif isinstance(errand, RerouteEffect):
-            self.hand_on(errand.model, errand.requests)
+        if isinstance(command, LoadEffect):
+            self.preload(command.model, command.victims)
+        elif isinstance(command, RerouteEffect):
+            self.reroute(command.model, command.requests)
         else:
-            self.hand_over(errand.model)
+            self.migrate(command.model)
 
-    def preload(self, model: str, leaving: Victims = BY_ITS_OWN_ORDER) -> None:
+    def preload(self, model: str, leaving: Victims = NO_PREFERRED_VICTIMS) -> None:
         """Load a model without a request for it. Do nothing if the worker cannot."""
         if not self.is_up:
             return
         self.count_busy()
         try:
-            self.core.preload(model, self._agenda.now, leaving=leaving)
+            self.core.preload(model, self._event_queue.now, leaving=leaving)
         except RoostError:
             return
-        self._carry_out()
+        self._perform_effects()
 
-    def hand_on(self, model: str, requests: int) -> None:
+    def reroute(self, model: str, requests: int) -> None:
         """Re-route up to `requests` queued requests for the model to other workers."""
         if self.is_up:
-            self.core.hand_on(model, requests, self._agenda.now)
-            self._carry_out()
+            self.core.reroute(model, requests, self._event_queue.now)
+            self._perform_effects()
 
-    def hand_over(self, model: str) -> None:
+    def migrate(self, model: str) -> None:
         """Migrate all of the model's requests to other workers, then unload it."""
-        leaving = [flight for job, flight in self.flights.items() if job.lease.residency.name == model]
-        for flight in leaving:
-            if flight.job is not None and flight.job.granted_at is not None:
-                self._work.broke_off(flight)
-                flight.has_state = True
-            self.leave(flight, is_ok=False)
+        leaving = [req for job, req in self.active_requests.items() if job.lease.residency.name == model]
+        for req in leaving:
+            if req.job is not None and req.job.granted_at is not None:
+                self._timing.interrupted(req)
+                req.has_kv_cache = True
+            self.leave(req, is_ok=False)
         self.count_busy()
         with suppress(ModelInUse):
-            self.core.unload(model, self._agenda.now)
-        self._carry_out()
-        self.handed_over(leaving)
+            self.core.unload(model, self._event_queue.now)
+        self._perform_effects()
+        self.migrated(leaving)
 
     def _loaded(self, begun: tuple[WorkerCore, Residency]) -> None:
         core, residency = begun
@@ -231,8 +233,8 @@ class SimWorker:
             return  # the worker restarted, or the load was cancelled
         self.count_busy()
         self.all_loads += 1
-        core.loaded(residency, self._catalogue.get(residency.name).max_parallel, self._agenda.now)
-        self._carry_out()
+        core.loaded(residency, self._catalogue.get(residency.name).max_parallel, self._event_queue.now)
+        self._perform_effects()
 
     def _load_failed(self, begun: tuple[WorkerCore, Residency]) -> None:
         core, residency = begun
@@ -240,48 +242,48 @@ class SimWorker:
             return
         self.failed_loads += 1
         self.count_busy()
-        core.failed(residency, ModelLoadFailed(residency.name, "its source is broken"), self._agenda.now)
-        self._carry_out()
+        core.failed(residency, ModelLoadFailed(residency.name, "its source is broken"), self._event_queue.now)
+        self._perform_effects()
 
     # --- effects ----------------------------------------------------------------------------------
 
-    def _carry_out(self) -> None:
+    def _perform_effects(self) -> None:
         """Perform the core's effects until none is left. Unloading is instant and may produce more effects."""
         while effects := self.core.effects():
             for effect in effects:
-                self._do(effect)
+                self._perform(effect)
 
-    def _do(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         match effect:
             case ReportChange():
                 for listener in self.on_arrival if effect.is_load_only else self.on_change:
                     listener()
             case Grant():
-                self._work.started(self, self.flights[effect.job], effect.job.lease.residency)
+                self._timing.started(self, self.active_requests[effect.job], effect.job.lease.residency)
             case StartLoad(residency):
-                fails_after_s, now = self.fails_after_s(residency.name, self._agenda.now), self._agenda.now
+                fails_after_s, now = self.fails_after_s(residency.name, self._event_queue.now), self._event_queue.now
                 if fails_after_s is not None:
-                    self._agenda.at(now + fails_after_s, self._load_failed, (self.core, residency))
+                    self._event_queue.at(now + fails_after_s, self._load_failed, (self.core, residency))
                 else:
-                    load_s = self._build.load_factor * self._work.load_s(self._catalogue.get(residency.name))
-                    self._agenda.at(now + load_s, self._loaded, (self.core, residency))
+                    load_s = self._config.load_factor * self._timing.load_s(self._catalogue.get(residency.name))
+                    self._event_queue.at(now + load_s, self._loaded, (self.core, residency))
             case Close(residency, is_eviction):
                 self.all_evictions += is_eviction
-                self.core.closed(residency, self._agenda.now)
+                self.core.closed(residency, self._event_queue.now)
             case Reject(holder, error):
-                self._lose(holder, error)
+                self._reject(holder, error)
             case Ready():
                 pass  # the scheduler learns of the load from reports
 
-    def _lose(self, holder: Holder, error: RoostError) -> None:
-        flight = self.flights.pop(holder, None)
-        if flight is not None:
-            flight.machine = None
-            self.refused(flight, error)
+    def _reject(self, holder: Holder, error: RoostError) -> None:
+        req = self.active_requests.pop(holder, None)
+        if req is not None:
+            req.machine = None
+            self.rejected(req, error)
 
     def _warm(self, names: Sequence[str]) -> None:
         """Make these models resident without recording load times or counters."""
-        cache, now = self.core.cache, self._agenda.now
+        cache, now = self.core.cache, self._event_queue.now
         for spec in map(self._catalogue.get, names):
             acquired = cache.acquire(spec.name, spec.memory_bytes, now)
             for effect in acquired.effects:
@@ -290,24 +292,24 @@ class SimWorker:
             cache.release(acquired.lease, now)
 
     def __repr__(self) -> str:
-        return f"<SimWorker {self.node_id} epoch {self.lives}{'' if self.is_up else ' down'} {self.core!r}>"
+        return f"<SimWorker {self.node_id} epoch {self.epoch}{'' if self.is_up else ' down'} {self.core!r}>"
 
 
-def _number(flight: SimRequest) -> int:
-    return flight.number
+def _number(req: SimRequest) -> int:
+    return req.number
 
 
 def _never_fails(_model: str, _now: float) -> None:
     return None
 
 
-def _nobody(_flight: SimRequest) -> None:
+def _no_end_listener(_flight: SimRequest) -> None:
     raise AssertionError("no listener is set for completed requests")
 
 
-def _nobody_goes_on(_flights: Sequence[SimRequest]) -> None:
+def _no_migration_listener(_flights: Sequence[SimRequest]) -> None:
     raise AssertionError("no listener is set for migrated requests")
 
 
-def _nobody_cares(_flight: SimRequest, _error: RoostError) -> None:
+def _no_rejection_listener(_flight: SimRequest, _error: RoostError) -> None:
     raise AssertionError("no listener is set for rejected requests")

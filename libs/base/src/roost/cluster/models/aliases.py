@@ -27,16 +27,16 @@ def names_by_alias(models: Iterable[Aliased]) -> dict[str, str]:
     found: dict[str, str] = {}
     for model in models:
         if model.aliases or not model.name.isascii():  # rare
-            for alias in (*model.aliases, *_written_otherwise(model)):
+            for alias in (*model.aliases, *_unicode_variants(model)):
                 found[alias] = min(found.get(alias, model.name), model.name)
     return found
 
 
-def _written_otherwise(model: Aliased) -> set[str]:
+def _unicode_variants(model: Aliased) -> set[str]:
     names = [name for name in (model.name, *model.aliases) if not name.isascii()]
     return {normalize(form, name) for name in names for form in _FORMS} - {model.name, *model.aliases}
 
 
-def meant(name: str, known: Container[str], aliases: Mapping[str, str]) -> str:
+def canonical_name(name: str, known: Container[str], aliases: Mapping[str, str]) -> str:
     """Return the canonical name for an alias. A known model name takes precedence, and an unknown name is returned unchanged."""
     return name if name in known else aliases.get(name, name)

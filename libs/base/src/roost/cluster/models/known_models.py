@@ -10,7 +10,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from roost.cluster.errors import UnknownModel
-from roost.cluster.models.aliases import meant, names_by_alias
+from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.names import nearest_names
 from roost.cluster.worker_state import CatalogueModel, ModelStatus
@@ -48,7 +48,7 @@ class KnownModels:
         self._seen: dict[str, CatalogueModel] = {}  # entries derived from resident models, with the last reported size
         self._union: Mapping[str, CatalogueModel] | None = None
         self._hints: dict[str, tuple[str, ...]] = {}
-        self._recount()
+        self._rebuild()
 
     def shared(self) -> tuple[SharedCatalogue, ...]:
         """Return the distinct worker catalogues, oldest first."""
@@ -62,17 +62,17 @@ class KnownModels:
         """Return the view's own catalogue."""
         return tuple(self._own.values())
 
-    def become(self, own: Iterable[CatalogueModel]) -> None:
+    def set_own(self, own: Iterable[CatalogueModel]) -> None:
         """Replace the view's own catalogue."""
         self._own = {model.name: model for model in own}
-        self._recount()
+        self._rebuild()
 
     def restore(self, shared: Iterable[SharedCatalogue], seen: Iterable[CatalogueModel], resident_on: Mapping[str, int]) -> None:
         """Restore the worker-reported models from a snapshot, into an instance that has only its own catalogue."""
         self._shared = {catalogue.source: catalogue for catalogue in shared}
         self._seen = {model.name: model for model in seen}
         self._resident_on = dict(resident_on)
-        self._recount()
+        self._rebuild()
 
     def __contains__(self, name: object) -> bool:
         return name in self._catalogued or name in self._unlisted or name in self._seen
@@ -80,9 +80,9 @@ class KnownModels:
     def get(self, name: str) -> CatalogueModel | None:
         return self._catalogued.get(name) or self._unlisted.get(name) or self._seen.get(name)
 
-    def meant(self, name: str) -> str:
+    def resolve_alias(self, name: str) -> str:
         """Return the canonical name for an alias. Any other name is returned unchanged."""
-        return meant(name, self, self.aliases)
+        return canonical_name(name, self, self.aliases)
 
     def union(self) -> Mapping[str, CatalogueModel]:
         """Return all known models, sorted by name. The own catalogue overrides the workers', which override resident-only entries.
@@ -113,7 +113,7 @@ class KnownModels:
         shared = self._shared.get(source)
         if shared is None:
             shared = self._shared[source] = SharedCatalogue(source)
-            self._recount()
+            self._rebuild()
         shared.users += 1
         self.release(before)
         return shared
@@ -125,7 +125,7 @@ class KnownModels:
         shared.users -= 1
         if shared.users == 0:
             del self._shared[shared.source]
-            self._recount()
+            self._rebuild()
 
     def residents_changed(
         self, before: Mapping[str, ModelStatus], after: Mapping[str, ModelStatus], among: tuple[str, ...] | None = None
@@ -138,24 +138,24 @@ class KnownModels:
         for name in among:
             if name in after:
                 if name not in before:
-                    self._came(name, after[name].size_bytes)
+                    self._add_resident(name, after[name].size_bytes)
             elif name in before:
-                self._went(name)
+                self._remove_resident(name)
 
-    def _came(self, name: str, size_bytes: int) -> None:
+    def _add_resident(self, name: str, size_bytes: int) -> None:
         self._resident_on[name] = self._resident_on.get(name, 0) + 1
         self._seen[name] = CatalogueModel(name, "", size_bytes)
         if name not in self._catalogued:
             self._union = None
 
-    def _went(self, name: str) -> None:
+    def _remove_resident(self, name: str) -> None:
         self._resident_on[name] -= 1
         if self._resident_on[name] == 0:
             del self._resident_on[name], self._seen[name]
             if name not in self._catalogued:
                 self._union = None
 
-    def _recount(self) -> None:
+    def _rebuild(self) -> None:
         catalogued: dict[str, CatalogueModel] = {}
         unlisted: dict[str, CatalogueModel] = {}
         for shared in reversed(self._shared.values()):
@@ -178,8 +178,8 @@ def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueM
     return {name: model for name, model in models.items() if name not in hidden}
 
 
-def _with_size(own: CatalogueModel, told: CatalogueModel | None) -> CatalogueModel:
+def _with_size(own: CatalogueModel, reported: CatalogueModel | None) -> CatalogueModel:
     """Return the own entry. If it has no size, use the workers' entry with the own replica settings."""
-    if own.size_bytes or told is None or not told.size_bytes:
+    if own.size_bytes or reported is None or not reported.size_bytes:
         return own
-    return replace(told, min_copies=own.min_copies, max_copies=own.max_copies, cold_start_worth_s=own.cold_start_worth_s)
+    return replace(reported, min_copies=own.min_copies, max_copies=own.max_copies, cold_start_worth_s=own.cold_start_worth_s)

@@ -40,7 +40,7 @@ class ReplicaBounds:
         if len(self.keep_warm) > MAX_PATTERNS:
             raise InvalidField("keep_warm", f"has {len(self.keep_warm)} patterns; at most {MAX_PATTERNS} are allowed")
         for pattern in self.keep_warm:
-            _minutes(pattern)
+            _parse_cron(pattern)
 
     def at_least_at(self, wall_s: float) -> int:
         """Return the minimum replica count at Unix time `wall_s`."""
@@ -49,33 +49,33 @@ class ReplicaBounds:
         return self.at_least if any(_matches(pattern, datetime.fromtimestamp(wall_s, UTC)) for pattern in self.keep_warm) else 0
 
 
-ANY_NUMBER: Final = ReplicaBounds()
+NO_REPLICA_BOUNDS: Final = ReplicaBounds()
 
 
 def _matches(pattern: str, when: datetime) -> bool:
     """Return whether the cron pattern matches. As in cron, if both day fields are restricted, either may match."""
-    allowed = _minutes(pattern)
+    allowed = _parse_cron(pattern)
     found = [
         value in field for value, field in zip((when.minute, when.hour, when.day, when.month, when.isoweekday() % 7), allowed, strict=True)
     ]
-    words = pattern.split()
-    if not words[_DAY].startswith("*") and not words[_WEEKDAY].startswith("*"):
+    columns = pattern.split()
+    if not columns[_DAY].startswith("*") and not columns[_WEEKDAY].startswith("*"):
         found[_DAY] = found[_WEEKDAY] = found[_DAY] or found[_WEEKDAY]
     return all(found)
 
 
-def _minutes(pattern: str) -> list[frozenset[int]]:
+def _parse_cron(pattern: str) -> list[frozenset[int]]:
     """Parse a cron pattern into the allowed values of each field. Raises InvalidField."""
-    words = pattern.lower().split()
-    if len(words) != len(_FIELDS):
+    columns = pattern.lower().split()
+    if len(columns) != len(_FIELDS):
         raise InvalidField(
             "keep_warm", f'has {pattern[:80]!r}; a pattern has five fields: minute, hour, day, month, weekday, such as "* 8-17 * * mon-fri"'
         )
-    return [frozenset(_values(word, *field)) for word, field in zip(words, _FIELDS, strict=True)]
+    return [frozenset(_values(column, *field)) for column, field in zip(columns, _FIELDS, strict=True)]
 
 
-def _values(word: str, what: str, lowest: int, highest: int) -> Iterator[int]:
-    for part in word.split(","):
+def _values(column: str, what: str, lowest: int, highest: int) -> Iterator[int]:
+    for part in column.split(","):
         span, _, step = part.partition("/")
         first, dash, last = (str(lowest), "-", str(highest)) if span == "*" else span.partition("-")
         if what.endswith("week"):

@@ -12,22 +12,22 @@ from roost.cluster.errors import InvalidField
 
 _HUB: Final = re.compile(r"hf:(?P<repository>[\w.-]+/[\w.-]+)(?:@(?P<revision>[\w.-]+))?(?:/(?P<path>[^@?#\\]+\.gguf))?")
 _PLAIN: Final = re.compile(r"(?:file://(?:localhost)?(?=/))?(?P<path>(?:[A-Za-z]:)?[^:]+\.gguf)", re.IGNORECASE)
-_WAY: Final = re.compile(r"/+(?:(?:chat/)?completions/*)?(?=#|$)")
+_API_PATH: Final = re.compile(r"/+(?:(?:chat/)?completions/*)?(?=#|$)")
 _PAGE: Final = re.compile(r"(?<=^https://huggingface\.co/)([^/]+/[^/]+)/blob/")
 _REPOSITORY_PAGE: Final = re.compile(r"https://huggingface\.co/([\w.-]+/[\w.-]+)/?")
-_HERE: Final = ("path", "package", "quantize")
+_LOCAL_KINDS: Final = ("path", "package", "quantize")
 
 
-def entry_meant(model: str, entry: Mapping[str, object]) -> Mapping[str, object]:
+def normalize_entry(model: str, entry: Mapping[str, object]) -> Mapping[str, object]:
     """Return a catalogue entry with its source expanded and its sha256 as bare lower-case hex. Non-string values are unchanged."""
     source, digits = entry.get("source"), entry.get("sha256")
-    changed = {"source": _source_meant(source, model)} if isinstance(source, str) else {}
+    changed = {"source": _expand_source(source, model)} if isinstance(source, str) else {}
     if isinstance(digits, str):
         changed["sha256"] = digits.lower().removeprefix("sha256:")
     return {**entry, **changed}
 
 
-def _source_meant(written: str, model: str) -> str:
+def _expand_source(written: str, model: str) -> str:
     """Expand a shorthand source: a bare file path, a Hugging Face page URL, or a server URL.
 
     A server URL loses any "/completions" path, and gets "#`model`" if it names no model.
@@ -40,7 +40,7 @@ def _source_meant(written: str, model: str) -> str:
         return written
     if written.partition("?")[0].endswith(".gguf"):
         return _PAGE.sub(r"\1/resolve/", written)
-    address, _, served = _WAY.sub("", written, count=1).partition("#")
+    address, _, served = _API_PATH.sub("", written, count=1).partition("#")
     return f"{address}#{served or model}"
 
 
@@ -51,7 +51,7 @@ def is_server(source: str) -> bool:
 
 def is_gguf(source: str) -> bool:
     """Return whether the source is a GGUF file that the worker runs locally."""
-    return source.partition(":")[0] in _HERE or is_fetched(source)
+    return source.partition(":")[0] in _LOCAL_KINDS or is_fetched(source)
 
 
 def is_fetched(source: str) -> bool:

@@ -17,7 +17,7 @@ from roost.cluster.worker_state import Liveness
 SUSPECT_AFTER_S = 3.0
 # A timer this late means that the scheduler itself stalled. A healthy worker's last report can be 1 s older than the stall, and must not
 # look like SUSPECT_AFTER_S of silence afterwards.
-STOOD_STILL_S = 1.5
+STALL_S = 1.5
 _DEAD = Liveness.DEAD  # cached: enum member lookup is slow
 
 
@@ -35,36 +35,36 @@ class SilenceTracker:
         self.alive.update((node_id, entries[node_id].received_at) for node_id in alive)
         self.dead.update((node_id, entries[node_id].received_at) for node_id in dead)
 
-    def placed(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
+    def update(self, before: WorkerEntry | None, after: WorkerEntry) -> None:
         """Update the worker's position after its entry changed."""
-        node_id, heard_at = after.state.node_id, after.received_at
+        node_id, received_at = after.state.node_id, after.received_at
         is_dead = after.liveness is _DEAD
         order = self.dead if is_dead else self.alive
         if before is not None and (before.liveness is _DEAD) is not is_dead:
             del self._order(before)[node_id]
-        order[node_id] = heard_at
-        if before is None or before.received_at != heard_at:
+        order[node_id] = received_at
+        if before is None or before.received_at != received_at:
             order.move_to_end(node_id)
 
-    def dropped(self, entry: WorkerEntry) -> None:
+    def remove(self, entry: WorkerEntry) -> None:
         """Remove a worker that the view has dropped."""
         del self._order(entry)[entry.node_id]
 
-    def time_passed(self, now: float, expected_interval_s: float | None) -> None:
+    def tick(self, now: float, expected_interval_s: float | None) -> None:
         """Record a timer tick, and detect a stall: a tick more than STALL_S later than `expected_interval_s` (None: no detection).
 
         Reports may be unread after a stall, so silence is then counted from `now`.
         """
-        if expected_interval_s is not None and now - self.advanced_at > expected_interval_s + STOOD_STILL_S:
+        if expected_interval_s is not None and now - self.advanced_at > expected_interval_s + STALL_S:
             self.counts_from = now
         self.advanced_at = now
 
-    def alive_for(self, bound_s: float, now: float) -> list[str]:
+    def silent_alive(self, bound_s: float, now: float) -> list[str]:
         """Return the live or suspect workers that have been silent for more than `bound_s` since the last stall."""
-        heard_before = now - bound_s
-        return _silent(self.alive, heard_before) if heard_before > self.counts_from else []
+        cutoff = now - bound_s
+        return _silent(self.alive, cutoff) if cutoff > self.counts_from else []
 
-    def dead_for(self, bound_s: float, now: float) -> list[str]:
+    def silent_dead(self, bound_s: float, now: float) -> list[str]:
         """Return the dead workers that have been silent for more than `bound_s`."""
         return _silent(self.dead, now - bound_s)
 
@@ -78,11 +78,11 @@ class SilenceTracker:
         return f"<Silence of {len(self.alive)} alive and {len(self.dead)} dead, counted from {self.counts_from:.1f}>"
 
 
-def _silent(order: Mapping[str, float], heard_before: float) -> list[str]:
+def _silent(order: Mapping[str, float], cutoff: float) -> list[str]:
     """Return the leading workers in `order` whose last report is older than `cutoff`."""
     found: list[str] = []
-    for node_id, heard_at in order.items():
-        if heard_at >= heard_before:
+    for node_id, received_at in order.items():
+        if received_at >= cutoff:
             break
         found.append(node_id)
     return found

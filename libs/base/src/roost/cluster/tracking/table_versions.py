@@ -17,32 +17,32 @@ SMALL = 128  # entries; up to this size, copying is cheaper than an overlay and 
 class TableVersion(Mapping[str, T], Generic[T]):
     """A shared base table plus an overlay of changed entries, where None marks a removal. Immutable and thread-safe."""
 
-    __slots__ = ("_others", "_size", "_table")
+    __slots__ = ("_overlay", "_size", "_table")
 
-    def __init__(self, table: dict[str, T], others: dict[str, T | None], size: int) -> None:
+    def __init__(self, table: dict[str, T], overlay: dict[str, T | None], size: int) -> None:
         self._table = table
-        self._others = others
+        self._overlay = overlay
         self._size = size
 
-    def next(self, named: Mapping[str, T], removed: Collection[str]) -> TableVersion[T] | None:
+    def next(self, updates: Mapping[str, T], removed: Collection[str]) -> TableVersion[T] | None:
         """Return the next version, like `edited`, or None if a fresh copy is cheaper or is needed to keep the key order."""
-        table, others, size = self._table, self._others.copy(), self._size
+        table, overlay, size = self._table, self._overlay.copy(), self._size
         for name in removed:
-            if others.get(name, table.get(name)) is not None:
-                others[name] = None
+            if overlay.get(name, table.get(name)) is not None:
+                overlay[name] = None
                 size -= 1
-        for name in named:
-            if name not in others:
+        for name in updates:
+            if name not in overlay:
                 size += name not in table
-            elif others[name] is None:
+            elif overlay[name] is None:
                 return None
-            others[name] = named[name]
-        return TableVersion(table, others, size) if len(others) * len(others) <= size else None
+            overlay[name] = updates[name]
+        return TableVersion(table, overlay, size) if len(overlay) * len(overlay) <= size else None
 
     def copy(self) -> dict[str, T]:
         """Return the contents as a new dict."""
         table = self._table.copy()
-        for name, entry in self._others.items():
+        for name, entry in self._overlay.items():
             if entry is None:
                 table.pop(name, None)
             else:
@@ -51,20 +51,20 @@ class TableVersion(Mapping[str, T], Generic[T]):
 
     # faster than `Mapping.get`, which catches KeyError
     def get(self, name: str, default: T | None = None) -> T | None:  # type: ignore[override]
-        entry = self._others[name] if name in self._others else self._table.get(name)
+        entry = self._overlay[name] if name in self._overlay else self._table.get(name)
         return default if entry is None else entry
 
     def __getitem__(self, name: str) -> T:
-        entry = self._others[name] if name in self._others else self._table[name]
+        entry = self._overlay[name] if name in self._overlay else self._table[name]
         if entry is None:
             raise KeyError(name)
         return entry
 
     def __contains__(self, name: object) -> bool:
-        return self._others[name] is not None if name in self._others else name in self._table
+        return self._overlay[name] is not None if name in self._overlay else name in self._table
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.copy() if self._others else self._table)
+        return iter(self.copy() if self._overlay else self._table)
 
     def __len__(self) -> int:
         return self._size
@@ -79,12 +79,12 @@ class TableVersion(Mapping[str, T], Generic[T]):
         return f"<TableVersion {self.copy()!r}>"
 
 
-def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
+def edited(before: Mapping[str, T], updates: Mapping[str, T], removed: Collection[str] = ()) -> Mapping[str, T]:
     """Return a version of `before` without the `removed` keys and with the `updates`, none of which may be None."""
     if isinstance(before, dict):
         table = before.copy()
     elif isinstance(before, TableVersion):
-        newer = before.next(named, removed)
+        newer = before.next(updates, removed)
         if newer is not None:
             return newer
         table = before.copy()
@@ -93,5 +93,5 @@ def edited(before: Mapping[str, T], named: Mapping[str, T], removed: Collection[
     if removed:
         for name in removed:
             table.pop(name, None)
-    table.update(named)
+    table.update(updates)
     return TableVersion(table, {}, len(table)) if len(table) > SMALL else table

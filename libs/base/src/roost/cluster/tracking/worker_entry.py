@@ -92,7 +92,7 @@ def fits(size_bytes: int, capacity_bytes: int) -> bool:
     return size_bytes <= capacity_bytes or size_bytes == 0 or capacity_bytes == 0
 
 
-def room_bytes(state: WorkerState) -> int:
+def unpinned_memory(state: WorkerState) -> int:
     """Return the worker's memory that is not pinned: at least 1 byte, or 0 if its capacity is unknown."""
     capacity = state.memory_capacity_bytes
     if not capacity:
@@ -115,12 +115,12 @@ def is_newer(state: WorkerState, known: WorkerEntry, stream: int) -> bool:
     return state.sequence == 0 or state.sequence > known.state.sequence
 
 
-def is_later_life(before: WorkerState, after: WorkerState) -> bool:
+def has_restarted(before: WorkerState, after: WorkerState) -> bool:
     """Return whether the worker restarted between two reports. False if either does not track epochs."""
     return before.epoch not in (0, after.epoch) and after.epoch != 0
 
 
-def looks_different(before: WorkerEntry, after: WorkerEntry, said: ReportDelta | None) -> bool:
+def has_visible_change(before: WorkerEntry, after: WorkerEntry, delta: ReportDelta | None) -> bool:
     """Return whether anything that an operator can see differs between two entries. `delta` limits the models and timings compared."""
     old, new = before.state, after.state
     return (
@@ -137,17 +137,17 @@ def looks_different(before: WorkerEntry, after: WorkerEntry, said: ReportDelta |
         or old.http_address != new.http_address
         or old.peer_address != new.peer_address
         or old.failing != new.failing
-        or _tells_otherwise(old, new, said)
+        or _models_or_timings_differ(old, new, delta)
     )
 
 
-def _tells_otherwise(old: WorkerState, new: WorkerState, said: ReportDelta | None) -> bool:
+def _models_or_timings_differ(old: WorkerState, new: WorkerState, delta: ReportDelta | None) -> bool:
     """Return whether the models or timings differ between two reports."""
-    if said is None:
+    if delta is None:
         return old.models != new.models or old.timings != new.timings
     was, now, took, takes = old.models, new.models, old.timings, new.timings
-    return any(was.get(name) != now.get(name) for name in said.changed_models) or any(
-        took.get(name) != takes.get(name) for name in said.changed_timings
+    return any(was.get(name) != now.get(name) for name in delta.changed_models) or any(
+        took.get(name) != takes.get(name) for name in delta.changed_timings
     )
 
 

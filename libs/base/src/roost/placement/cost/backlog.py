@@ -7,7 +7,7 @@ import math
 from roost.placement.cost.demand import Demand
 from roost.placement.state.candidate import Candidate, Group
 
-COUNTED_FOR_S = 0.05  # one report interval; recounting for every cost would be O(queues)
+CACHE_TTL_S = 0.05  # one report interval; recounting for every cost would be O(queues)
 
 
 class Backlog:
@@ -16,24 +16,24 @@ class Backlog:
     def __init__(self, demand: Demand) -> None:
         self._demand = demand
         self._as_of = -math.inf
-        self._lines: dict[str, int] = {}
+        self._queued: dict[str, int] = {}
         self._sums: dict[Group, int] = {}
 
-    def beside(self, model: str, there: Candidate, now: float) -> int:
+    def for_other_models(self, model: str, candidate: Candidate, now: float) -> int:
         """Count the queued requests for other models that the worker can load and has no failures for."""
-        if not 0 <= now - self._as_of <= COUNTED_FOR_S:
-            self._as_of, self._lines, self._sums = now, dict(self._demand.lines), {}
-        group = there.group
+        if not 0 <= now - self._as_of <= CACHE_TTL_S:
+            self._as_of, self._queued, self._sums = now, dict(self._demand.queued_by_model), {}
+        group = candidate.group
         waiting = self._sums.get(group)
         if waiting is None:
-            waiting = self._sums[group] = sum([self._waiting(name, group) for name in self._lines])
-        for name in there.state.failing:
+            waiting = self._sums[group] = sum([self._waiting(name, group) for name in self._queued])
+        for name in candidate.state.failing:
             if name != model:
                 waiting -= self._waiting(name, group)
         return waiting - self._waiting(model, group)
 
     def _waiting(self, model: str, group: Group) -> int:
-        return self._lines.get(model, 0) if group.is_open or model in group.loadable else 0
+        return self._queued.get(model, 0) if group.is_open or model in group.loadable else 0
 
     def __repr__(self) -> str:
-        return f"<Backlog of {len(self._lines)} queues at {self._as_of:.3f} s>"
+        return f"<Backlog of {len(self._queued)} queues at {self._as_of:.3f} s>"

@@ -17,9 +17,9 @@ from roost.placement.state.occupancy import ahead_and_free
 # Prefill's share of a request: 0.1 s of 2.0 s (llm-d inference simulator, profile "small-l40s").
 FIRST_TOKEN_SHARE = 0.05
 # A request that loses its slot while its model loads is already bound to the worker. With short loads, such waits form the latency tail.
-OVERTAKEN_COUNTS = 2.0
+OVERTAKEN_WEIGHT = 2.0
 # Scales the backlog to include requests that arrive before the queues drain. At 8, queues hit their starvation deadline and the tail grows.
-SET_BACK_COUNTS = 3.0
+BACKLOG_DELAY_WEIGHT = 3.0
 
 Priced = tuple[Cost, Estimate]
 
@@ -27,17 +27,17 @@ Priced = tuple[Cost, Estimate]
 class CostModel:
     """Computes the `Cost` of placing a request on a candidate. Owned by the placer."""
 
-    def __init__(self, fleet: Fleet, rooms: EvictionCosts) -> None:
-        self.rooms = rooms
-        self.estimates = rooms.estimates
-        self.demand = rooms.demand
+    def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:
+        self.eviction = eviction
+        self.estimates = eviction.estimates
+        self.demand = eviction.demand
         self._fleet = fleet
-        self._backlog = Backlog(rooms.demand)
+        self._backlog = Backlog(eviction.demand)
 
     @property
     def now(self) -> float:
         """The time of the current decision."""
-        return self.rooms.now
+        return self.eviction.now
 
     def of(self, candidate: Candidate, request: PlacementRequest, at_most: float = math.inf) -> Priced:
         """Return the cost of placing the request on the candidate now, and the wait estimate behind it.
@@ -45,8 +45,8 @@ class CostModel:
         Once the cost reaches `at_most`, the remaining terms for other requests may be omitted.
         """
         estimates, model = self.estimates, request.model
-        estimate = estimates.of(candidate, request, self.rooms.now)
-        first_token_s = FIRST_TOKEN_SHARE * estimates.own_service_s(candidate, model)
+        estimate = estimates.of(candidate, request, self.eviction.now)
+        first_token_s = FIRST_TOKEN_SHARE * estimates.model_service_s(candidate, model)
         if estimate.load_s is None:
             cost = Cost(estimate.wait_s, 0.0, 0.0, 0.0, first_token_s, 0.0)
         else:
@@ -61,47 +61,47 @@ class CostModel:
         own_s = queue_s + load_s + memory_s + first_token_s
         if own_s >= at_most:
             return Cost(queue_s, load_s, memory_s, 0.0, first_token_s, 0.0)
-        room = self.rooms.room(candidate, model)
-        if room.memory_s > memory_s:
-            memory_s = room.memory_s
+        plan = self.eviction.plan_for(candidate, model)
+        if plan.memory_s > memory_s:
+            memory_s = plan.memory_s
             own_s = queue_s + load_s + memory_s + first_token_s
-        eviction_s = room.eviction_s
-        if room.freed_slots and self.demand.lines:
-            eviction_s += self._set_back_s(candidate, model, load_s, room)
-        crowding_s = self.crowding_s(candidate, model, load_s, room) if own_s + eviction_s < at_most else 0.0
+        eviction_s = plan.eviction_s
+        if plan.freed_slots and self.demand.queued_by_model:
+            eviction_s += self._backlog_delay_s(candidate, model, load_s, plan)
+        crowding_s = self.crowding_s(candidate, model, load_s, plan) if own_s + eviction_s < at_most else 0.0
         return Cost(queue_s, load_s, memory_s, eviction_s, first_token_s, crowding_s)
 
-    def _set_back_s(self, candidate: Candidate, model: str, load_s: float, room: EvictionPlan) -> float:
+    def _backlog_delay_s(self, candidate: Candidate, model: str, load_s: float, plan: EvictionPlan) -> float:
         """Return the total delay to other queues while the evicted models' slots idle during the load.
 
         The term grows with the backlog, so a busy cluster makes fewer loads and serves larger batches per load.
         """
-        idle_share = min(1.0, room.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
-        return SET_BACK_COUNTS * self._backlog.beside(model, candidate, self.now) * idle_share * load_s
+        idle_share = min(1.0, plan.freed_slots / candidate.state.slots) / len(self._fleet)  # share of the whole cluster
+        return BACKLOG_DELAY_WEIGHT * self._backlog.for_other_models(model, candidate, self.now) * idle_share * load_s
 
     def prompt_token_s(self, candidate: Candidate, model: str) -> float:
         """Return the worker's prefill time per token; 0.0 if its engine has no prefix cache or nothing was measured yet."""
         timing = candidate.state.timings.get(model)
         return 0.0 if timing is None else timing.prompt_token_s
 
-    def taken_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
+    def request_charge_s(self, candidate: Candidate, model: str, *, loads: bool) -> float:
         """Return the seconds to charge a tenant for a request: its slot time, plus `load_charge_s` if it causes a load."""
-        service_s = self.estimates.own_service_s(candidate, model)
-        return service_s + self.load_taken_s(candidate, model) if loads else service_s
+        service_s = self.estimates.model_service_s(candidate, model)
+        return service_s + self.load_charge_s(candidate, model) if loads else service_s
 
-    def load_taken_s(self, candidate: Candidate, model: str) -> float:
+    def load_charge_s(self, candidate: Candidate, model: str) -> float:
         """Return the seconds to charge a tenant for a load: the load time plus the eviction cost."""
-        return self.estimates.whole_load_s(candidate, model) + self.rooms.room(candidate, model).eviction_s
+        return self.estimates.full_load_s(candidate, model) + self.eviction.plan_for(candidate, model).eviction_s
 
-    def crowding_s(self, candidate: Candidate, model: str, load_s: float, room: EvictionPlan) -> float:
+    def crowding_s(self, candidate: Candidate, model: str, load_s: float, plan: EvictionPlan) -> float:
         """Estimate the slot contention from loading the model here: the total wait of the requests that arrive during one load.
 
         It also counts the delay from requests in the scheduler's queues that will still need this worker's slots when the load ends.
         """
-        service_s, slots = self.estimates.own_service_s(candidate, model), candidate.state.slots
-        busy = max(0.0, self.rooms.busy_share(candidate) - room.freed_slots / slots)
-        requests = self.demand.rate(model, self.rooms.now) * load_s
-        late_s = max(0.0, self.lines_s(candidate, model) - load_s) if self.demand.lines else 0.0
+        service_s, slots = self.estimates.model_service_s(candidate, model), candidate.state.slots
+        busy = max(0.0, self.eviction.utilization(candidate) - plan.freed_slots / slots)
+        requests = self.demand.rate(model, self.eviction.now) * load_s
+        late_s = max(0.0, self.other_queues_s(candidate, model) - load_s) if self.demand.queued_by_model else 0.0
         return requests * mean_queue(busy) * service_s / slots + (1.0 + requests) * late_s
 
     def overtaken_s(self, candidate: Candidate, model: str) -> float:
@@ -109,8 +109,8 @@ class CostModel:
 
         That request takes a free slot and may still hold it when the load ends. The result is weighted by OVERTAKEN_WEIGHT.
         """
-        models, lines = candidate.state.models, self.demand.lines
-        waiting_here = sum(lines.get(name, 0) for name in candidate.loading) if lines else 0
+        models, queued = candidate.state.models, self.demand.queued_by_model
+        waiting_here = sum(queued.get(name, 0) for name in candidate.loading) if queued else 0
         waiting = waiting_here + sum(models[name].queued for name in candidate.loading)
         if not waiting:
             return 0.0
@@ -118,20 +118,20 @@ class CostModel:
         late = min(waiting, waiting_here + ahead + 1 - free)
         if late <= 0:
             return 0.0
-        turn_s = self.estimates.own_service_s(candidate, model) / candidate.state.slots
+        slot_interval_s = self.estimates.model_service_s(candidate, model) / candidate.state.slots
         left_s = min(models[name].ready_in_s for name in candidate.loading) - candidate.entry.age_s(self.now)
-        return OVERTAKEN_COUNTS * late * turn_s * math.exp(-max(0.0, left_s) / turn_s)
+        return OVERTAKEN_WEIGHT * late * slot_interval_s * math.exp(-max(0.0, left_s) / slot_interval_s)
 
     def backlog_s(self, holder: Candidate, model: str, backlog: int) -> float:
         """Estimate the time to serve `backlog` earlier requests for the model, and the queued requests for the holder's other models."""
-        places = holder.state.slots * max(1, self._fleet.copies(model))
-        return backlog * self.estimates.own_service_s(holder, model) / places + self.lines_s(holder, model)
+        places = holder.state.slots * max(1, self._fleet.replica_count(model))
+        return backlog * self.estimates.model_service_s(holder, model) / places + self.other_queues_s(holder, model)
 
-    def lines_s(self, candidate: Candidate, model: str) -> float:
+    def other_queues_s(self, candidate: Candidate, model: str) -> float:
         """Estimate how long the scheduler's queues for the worker's other resident models will occupy its slots."""
-        lines, uses = self.demand.lines, self.rooms.use
-        others = ((lines[other], uses(candidate, other)) for other in lines.keys() & candidate.state.models.keys() if other != model)
-        return math.fsum(waiting * use.service_s / max(1, use.copies) for waiting, use in others) / candidate.state.slots
+        queued, uses = self.demand.queued_by_model, self.eviction.usage
+        others = ((queued[other], uses(candidate, other)) for other in queued.keys() & candidate.state.models.keys() if other != model)
+        return math.fsum(waiting * use.service_s / max(1, use.replicas) for waiting, use in others) / candidate.state.slots
 
     def __repr__(self) -> str:
         return f"<CostModel at {self.now:.3f} s, {self.demand!r}>"

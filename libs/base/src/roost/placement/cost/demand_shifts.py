@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import math
 
-BEYOND_CHANCE = 3.5  # standard deviations: 1 false positive in 2,000 checks of a model
-LEAST_FACTOR = 1.5  # the decaying rate follows smaller changes fast enough
+MIN_DEVIATIONS = 3.5  # standard deviations: 1 false positive in 2,000 checks of a model
+MIN_FACTOR = 1.5  # the decaying rate follows smaller changes fast enough
 
 
-def shifted_by(came: float, before: float, by_share: float, by_rate: float) -> float:
+def shift_factor(arrivals: float, before: float, by_share: float, by_rate: float) -> float:
     """Return a conservative factor by which a model's rate has changed, or 1.0 if the change may be noise.
 
     `arrivals` is the new request count. The expected count is `before` times `by_share` (same share of traffic) or `by_rate` (same rate).
     Those three must be positive.
     """
     # the nearest value between the two expectations
-    expected = min(max(came, before * min(by_share, by_rate)), before * max(by_share, by_rate))
-    deviations = 2.0 * abs(math.sqrt(came + 0.375) - math.sqrt(expected + 0.375))  # also valid for small counts (Anscombe, Biometrika 1948)
+    expected = min(max(arrivals, before * min(by_share, by_rate)), before * max(by_share, by_rate))
+    deviations = 2.0 * abs(
+        math.sqrt(arrivals + 0.375) - math.sqrt(expected + 0.375)
+    )  # also valid for small counts (Anscombe, Biometrika 1948)
     deviations /= math.sqrt(1.0 + expected / before)  # the earlier count is noisy too
-    if deviations < BEYOND_CHANCE or expected / LEAST_FACTOR < came < expected * LEAST_FACTOR:
+    if deviations < MIN_DEVIATIONS or expected / MIN_FACTOR < arrivals < expected * MIN_FACTOR:
         return 1.0
-    return max(1.0, came) / expected
+    return max(1.0, arrivals) / expected

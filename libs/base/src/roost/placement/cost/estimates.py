@@ -20,8 +20,8 @@ from roost.placement.cost.demand import Demand, DemandSnapshot
 from roost.placement.cost.memory import HeldMemory, held_memory
 from roost.placement.cost.service_times import ServiceTimes
 from roost.placement.request import PlacementRequest
-from roost.placement.state.candidate import A_SLOT_IS_LEFT, DEPENDS_ON_MODEL, Candidate, Estimate
-from roost.placement.state.occupancy import ahead_and_free, held_up_requests
+from roost.placement.state.candidate import DEPENDS_ON_MODEL, FREE_SLOT, Candidate, Estimate
+from roost.placement.state.occupancy import ahead_and_free, count_blocked
 
 # Used until a request is measured: 0.1 s TTFT plus 128 tokens at 15 ms, a short completion from a small model on an L40S (llm-d inference
 # simulator, profile "small-l40s").
@@ -55,18 +55,18 @@ class WaitEstimator:
         self.services = ServiceTimes()
         self._load_time_s: dict[str, float] = {}
 
-    def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None = None) -> None:
+    def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None = None) -> None:
         """Update the estimates from a worker's new timings. `before` is None for a new worker, `after` for a removed one.
 
         `delta` lists the timings that may have changed. Without it, all are compared.
         """
-        if said is not None and not said.changed_timings:
+        if delta is not None and not delta.changed_timings:
             return
         known: Mapping[str, ModelTiming] = NO_TIMINGS if before is None else before.state.timings
         timings: Mapping[str, ModelTiming] = NO_TIMINGS if after is None else after.state.timings
-        if said is None and known == timings:
+        if delta is None and known == timings:
             return
-        named = {*known, *timings} if said is None else said.changed_timings
+        named = {*known, *timings} if delta is None else delta.changed_timings
         measured = [name for name in named if (now := timings.get(name)) is not (was := known.get(name)) and now != was]
         entry = after or before
         if entry is None or not measured:
@@ -94,37 +94,37 @@ class WaitEstimator:
             if model in candidate.loading or model in candidate.reserved.by_model:
                 return self._with_load(candidate, request, now)
             return self._with_first_load(candidate, request, now)
-        plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        if plain is A_SLOT_IS_LEFT or not (request.priority or plain is DEPENDS_ON_MODEL):  # a free slot is free at any priority
-            return plain
+        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        if base is FREE_SLOT or not (request.priority or base is DEPENDS_ON_MODEL):  # a free slot is free at any priority
+            return base
         return self._of_ready(candidate, request)
 
     def _of_ready(self, candidate: Candidate, request: PlacementRequest) -> Estimate:
         model = request.model
         ahead, free = ahead_and_free(candidate, request.priority)
         status = candidate.state.models[model]
-        held_up = candidate.held_up
-        if held_up is None:
-            held_up = held_up_requests(candidate)
-        waiting = (max(ahead - held_up, min(status.queued, ahead)) if held_up else ahead) - free
+        blocked = candidate.blocked_requests
+        if blocked is None:
+            blocked = count_blocked(candidate)
+        waiting = (max(ahead - blocked, min(status.queued, ahead)) if blocked else ahead) - free
         if 0 < status.max_parallel < candidate.state.slots:
-            return self._among_its_own(candidate, request, status, ahead, waiting)
+            return self._with_concurrency_limit(candidate, request, status, ahead, waiting)
         if waiting < 0:
-            return A_SLOT_IS_LEFT
+            return FREE_SLOT
         service_s = candidate.service_time_s or self.mixed_service_s(candidate, model)
         return Estimate((waiting + 1) * service_s / candidate.state.slots, waiting, None, False, 0.0)
 
     def ready_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
         """Return `of(...).wait_s` for a ready model at priority 0. A fast path for the per-model indexes."""
-        plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        return plain.wait_s if plain.wait_s >= 0 else self._of_ready(candidate, request).wait_s
+        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        return base.wait_s if base.wait_s >= 0 else self._of_ready(candidate, request).wait_s
 
-    def plain_wait_s(self, candidate: Candidate) -> float | None:
+    def base_wait_s(self, candidate: Candidate) -> float | None:
         """Return `ready_wait_s` if it is the same for all of the worker's ready models, else None."""
-        plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        return None if plain is DEPENDS_ON_MODEL else plain.wait_s
+        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        return None if base is DEPENDS_ON_MODEL else base.wait_s
 
-    def _plain(self, candidate: Candidate) -> Estimate:
+    def _base_estimate(self, candidate: Candidate) -> Estimate:
         """Estimate the slot wait at priority 0 for any ready model, or return DEPENDS_ON_MODEL."""
         slots = candidate.state.slots
         if candidate.has_limits:
@@ -132,28 +132,30 @@ class WaitEstimator:
         ahead, free = ahead_and_free(candidate, 0)
         waiting = ahead - free
         if waiting < 0:
-            return A_SLOT_IS_LEFT
-        if candidate.loading and held_up_requests(candidate):  # without concurrency limits, only a load blocks requests
+            return FREE_SLOT
+        if candidate.loading and count_blocked(candidate):  # without concurrency limits, only a load blocks requests
             return DEPENDS_ON_MODEL
         service_s = candidate.service_time_s
         if service_s is None:
-            service_s = candidate.keep_service_time(self._mean_service_s(candidate))
+            service_s = candidate.cache_service_time(self._mean_service_s(candidate))
         if not service_s:
             return DEPENDS_ON_MODEL
         return Estimate((waiting + 1) * service_s / slots, waiting, None, False, 0.0)
 
-    def _among_its_own(self, candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int, waiting: int) -> Estimate:
+    def _with_concurrency_limit(
+        self, candidate: Candidate, request: PlacementRequest, status: ModelStatus, ahead: int, waiting: int
+    ) -> Estimate:
         """Estimate the wait for a ready model whose concurrency limit is below the slot count. `waiting` counts the queue for a slot.
 
         Priorities are not reported per model, so the model's own queue is capped at `ahead`.
         """
-        model, places, reserved = request.model, status.max_parallel, candidate.reserved
+        model, concurrency, reserved = request.model, status.max_parallel, candidate.reserved
         reserved_here = reserved.by_model.get(model, 0)
-        get_there_first = min(reserved.count - reserved.at_or_above(request.priority), reserved_here)
-        left = max(0, places - status.in_flight - get_there_first)
+        arriving_first = min(reserved.count - reserved.at_or_above(request.priority), reserved_here)
+        left = max(0, concurrency - status.in_flight - arriving_first)
         waiting_here = min(status.queued + reserved_here, ahead) - left
-        turn_s = (waiting_here + 1) * self.own_service_s(candidate, model) / places
-        return Estimate(max(0.0, turn_s, self._turns_s(candidate, model, waiting + 1)), max(0, waiting, waiting_here), None, False)
+        interval_s = (waiting_here + 1) * self.model_service_s(candidate, model) / concurrency
+        return Estimate(max(0.0, interval_s, self._slot_wait_s(candidate, model, waiting + 1)), max(0, waiting, waiting_here), None, False)
 
     def _with_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate the wait when the model is loading or about to load."""
@@ -163,59 +165,61 @@ class WaitEstimator:
         load_s = self._load_s(candidate, model, status, now)
         memory_s = self._memory_s(candidate, model, now) if status is None else 0.0
         load_s += memory_s
-        places = candidate.state.slots
+        concurrency = candidate.state.slots
         if status is not None and status.max_parallel:
-            places = min(places, status.max_parallel)
+            concurrency = min(concurrency, status.max_parallel)
         same_load = min(ahead, candidate.reserved.by_model.get(model, 0) + (0 if status is None else status.queued))
-        wait_s = load_s + self._turns_s(candidate, model, same_load + 1 - places, places)
-        if (turns := ahead - same_load + 1 - free) > 0:
-            wait_s = _later_s(wait_s, self._turns_s(candidate, model, 1), turns)
-        wait_s = max(wait_s, self._turns_s(candidate, model, ahead + 1 - free))
+        wait_s = load_s + self._slot_wait_s(candidate, model, same_load + 1 - concurrency, concurrency)
+        if (releases := ahead - same_load + 1 - free) > 0:
+            wait_s = _expected_max_s(wait_s, self._slot_wait_s(candidate, model, 1), releases)
+        wait_s = max(wait_s, self._slot_wait_s(candidate, model, ahead + 1 - free))
         return Estimate(wait_s, max(0, ahead - free), load_s, status is not None, memory_s)
 
     def _with_first_load(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:
         """Estimate the wait when this request would start the model's load."""
         model = request.model
         memory_s = self._memory_s(candidate, model, now)
-        load_s = self.whole_load_s(candidate, model) + memory_s
-        plain = candidate.plain or candidate.keep_plain(self._plain(candidate))
-        if plain is A_SLOT_IS_LEFT:
+        load_s = self.full_load_s(candidate, model) + memory_s
+        base = candidate.base_estimate or candidate.cache_base_estimate(self._base_estimate(candidate))
+        if base is FREE_SLOT:
             return Estimate(load_s, 0, load_s, False, memory_s)
-        if not (request.priority or plain is DEPENDS_ON_MODEL):
-            turns = plain.ahead + 1
-            return Estimate(_later_s(load_s, plain.wait_s / turns, turns), turns - 1, load_s, False, memory_s)
+        if not (request.priority or base is DEPENDS_ON_MODEL):
+            releases = base.ahead + 1
+            return Estimate(_expected_max_s(load_s, base.wait_s / releases, releases), releases - 1, load_s, False, memory_s)
         ahead, free = ahead_and_free(candidate, request.priority)
-        turns = ahead + 1 - free
-        wait_s = _later_s(load_s, self._turns_s(candidate, model, 1), turns) if turns > 0 else load_s
+        releases = ahead + 1 - free
+        wait_s = _expected_max_s(load_s, self._slot_wait_s(candidate, model, 1), releases) if releases > 0 else load_s
         return Estimate(wait_s, max(0, ahead - free), load_s, False, memory_s)
 
-    def own_service_s(self, candidate: Candidate, model: str) -> float:
+    def model_service_s(self, candidate: Candidate, model: str) -> float:
         """Return how long a request for the model holds a slot on the worker: as measured, else the mean of all models, else a default."""
         services = self.services
-        service_s = services.of(candidate.node_id, model) if services.longer_by_worker or services.few else services.by_model.get(model)
+        service_s = (
+            services.of(candidate.node_id, model) if services.offset_by_worker or services.undersampled else services.by_model.get(model)
+        )
         return service_s or services.mean_s or DEFAULT_SERVICE_TIME_S
 
-    def _turns_s(self, candidate: Candidate, model: str, turns: int, places: int = 0) -> float:
+    def _slot_wait_s(self, candidate: Candidate, model: str, releases: int, concurrency: int = 0) -> float:
         """Return the time until a slot has been freed `releases` times. A non-zero `concurrency` replaces the slot count."""
-        return turns * self.mixed_service_s(candidate, model) / (places or candidate.state.slots) if turns > 0 else 0.0
+        return releases * self.mixed_service_s(candidate, model) / (concurrency or candidate.state.slots) if releases > 0 else 0.0
 
     def mixed_service_s(self, candidate: Candidate, model: str) -> float:
         """Return the mean service time of the worker's current request mix, falling back to that of `model`."""
         service_s = candidate.service_time_s
         if service_s is None:
-            service_s = candidate.keep_service_time(self._mean_service_s(candidate))
-        return service_s or self.own_service_s(candidate, model)
+            service_s = candidate.cache_service_time(self._mean_service_s(candidate))
+        return service_s or self.model_service_s(candidate, model)
 
     def _mean_service_s(self, candidate: Candidate) -> float:
         """Average the service time over the worker's running and queued requests, else over its measured models; 0.0 if it has neither."""
-        requests, total_s, own_service_s = 0, 0.0, self.own_service_s
+        requests, total_s, model_service_s = 0, 0.0, self.model_service_s
         for name, status in candidate.state.models.items():
             if weight := status.in_flight + status.queued:
                 requests += weight
-                total_s += weight * own_service_s(candidate, name)
+                total_s += weight * model_service_s(candidate, name)
         if requests:
             return total_s / requests
-        measured = [own_service_s(candidate, name) for name, timing in candidate.state.timings.items() if timing.service_time_s]
+        measured = [model_service_s(candidate, name) for name, timing in candidate.state.timings.items() if timing.service_time_s]
         return math.fsum(measured) / len(measured) if measured else 0.0
 
     @property
@@ -223,7 +227,7 @@ class WaitEstimator:
         """Whether any worker has measured a service time yet."""
         return bool(self.services.by_model)
 
-    def surely_s(self, estimate: Estimate) -> float:
+    def certain_wait_s(self, estimate: Estimate) -> float:
         """Return the part of the wait that is safe to reject a request on. Slot waits count only once a service time was measured."""
         return estimate.wait_s if self.is_service_known else estimate.load_s or 0.0
 
@@ -231,24 +235,24 @@ class WaitEstimator:
         """Return the time until the model would be ready on the worker, excluding any wait for memory."""
         if status is not None and status.ready_in_s:
             return max(0.0, status.ready_in_s - candidate.entry.age_s(now))
-        return self.whole_load_s(candidate, model)
+        return self.full_load_s(candidate, model)
 
-    def whole_load_s(self, candidate: Candidate, model: str) -> float:
+    def full_load_s(self, candidate: Candidate, model: str) -> float:
         """Return the full load time: as measured on this worker, else on any worker, else from the catalogue or the model's size."""
         timing = candidate.state.timings.get(model)
         if timing is not None and timing.load_time_s:
             return timing.load_time_s
         measured_s = self._load_time_s.get(model)
-        return _stated_load_s(self._known(candidate, model)) if measured_s is None else measured_s
+        return _default_load_s(self._catalogue_entry(candidate, model)) if measured_s is None else measured_s
 
     def _memory_s(self, candidate: Candidate, model: str, now: float) -> float:
         """Return the time until the worker has free memory for a model that is not resident."""
-        known = self._known(candidate, model)
+        known = self._catalogue_entry(candidate, model)
         if known is None or not known.size_bytes or not candidate.state.memory_capacity_bytes:
             return 0.0
         held = candidate.held_memory
         if held is None:
-            held = candidate.keep_held_memory(self._held_memory(candidate, model))
+            held = candidate.cache_held_memory(self._held_memory(candidate, model))
         if known.size_bytes <= held.free_bytes:
             return 0.0
         return max(0.0, held.seconds_until(known.size_bytes) - candidate.entry.age_s(now))
@@ -257,28 +261,28 @@ class WaitEstimator:
         return held_memory(
             candidate.state,
             size_of=lambda name: self.size_bytes(candidate, name),
-            load_s=lambda status: status.ready_in_s or self.whole_load_s(candidate, status.name),
+            load_s=lambda status: status.ready_in_s or self.full_load_s(candidate, status.name),
             service_s=self.mixed_service_s(candidate, model),
         )
 
     def size_bytes(self, candidate: Candidate, model: str) -> int:
         """Return the memory that the model would use on the worker; 0 if unknown."""
-        known = self._known(candidate, model)
+        known = self._catalogue_entry(candidate, model)
         return 0 if known is None else known.size_bytes
 
-    def _known(self, candidate: Candidate, model: str) -> CatalogueModel | None:
+    def _catalogue_entry(self, candidate: Candidate, model: str) -> CatalogueModel | None:
         """Return the model's entry in the worker's catalogue, else the cluster's entry."""
         catalogue = candidate.entry.catalogue
         return (None if catalogue is None else catalogue.models.get(model)) or self._view.model(model)
 
 
-def _later_s(load_s: float, turn_s: float, turns: int) -> float:
+def _expected_max_s(load_s: float, interval_s: float, releases: int) -> float:
     """Return the expected maximum of the load time and the wait for `releases` slot releases, the last one exponentially distributed."""
-    left_s = load_s - (turns - 1) * turn_s  # load time left when the last interval begins
-    return load_s + turn_s * math.exp(-left_s / turn_s) if left_s > 0 else turns * turn_s
+    left_s = load_s - (releases - 1) * interval_s  # load time left when the last interval begins
+    return load_s + interval_s * math.exp(-left_s / interval_s) if left_s > 0 else releases * interval_s
 
 
-def _stated_load_s(known: CatalogueModel | None) -> float:
+def _default_load_s(known: CatalogueModel | None) -> float:
     """Return the catalogue's load time, or estimate it from the size. Size 0 with an engine means a remote model with nothing to load."""
     if known is None or (known.size_bytes == 0 and not known.engine):
         return DEFAULT_LOAD_TIME_S

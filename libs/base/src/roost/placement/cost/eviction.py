@@ -12,25 +12,25 @@ from collections.abc import Iterator
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
-from roost.placement.cost.demand import cost_of_absence_s
+from roost.placement.cost.demand import eviction_delay_s
 from roost.placement.cost.estimates import WaitEstimator
-from roost.placement.cost.memory import EvictionCandidate, EvictionPlan, Residents, Victim
+from roost.placement.cost.memory import EvictionCache, EvictionPlan, Residents, Victim
 from roost.placement.cost.queueing_theory import drain_s, finished_s, mean_waiting
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
-from roost.placement.state.occupancy import untold_queue
+from roost.placement.state.occupancy import unattributed_queue
 
-VICTIMS_FOR_S = 0.5  # a rate with a 30 s window changes by less than 2% in this time
-BEGINS_WITHIN_S = 0.2  # a load not reported by then is assumed not to happen: some clients never use their placement
+CACHE_TTL_S = 0.5  # a rate with a 30 s window changes by less than 2% in this time
+LOAD_START_TIMEOUT_S = 0.2  # a load not reported by then is assumed not to happen: some clients never use their placement
 # Minimum residency, in load times, of a new replica while requests for it are queued in the scheduler, where the worker cannot see them.
 RESIDENCY_LOADS = 0.5
-COPY_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # a replaced model is absent for the new load, its residency and its own reload
+REPLACED_LOADS = 1.0 + RESIDENCY_LOADS + 1.0  # a replaced model is absent for the new load, its residency and its own reload
 # Above this slot utilization of the remaining replicas, evicting one would make requests wait.
 SPARE_SHARE = 0.8
 # With at most FEW_SLOTS slots on the remaining replicas, waits start at lower utilization. A replica is then needed if evicting it adds
 # more than MIN_EXTRA_QUEUE to the mean queue length. With more slots this rule follows shifting demand more slowly and raises p95 by a few
 # percent.
-FEW_SLOTS, MISSED_BY = 3, 0.05
+FEW_SLOTS, MIN_EXTRA_QUEUE = 3, 0.05
 
 
 @value
@@ -39,10 +39,10 @@ class ModelUsage:
 
     rate: float
     service_s: float
-    copies: int
+    replicas: int
 
 
-NO_ROOM_NEEDED = EvictionPlan(0.0, 0.0, 0.0)
+NO_EVICTION = EvictionPlan(0.0, 0.0, 0.0)
 _new_tuple = tuple.__new__  # twice as fast as the NamedTuple constructor
 
 
@@ -55,31 +55,31 @@ class EvictionCosts:
         self.now = 0.0
         self._fleet = fleet
 
-    def has_room(self, candidate: Candidate, model: str) -> bool:
+    def fits_without_eviction(self, candidate: Candidate, model: str) -> bool:
         """Return whether the model fits on the worker without an eviction."""
         return self.estimates.size_bytes(candidate, model) <= self.free_bytes(candidate)
 
-    def unmissed_bytes(self, candidate: Candidate) -> float:
+    def reclaimable_bytes(self, candidate: Candidate) -> float:
         """Return the free memory plus the memory of idle models that can be evicted at no cost."""
         return self.free_bytes(candidate) + sum(each.size_bytes for each in self.victims(candidate) if not each.is_held and not each.cost_s)
 
-    def spare_copies(self, candidate: Candidate, model: str) -> tuple[str, ...]:
+    def spare_replicas(self, candidate: Candidate, model: str) -> tuple[str, ...]:
         """Return the idle replicas to evict first for this model. Only the scheduler knows that other workers cover their demand."""
-        if self.has_room(candidate, model):
+        if self.fits_without_eviction(candidate, model):
             return ()
         # models with reservations last
         return tuple(sorted(self._residents(candidate).spare, key=candidate.reserved.by_model.__contains__))
 
-    def may_be_leaving(self, candidate: Candidate, model: str) -> bool:
+    def may_be_evicted(self, candidate: Candidate, model: str) -> bool:
         """Return whether a model reported as ready may be evicted by a load that was just decided."""
         reserved, models = candidate.reserved, candidate.state.models
         if reserved.by_model.keys() <= models.keys() or (short := -self.free_bytes(candidate)) <= 0:
             return False
-        if not any(each.model not in models and self.now < each.made_at + BEGINS_WITHIN_S for each in reserved.open.values()):
+        if not any(each.model not in models and self.now < each.made_at + LOAD_START_TIMEOUT_S for each in reserved.open.values()):
             return False
         if reserved.loads:  # a plan may have chosen any victim
             return True
-        for victim in self._leaving(candidate):
+        for victim in self._eviction_order(candidate):
             if victim.model == model or victim.is_held:  # only the worker knows which busy model it will evict
                 return True
             short -= victim.size_bytes
@@ -87,36 +87,38 @@ class EvictionCosts:
                 break
         return False
 
-    def room(self, candidate: Candidate, model: str) -> EvictionPlan:
+    def plan_for(self, candidate: Candidate, model: str) -> EvictionPlan:
         """Return the cost of freeing memory on the worker for a model that is not resident."""
-        size, is_copy = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
-        rooms = self._weighed(candidate).rooms
-        room = rooms.get((size, is_copy))
-        if room is None:
+        size, is_replica = self.estimates.size_bytes(candidate, model), self._fleet.has_ready(model)
+        plans = self._cache_for(candidate).plans
+        plan = plans.get((size, is_replica))
+        if plan is None:
             short = size - self.free_bytes(candidate)
-            room = rooms[size, is_copy] = NO_ROOM_NEEDED if short <= 0 or not size else self._room(candidate, short, is_copy=is_copy)
-        return room
+            plan = plans[size, is_replica] = (
+                NO_EVICTION if short <= 0 or not size else self._plan_eviction(candidate, short, is_replica=is_replica)
+            )
+        return plan
 
-    def _weighed(self, candidate: Candidate) -> EvictionCandidate:
+    def _cache_for(self, candidate: Candidate) -> EvictionCache:
         """Return the worker's cache of eviction results, replacing it after CACHE_TTL_S."""
-        weighed = candidate.weighed
-        if weighed is None or not 0 <= self.now - weighed.as_of <= VICTIMS_FOR_S:
-            weighed = candidate.keep_weighed(EvictionCandidate(self.now))
-        return weighed
+        cache = candidate.eviction_cache
+        if cache is None or not 0 <= self.now - cache.as_of <= CACHE_TTL_S:
+            cache = candidate.cache_eviction(EvictionCache(self.now))
+        return cache
 
-    def _room(self, candidate: Candidate, short: float, *, is_copy: bool) -> EvictionPlan:
+    def _plan_eviction(self, candidate: Candidate, short: float, *, is_replica: bool) -> EvictionPlan:
         """Return the cost of freeing `short` more bytes."""
         memory_s = eviction_s = freed_slots = 0.0
-        for victim in self._leaving(candidate) if candidate.reserved.by_model else self.victims(candidate):
+        for victim in self._eviction_order(candidate) if candidate.reserved.by_model else self.victims(candidate):
             short -= victim.size_bytes
-            eviction_s += self._lost_to_copy_s(candidate, victim.model) if is_copy else victim.cost_s
-            memory_s = max(memory_s, victim.leaves_in_s)
+            eviction_s += self._replacement_cost_s(candidate, victim.model) if is_replica else victim.cost_s
+            memory_s = max(memory_s, victim.evictable_in_s)
             freed_slots += victim.busy_slots
             if short <= 0:
                 break
         return EvictionPlan(memory_s, eviction_s, freed_slots)
 
-    def _leaving(self, candidate: Candidate) -> Iterator[Victim]:
+    def _eviction_order(self, candidate: Candidate) -> Iterator[Victim]:
         """Yield models in eviction order: resident ones, then idle ones with reservations, then loads that are not reported yet."""
         reserved, victims = candidate.reserved.by_model, self._residents(candidate).victims
         for victim in victims:
@@ -124,12 +126,12 @@ class EvictionCosts:
                 yield victim
         for victim in victims:
             if victim.model in reserved and not victim.is_held:
-                yield victim._replace(leaves_in_s=self.estimates.own_service_s(candidate, victim.model))
+                yield victim._replace(evictable_in_s=self.estimates.model_service_s(candidate, victim.model))
         for model in reserved:
             if model not in candidate.state.models:
-                use, load_s = self.use(candidate, model), self.estimates.whole_load_s(candidate, model)
-                size, cost_s = self.estimates.size_bytes(candidate, model), self._absence_s(candidate, model, use)
-                yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(use)))
+                usage, load_s = self.usage(candidate, model), self.estimates.full_load_s(candidate, model)
+                size, cost_s = self.estimates.size_bytes(candidate, model), self._eviction_cost_s(candidate, model, usage)
+                yield _new_tuple(Victim, (True, 0.0, model, size, cost_s, (1.0 + RESIDENCY_LOADS) * load_s, _busy_slots(usage)))
 
     def free_bytes(self, candidate: Candidate) -> float:
         """Return the memory that is neither used nor claimed by a reservation; infinite if the worker has no memory limit."""
@@ -150,92 +152,95 @@ class EvictionCosts:
         """Return the worker's evictable models, in eviction order."""
         return self._residents(candidate).victims
 
-    def absence_s(self, candidate: Candidate, model: str) -> float:
+    def eviction_cost_s(self, candidate: Candidate, model: str) -> float:
         """Return the expected total delay to other requests if the worker evicts the model."""
-        return self._absence_s(candidate, model, self.use(candidate, model))
+        return self._eviction_cost_s(candidate, model, self.usage(candidate, model))
 
-    def _lost_to_copy_s(self, candidate: Candidate, model: str) -> float:
+    def _replacement_cost_s(self, candidate: Candidate, model: str) -> float:
         """Return the cost of evicting the model for an extra replica of another model.
 
         If the model has a queue, or its only replica is in use, memory is scarce. It is then assumed absent for REPLACED_LOADS load times,
         plus the time to drain the slots of its next worker.
         """
-        waiting, use, status = self.demand.waiting(model), self.use(candidate, model), candidate.state.models.get(model)
-        if use.copies > 1 and model in candidate.ready:  # sidecars queue at the workers; assume those queues are alike
-            waiting += untold_queue(candidate) // len(candidate.ready) * use.copies
-        if not waiting and (use.copies > 1 or status is None or not (status.in_flight or status.queued)):
-            return self._absence_s(candidate, model, use)
-        away_s = COPY_LOADS * self.estimates.whole_load_s(candidate, model) + drain_s(use.service_s, candidate.state.slots)
-        return cost_of_absence_s(use.rate, away_s, waiting) / max(1, use.copies)
+        waiting, usage, status = self.demand.queued(model), self.usage(candidate, model), candidate.state.models.get(model)
+        if usage.replicas > 1 and model in candidate.ready:  # sidecars queue at the workers; assume those queues are alike
+            waiting += unattributed_queue(candidate) // len(candidate.ready) * usage.replicas
+        if not waiting and (usage.replicas > 1 or status is None or not (status.in_flight or status.queued)):
+            return self._eviction_cost_s(candidate, model, usage)
+        away_s = REPLACED_LOADS * self.estimates.full_load_s(candidate, model) + drain_s(usage.service_s, candidate.state.slots)
+        return eviction_delay_s(usage.rate, away_s, waiting) / max(1, usage.replicas)
 
-    def _absence_s(self, candidate: Candidate, model: str, use: ModelUsage) -> float:
-        copies, slots, busy_slots = max(1, use.copies), candidate.state.slots, use.rate * use.service_s
-        others = (copies - 1) * slots
+    def _eviction_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
+        replicas, slots, busy_slots = max(1, usage.replicas), candidate.state.slots, usage.rate * usage.service_s
+        others = (replicas - 1) * slots
         if not others or busy_slots > SPARE_SHARE * others:
-            return cost_of_absence_s(use.rate / copies, self.estimates.whole_load_s(candidate, model))
+            return eviction_delay_s(usage.rate / replicas, self.estimates.full_load_s(candidate, model))
         more_wait = mean_waiting(busy_slots, others) - mean_waiting(busy_slots, others + slots) if others <= FEW_SLOTS else 0.0
-        if more_wait <= MISSED_BY:
+        if more_wait <= MIN_EXTRA_QUEUE:
             return 0.0
-        load_s = self.estimates.whole_load_s(candidate, model)
-        return min(more_wait * load_s, cost_of_absence_s(use.rate / copies, load_s))
+        load_s = self.estimates.full_load_s(candidate, model)
+        return min(more_wait * load_s, eviction_delay_s(usage.rate / replicas, load_s))
 
-    def use(self, candidate: Candidate, model: str) -> ModelUsage:
+    def usage(self, candidate: Candidate, model: str) -> ModelUsage:
         """Return the model's request rate, its service time on this worker and its replica count."""
         rate = self.demand.rate(model, self.now)
-        return ModelUsage(rate, self.estimates.own_service_s(candidate, model), len(self._fleet.ready_on(model)))
+        return ModelUsage(rate, self.estimates.model_service_s(candidate, model), len(self._fleet.ready_on(model)))
 
-    def busy_share(self, candidate: Candidate) -> float:
+    def utilization(self, candidate: Candidate) -> float:
         """Return the worker's expected slot utilization from the demand for its resident and reserved models."""
-        weighed = self._weighed(candidate)
-        if weighed.busy_slots is None:
-            weighed.busy_slots = self._busy_slots(candidate)
-        return weighed.busy_slots / candidate.state.slots
+        cache = self._cache_for(candidate)
+        if cache.busy_slots is None:
+            cache.busy_slots = self._busy_slots(candidate)
+        return cache.busy_slots / candidate.state.slots
 
-    def share_of(self, candidate: Candidate, model: str) -> float:
+    def replica_utilization(self, candidate: Candidate, model: str) -> float:
         """Return the slot utilization that one replica of the model adds to the worker."""
-        return _busy_slots(self.use(candidate, model)) / candidate.state.slots
+        return _busy_slots(self.usage(candidate, model)) / candidate.state.slots
 
     def _busy_slots(self, candidate: Candidate) -> float:
         """Return the mean number of slots that the demand for the worker's resident and reserved models keeps busy."""
         models = candidate.state.models
-        coming = math.fsum([_busy_slots(self.use(candidate, name)) for name in candidate.reserved.by_model if name not in models])
+        coming = math.fsum([_busy_slots(self.usage(candidate, name)) for name in candidate.reserved.by_model if name not in models])
         return self._residents(candidate).busy_slots + coming
 
     def _residents(self, candidate: Candidate) -> Residents:
         residents = candidate.residents
-        if residents is None or not 0 <= self.now - residents.as_of <= VICTIMS_FOR_S:
-            residents = candidate.keep_residents(self._count_residents(candidate))
+        if residents is None or not 0 <= self.now - residents.as_of <= CACHE_TTL_S:
+            residents = candidate.cache_residents(self._count_residents(candidate))
         return residents
 
     def _count_residents(self, candidate: Candidate) -> Residents:
         victims: list[Victim] = []
         spare: list[tuple[float, str]] = []
         busy: list[float] = []
-        lines, has_bounds = self.demand.lines, bool(self._fleet.bounded())
+        queued, has_bounds = self.demand.queued_by_model, bool(self._fleet.bounded_models())
         for model, status in candidate.state.models.items():
-            use, size = self.use(candidate, model), status.size_bytes
-            busy.append(_busy_slots(use))
+            usage, size = self.usage(candidate, model), status.size_bytes
+            busy.append(_busy_slots(usage))
             if status.is_pinned or not size:
                 continue
             if model in candidate.ready:
-                leaves_in_s = max(0.0, self.stays_until(candidate, model) - self.now) if model in lines else 0.0
+                leaves_in_s = max(0.0, self.resident_until(candidate, model) - self.now) if model in queued else 0.0
             else:
-                leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
+                leaves_in_s = status.ready_in_s + RESIDENCY_LOADS * self.estimates.full_load_s(candidate, model)
             if status.in_flight or status.queued:
-                leaves_in_s = max(leaves_in_s, finished_s(status.in_flight, status.queued, use.service_s, candidate.state.slots))
-            is_held, cost_s = leaves_in_s > 0 or (has_bounds and self._fleet.must_keep(model)), self._absence_s(candidate, model, use)
+                leaves_in_s = max(leaves_in_s, finished_s(status.in_flight, status.queued, usage.service_s, candidate.state.slots))
+            is_held, cost_s = (
+                leaves_in_s > 0 or (has_bounds and self._fleet.is_at_min_replicas(model)),
+                self._eviction_cost_s(candidate, model, usage),
+            )
             victims.append(_new_tuple(Victim, (is_held, cost_s / size, model, size, cost_s, leaves_in_s, busy[-1])))
-            if not is_held and not cost_s and use.copies > 1:
-                spare.append((use.rate / use.copies**2, model))
+            if not is_held and not cost_s and usage.replicas > 1:
+                spare.append((usage.rate / usage.replicas**2, model))
         names = tuple([model for _, model in sorted(spare)[:MAX_NAMED_VICTIMS]])
         return Residents(self.now, tuple(sorted(victims)), math.fsum(busy), names)
 
-    def stays_until(self, candidate: Candidate, model: str) -> float:
+    def resident_until(self, candidate: Candidate, model: str) -> float:
         """Return the end of the minimum residency of a model with queued requests; -inf if its load was not observed."""
         since = candidate.ready_since.get(model)
-        return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.whole_load_s(candidate, model)
+        return -math.inf if since is None else since + RESIDENCY_LOADS * self.estimates.full_load_s(candidate, model)
 
 
-def _busy_slots(use: ModelUsage) -> float:
+def _busy_slots(usage: ModelUsage) -> float:
     """Return the mean busy slots per replica of a model, assuming at least one replica."""
-    return use.rate * use.service_s / (use.copies or 1)
+    return usage.rate * usage.service_s / (usage.replicas or 1)

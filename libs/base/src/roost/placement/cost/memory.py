@@ -17,7 +17,7 @@ class Victim(NamedTuple):
     model: str
     size_bytes: int
     cost_s: float
-    leaves_in_s: float
+    evictable_in_s: float
     busy_slots: float  # mean slots that its demand keeps busy on this worker
 
 
@@ -43,18 +43,18 @@ class EvictionPlan(NamedTuple):
     freed_slots: float
 
 
-class EvictionCandidate:
+class EvictionCache:
     """Lazily computed eviction results for one worker, valid until its next report or reservation.
 
     `plans` is keyed by (model size, whether the load is an extra replica). `busy_slots` is the mean slot use of resident and reserved
     models.
     """
 
-    __slots__ = ("as_of", "busy_slots", "rooms")
+    __slots__ = ("as_of", "busy_slots", "plans")
 
     def __init__(self, as_of: float) -> None:
         self.as_of = as_of
-        self.rooms: dict[tuple[int, bool], EvictionPlan] = {}
+        self.plans: dict[tuple[int, bool], EvictionPlan] = {}
         self.busy_slots: float | None = None
 
 
@@ -66,18 +66,18 @@ class HeldMemory:
     """
 
     free_bytes: int
-    leaving: tuple[tuple[float, int], ...]
+    releases: tuple[tuple[float, int], ...]
 
     def seconds_until(self, size_bytes: int) -> float:
         """Return the time until `size_bytes` are free, or until the last release if that is never enough."""
         short = size_bytes - self.free_bytes
         if short <= 0:
             return 0.0
-        for seconds, leaving_bytes in self.leaving:
-            short -= leaving_bytes
+        for seconds, released_bytes in self.releases:
+            short -= released_bytes
             if short <= 0:
                 return seconds
-        return self.leaving[-1][0] if self.leaving else 0.0
+        return self.releases[-1][0] if self.releases else 0.0
 
 
 def held_memory(
@@ -89,7 +89,7 @@ def held_memory(
     """
     free = state.memory_capacity_bytes
     listed = 0
-    leaving: list[tuple[float, int]] = []
+    releases: list[tuple[float, int]] = []
     for status in state.models.values():
         size = status.size_bytes
         listed += size
@@ -100,9 +100,9 @@ def held_memory(
         free -= size
         if not status.is_pinned:
             left_s = 0.0 if status.is_ready else load_s(status)
-            leaving.append((left_s + (service_s if status.in_flight or status.queued else 0.0), size))
+            releases.append((left_s + (service_s if status.in_flight or status.queued else 0.0), size))
     unlisted = state.memory_used_bytes - listed
     if unlisted > 0:  # models being unloaded, which reports do not list
         free -= unlisted
-        leaving.append((service_s, unlisted))
-    return HeldMemory(free, tuple(sorted(leaving)))
+        releases.append((service_s, unlisted))
+    return HeldMemory(free, tuple(sorted(releases)))

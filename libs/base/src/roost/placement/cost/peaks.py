@@ -11,7 +11,7 @@ class SlidingPeak:
     def __init__(self) -> None:
         self._peaks: deque[tuple[float, int]] = deque()
 
-    def count(self, number: int, now: float, *, for_s: float) -> int:
+    def add(self, number: int, now: float, *, for_s: float) -> int:
         """Add a sample and return the maximum of the last `for_s` seconds."""
         peaks = self._peaks
         while peaks and peaks[-1][1] <= number:
@@ -22,9 +22,9 @@ class SlidingPeak:
         return peaks[0][1]
 
     @property
-    def most(self) -> int:
+    def maximum(self) -> int:
         """The maximum as of the last sample; 0 before the first."""
         return self._peaks[0][1] if self._peaks else 0
 
     def __repr__(self) -> str:
-        return f"<SlidingPeak {self.most}>"
+        return f"<SlidingPeak {self.maximum}>"

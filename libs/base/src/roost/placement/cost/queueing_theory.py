@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
-BUSIEST = 0.9  # above this utilization, `busy / (1 - busy)` is continued along its tangent to avoid the pole at 1
+MAX_UTILIZATION = 0.9  # above this utilization, `busy / (1 - busy)` is continued along its tangent to avoid the pole at 1
 
 
 def mean_queue(busy: float) -> float:
     """Return the mean number of requests in an M/M/1 system at utilization `busy`, extrapolated for overload."""
-    return busy / (1.0 - busy) if busy < BUSIEST else (busy - BUSIEST * BUSIEST) / (1.0 - BUSIEST) ** 2
+    return busy / (1.0 - busy) if busy < MAX_UTILIZATION else (busy - MAX_UTILIZATION * MAX_UTILIZATION) / (1.0 - MAX_UTILIZATION) ** 2
 
 
 def mean_waiting(busy_slots: float, slots: int) -> float:

@@ -14,13 +14,13 @@ import math
 from collections.abc import Iterable, Mapping
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
+from roost.cluster.worker_state import ENOUGH_SAMPLES, MIN_DURATION_S, ModelTiming
 
-FAR = 1.5  # ratio that marks a worker as an outlier: 3 standard deviations of such a mean of exponential times
-BY_CHANCE = 6.0  # deviance of a mean of exponential times; noise exceeds it at most 1 time in 50
+OUTLIER_RATIO = 1.5  # ratio that marks a worker as an outlier: 3 standard deviations of such a mean of exponential times
+MIN_DEVIANCE = 6.0  # deviance of a mean of exponential times; noise exceeds it at most 1 time in 50
 NANOSECONDS = 1_000_000_000
-NONE = 0, 0
-NOTHING: dict[str, float] = {}
+NO_SAMPLES = 0, 0
+NO_OFFSETS: dict[str, float] = {}
 
 
 class ServiceTimes:
@@ -35,60 +35,62 @@ class ServiceTimes:
         self.mean_s: float | None = None  # over all models; None before the first measurement
         self._sum_ns = 0
         self._measured: dict[str, tuple[int, int]] = {}  # (requests, nanoseconds); integers, so that report order has no effect
-        self._all = NONE  # the sum over all models
-        self.few: dict[str, int] = {}
-        self.longer_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as of the worker's last measurement
+        self._all = NO_SAMPLES  # the sum over all models
+        self.undersampled: dict[str, int] = {}
+        self.offset_by_worker: dict[str, dict[str, float]] = {}  # by worker and model, as of the worker's last measurement
 
-    def longer_s(self, node_id: str, model: str) -> float:
+    def offset_s(self, node_id: str, model: str) -> float:
         """Return the worker's offset from the model's pooled service time. Only that worker's reports change it."""
-        return self.longer_by_worker.get(node_id, NOTHING).get(model, 0.0)
+        return self.offset_by_worker.get(node_id, NO_OFFSETS).get(model, 0.0)
 
-    def usual_s(self, model: str) -> float | None:
+    def pooled_s(self, model: str) -> float | None:
         """Return the model's pooled service time in seconds, or None if it was never measured."""
         mean_s = self.by_model.get(model)
-        return self._filled_up(mean_s, self.few[model]) if mean_s and model in self.few else mean_s
+        return self._padded_mean(mean_s, self.undersampled[model]) if mean_s and model in self.undersampled else mean_s
 
     def of(self, node_id: str, model: str) -> float | None:
         """Return the model's service time on one worker in seconds, or None if it was never measured."""
-        usual_s = self.usual_s(model)
-        return max(SHORTEST_S, usual_s + self.longer_s(node_id, model)) if usual_s and node_id in self.longer_by_worker else usual_s
+        pooled_s = self.pooled_s(model)
+        return max(MIN_DURATION_S, pooled_s + self.offset_s(node_id, model)) if pooled_s and node_id in self.offset_by_worker else pooled_s
 
     def learn(self, node_id: str, models: Iterable[str], before: Mapping[str, ModelTiming], after: Mapping[str, ModelTiming]) -> None:
         """Replace a worker's samples of these models, `before`, with `after`. A removed worker has an empty `after`."""
-        unlike = self.longer_by_worker.get(node_id, NOTHING)
+        offsets = self.offset_by_worker.get(node_id, NO_OFFSETS)
         for model in models:
-            requests, total_ns = self._measured.get(model, NONE)
-            was, now = NONE if model in unlike else _sample(before.get(model)), _sample(after.get(model))
+            requests, total_ns = self._measured.get(model, NO_SAMPLES)
+            was, now = NO_SAMPLES if model in offsets else _sample(before.get(model)), _sample(after.get(model))
             others, others_ns = requests - was[0], total_ns - was[1]
-            is_unlike = now[0] >= ENOUGH_SAMPLES <= others and not others_ns / FAR < now[1] * others / now[0] < others_ns * FAR
-            requests, total_ns = (others, others_ns) if is_unlike else (others + now[0], others_ns + now[1])
+            is_outlier = (
+                now[0] >= ENOUGH_SAMPLES <= others and not others_ns / OUTLIER_RATIO < now[1] * others / now[0] < others_ns * OUTLIER_RATIO
+            )
+            requests, total_ns = (others, others_ns) if is_outlier else (others + now[0], others_ns + now[1])
             self._count(model, requests, total_ns)
-            if is_unlike or model in unlike:
-                self._set_longer(node_id, model, now[1] / now[0] / NANOSECONDS - self.by_model.get(model, 0.0) if is_unlike else None)
+            if is_outlier or model in offsets:
+                self._set_offset(node_id, model, now[1] / now[0] / NANOSECONDS - self.by_model.get(model, 0.0) if is_outlier else None)
 
     def restore(self, by_model: Iterable[tuple[str, float]]) -> None:
         """Replace the per-model means with saved ones."""
         self.by_model = dict(by_model)
-        self._sum_up(sum(round(seconds * NANOSECONDS) for seconds in self.by_model.values()))
+        self._update_mean(sum(round(seconds * NANOSECONDS) for seconds in self.by_model.values()))
 
-    def _filled_up(self, mean_s: float, requests: int) -> float:
+    def _padded_mean(self, mean_s: float, requests: int) -> float:
         """Pad a mean of few samples with the mean of all requests, unless the two differ significantly."""
         if requests == self._all[0]:
             return mean_s
         all_s = self._all[1] / self._all[0] / NANOSECONDS
         ratio = mean_s / all_s
-        if 2 * requests * (ratio - 1.0 - math.log(ratio)) >= BY_CHANCE:
+        if 2 * requests * (ratio - 1.0 - math.log(ratio)) >= MIN_DEVIANCE:
             return mean_s
         return (requests * mean_s + (ENOUGH_SAMPLES - requests) * all_s) / ENOUGH_SAMPLES
 
     def _count(self, model: str, requests: int, total_ns: int) -> None:
         """Store the model's pooled sample count and total time."""
-        was = self._measured.get(model, NONE)
+        was = self._measured.get(model, NO_SAMPLES)
         self._all = self._all[0] + requests - was[0], self._all[1] + total_ns - was[1]
         if 0 < requests < ENOUGH_SAMPLES:
-            self.few[model] = requests
-        elif model in self.few:
-            del self.few[model]
+            self.undersampled[model] = requests
+        elif model in self.undersampled:
+            del self.undersampled[model]
         if requests:
             self._measured[model] = requests, total_ns
             self._keep(model, total_ns / requests / NANOSECONDS)
@@ -100,28 +102,28 @@ class ServiceTimes:
         if known_s is None and len(self.by_model) >= MAX_MODELS:
             return
         self.by_model[model] = seconds
-        self._sum_up(self._sum_ns + round(seconds * NANOSECONDS) - round((known_s or 0.0) * NANOSECONDS))
+        self._update_mean(self._sum_ns + round(seconds * NANOSECONDS) - round((known_s or 0.0) * NANOSECONDS))
 
-    def _sum_up(self, sum_ns: int) -> None:
+    def _update_mean(self, sum_ns: int) -> None:
         self._sum_ns = sum_ns
         self.mean_s = sum_ns / NANOSECONDS / len(self.by_model) if self.by_model else None
 
-    def _set_longer(self, node_id: str, model: str, seconds: float | None) -> None:
+    def _set_offset(self, node_id: str, model: str, seconds: float | None) -> None:
         if seconds is not None:
-            self.longer_by_worker.setdefault(node_id, {})[model] = seconds
+            self.offset_by_worker.setdefault(node_id, {})[model] = seconds
             return
-        longer_s = self.longer_by_worker[node_id]
-        del longer_s[model]
-        if not longer_s:
-            del self.longer_by_worker[node_id]
+        offset_s = self.offset_by_worker[node_id]
+        del offset_s[model]
+        if not offset_s:
+            del self.offset_by_worker[node_id]
 
     def __repr__(self) -> str:
-        return f"<ServiceTimes {len(self.by_model)} models, {len(self.longer_by_worker)} outlier workers>"
+        return f"<ServiceTimes {len(self.by_model)} models, {len(self.offset_by_worker)} outlier workers>"
 
 
 def _sample(timing: ModelTiming | None) -> tuple[int, int]:
     """Return a worker's (sample count, total nanoseconds). A report without a count is given full weight."""
     if timing is None or not timing.service_time_s:
-        return NONE
+        return NO_SAMPLES
     requests = min(timing.service_samples or ENOUGH_SAMPLES, ENOUGH_SAMPLES)
     return requests, round(requests * timing.service_time_s * NANOSECONDS)

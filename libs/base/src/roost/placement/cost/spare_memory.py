@@ -11,51 +11,51 @@ from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-COUNTED_FOR_S = 0.25
-WANTED_REQUESTS = 1.0  # per demand window; no memory is set aside for a model requested less often
+CACHE_TTL_S = 0.25
+MIN_REQUESTS = 1.0  # per demand window; no memory is set aside for a model requested less often
 
 
 class SpareMemory:
     """Decides whether extra replicas may use memory. Until demand is known, memory is set aside for every catalogue model."""
 
-    def __init__(self, fleet: Fleet, rooms: EvictionCosts) -> None:
-        self._fleet, self._rooms = fleet, rooms
+    def __init__(self, fleet: Fleet, eviction: EvictionCosts) -> None:
+        self._fleet, self._eviction = fleet, eviction
         self._as_of = -math.inf
         self._bytes = 0.0
         self._scarce_bytes = 0.0  # size of the largest unloaded model, if places of that size are scarce
 
-    def allows(self, there: Candidate, size_bytes: int, now: float) -> bool:
+    def allows(self, candidate: Candidate, size_bytes: int, now: float) -> bool:
         """Return whether `size_bytes` are spare and can be used on this worker without fragmenting memory that a larger model needs."""
-        if not 0 <= now - self._as_of <= COUNTED_FOR_S:
+        if not 0 <= now - self._as_of <= CACHE_TTL_S:
             self._count(now)
         if size_bytes > self._bytes:
             return False
-        return size_bytes >= self._scarce_bytes or size_bytes <= self._rooms.unmissed_bytes(there) % self._scarce_bytes
+        return size_bytes >= self._scarce_bytes or size_bytes <= self._eviction.reclaimable_bytes(candidate) % self._scarce_bytes
 
     def _count(self, now: float) -> None:
-        free, wanted = list(map(self._rooms.unmissed_bytes, self._fleet.candidates())), list(self._wanted_bytes(now))
+        free, wanted = list(map(self._eviction.reclaimable_bytes, self._fleet.candidates())), list(self._unloaded_model_sizes(now))
         self._as_of, self._bytes = now, sum(free) - sum(wanted)
         largest = max(wanted, default=0.0)
-        is_scarce = largest > 0 and self._bytes < math.inf and sum(room // largest for room in free) <= len(wanted)
+        is_scarce = largest > 0 and self._bytes < math.inf and sum(free_bytes // largest for free_bytes in free) <= len(wanted)
         self._scarce_bytes = largest if is_scarce else 0.0
 
-    def is_ample(self, there: Candidate) -> bool:
+    def is_ample(self, candidate: Candidate) -> bool:
         """Return whether the worker can hold all of its loadable models at once, so that a replica there displaces nothing."""
-        sizes = accumulate(self._rooms.estimates.size_bytes(there, name) for name in there.group.loadable)
-        return not there.group.is_open and all(size <= there.room_bytes for size in sizes)
+        sizes = accumulate(self._eviction.estimates.size_bytes(candidate, name) for name in candidate.group.loadable)
+        return not candidate.group.is_open and all(size <= candidate.unpinned_bytes for size in sizes)
 
-    def taken(self) -> None:
+    def invalidate(self) -> None:
         """Force a recount, because a new load may have taken the last place that fits a larger model."""
         self._as_of = -math.inf
 
-    def _wanted_bytes(self, now: float) -> Iterator[float]:
-        fleet, rooms = self._fleet, self._rooms
-        is_known = rooms.demand.is_known(now)
+    def _unloaded_model_sizes(self, now: float) -> Iterator[float]:
+        fleet, eviction = self._fleet, self._eviction
+        is_known = eviction.demand.is_known(now)
         for name, somewhere in {name: group.members[0] for group in fleet.groups() for name in group.loadable}.items():
             if fleet.has_ready(name) or fleet.loading_on(name):
                 continue
-            if not is_known or rooms.demand.rate(name, now) * WINDOW_S > WANTED_REQUESTS:
-                yield rooms.estimates.size_bytes(somewhere, name)
+            if not is_known or eviction.demand.rate(name, now) * WINDOW_S > MIN_REQUESTS:
+                yield eviction.estimates.size_bytes(somewhere, name)
 
     def __repr__(self) -> str:
         return f"<SpareMemory {self._bytes / 1e9:.1f} GB at {self._as_of:.3f} s>"

@@ -13,24 +13,24 @@ from roost.placement.state.fleet import Fleet
 def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: str, estimate: Estimate, moves: Sequence[Move] = ()) -> str:
     """Build the reason for a decision. `because` is the policy's phrase that follows the worker's name, such as "is least loaded"."""
     if moves:
-        moved = " and ".join(_moved(move) for move in moves)
-        return f"{_others(fleet, request)}; migrating {moved} lets {chosen.node_id} load it in about {estimate.load_s:.1f} s"
+        moved = " and ".join(_describe_move(move) for move in moves)
+        return f"{_describe_replicas(fleet, request)}; migrating {moved} lets {chosen.node_id} load it in about {estimate.load_s:.1f} s"
     if estimate.load_s is None:
         if not estimate.wait_s:
             return f"{chosen.node_id} has {request.model} ready, none ahead in queue"
-        return f"{chosen.node_id} has {request.model} ready, {_turn(request, chosen, estimate)}"
-    others = _others(fleet, request)
+        return f"{chosen.node_id} has {request.model} ready, {_describe_queue(request, chosen, estimate)}"
+    others = _describe_replicas(fleet, request)
     queue = f", {estimate.ahead} ahead in queue" if estimate.ahead else ""
     if estimate.is_loading:
         return f"{others}; {chosen.node_id} {because} and is loading it, ready in about {estimate.load_s:.1f} s{queue}"
     return f"{others}; {chosen.node_id} {because} and will load it in about {estimate.load_s:.1f} s{queue}"
 
 
-def _moved(move: Move) -> str:
+def _describe_move(move: Move) -> str:
     return f"{move.requests} {'stream' if move.requests == 1 else 'streams'} of {move.model} to {move.to}"
 
 
-def _turn(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> str:
+def _describe_queue(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> str:
     if estimate.ahead:
         return f"{estimate.ahead} ahead in queue"
     slots, at_once = chosen.state.slots, chosen.state.models[request.model].max_parallel
@@ -40,7 +40,7 @@ def _turn(request: PlacementRequest, chosen: Candidate, estimate: Estimate) -> s
     return f"next in queue, {taken} of {slots} slots busy"
 
 
-def _others(fleet: Fleet, request: PlacementRequest) -> str:
+def _describe_replicas(fleet: Fleet, request: PlacementRequest) -> str:
     """Describe which other workers have the model ready, for a decision that needs a load."""
     holders = fleet.ready_on(request.model)
     excluded = len(holders.keys() & request.excluded) if request.excluded else 0

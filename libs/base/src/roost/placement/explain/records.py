@@ -19,11 +19,11 @@ from roost.placement.cost.costs import Priced
 from roost.placement.decision import Cost, Decision
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
-from roost.placement.state.failures import MAX_TOLD, SkippedWorker
+from roost.placement.state.failures import MAX_SKIPPED_RECORDED, SkippedWorker
 
 DEFAULT_CAPACITY = 1_000  # a record may keep 8 worker states alive, a few kilobytes each
-MOST_CONSIDERED = 8
-LAST = 20  # records returned when no request id is given
+MAX_CONSIDERED = 8
+RECENT_COUNT = 20  # records returned when no request id is given
 
 
 @value
@@ -53,7 +53,7 @@ class DecisionRecord:
     considered: tuple[Considered, ...] = ()
     outcome: CacheResult | None = None
     settled_at: float = 0.0
-    passed_over: tuple[SkippedWorker, ...] = ()
+    skipped: tuple[SkippedWorker, ...] = ()
     waited_s: float = 0.0
 
 
@@ -65,7 +65,7 @@ class RawRecord:
     request: PlacementRequest
     result: Decision | RoostError
     seen: list[Considered]
-    passed_over: tuple[SkippedWorker, ...]
+    skipped: tuple[SkippedWorker, ...]
 
 
 class DecisionRecords:
@@ -81,23 +81,23 @@ class DecisionRecords:
         self._outcomes: deque[tuple[DecisionOutcome, float]] = deque(maxlen=2 * capacity)
         self._waits: deque[tuple[str, float, float]] = deque(maxlen=capacity)  # (request id, time of the result, seconds queued)
 
-    def decided(
-        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[SkippedWorker, ...] = ()
+    def record_decision(
+        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, skipped: tuple[SkippedWorker, ...] = ()
     ) -> None:
         ring = self._ring if decision.decision_id else self._dry_runs
-        ring.append(RawRecord(now, request, decision, seen, passed_over[:MAX_TOLD] if passed_over else passed_over))
+        ring.append(RawRecord(now, request, decision, seen, skipped[:MAX_SKIPPED_RECORDED] if skipped else skipped))
 
-    def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[SkippedWorker, ...] = ()) -> None:
-        self._ring.append(RawRecord(now, request, refusal, [], passed_over[:MAX_TOLD]))
+    def record_rejection(self, request: PlacementRequest, error: RoostError, now: float, skipped: tuple[SkippedWorker, ...] = ()) -> None:
+        self._ring.append(RawRecord(now, request, error, [], skipped[:MAX_SKIPPED_RECORDED]))
 
     def dry_run_rejected(self, request: PlacementRequest, error: RoostError, now: float) -> None:
         self._dry_runs.append(RawRecord(now, request, error, [], ()))
 
-    def waited(self, request_id: str, waited_s: float, now: float) -> None:
+    def record_wait(self, request_id: str, waited_s: float, now: float) -> None:
         """Record the queue time of a request that was bound or rejected at `now`."""
         self._waits.append((request_id, now, waited_s))
 
-    def settled(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
+    def record_outcomes(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
         """Record the decision outcomes that a worker reported. Duplicates have no effect."""
         self._outcomes.extend(zip(outcomes, repeat(now)))
 
@@ -106,20 +106,20 @@ class DecisionRecords:
 
         Dry runs are returned only for a request with no real decision, because the gateway makes dry runs under real request ids.
         """
-        real = self._told(kept for kept in self._ring if kept.request.request_id == request_id)
-        return real or self._told(kept for kept in self._dry_runs if kept.request.request_id == request_id)
+        real = self._build_records(raw for raw in self._ring if raw.request.request_id == request_id)
+        return real or self._build_records(raw for raw in self._dry_runs if raw.request.request_id == request_id)
 
     def last(self) -> tuple[DecisionRecord, ...]:
         """Return the most recent records of any request, oldest first."""
-        return self._told(reversed(self.latest(LAST)))
+        return self._build_records(reversed(self.latest(RECENT_COUNT)))
 
     def latest(self, count: int) -> tuple[RawRecord, ...]:
         """Return the last `count` raw records, newest first."""
         return tuple(islice(reversed(self._ring), count))
 
-    def _told(self, found: Iterable[RawRecord]) -> tuple[DecisionRecord, ...]:
+    def _build_records(self, found: Iterable[RawRecord]) -> tuple[DecisionRecord, ...]:
         waits = {(name, now): waited_s for name, now, waited_s in self._waits}
-        records = [told(kept, self._outcomes) for kept in found]
+        records = [build_record(raw, self._outcomes) for raw in found]
         return tuple([replace(each, waited_s=waits.get((each.request.request_id, each.decided_at), 0.0)) for each in records])
 
     def __len__(self) -> int:
@@ -129,7 +129,7 @@ class DecisionRecords:
         return f"<DecisionRecords {len(self)}/{self.capacity}>"
 
 
-class RecordsOf(DecisionRecords):
+class SingleRequestRecords(DecisionRecords):
     """Decision records that keep only one request's entries."""
 
     def __init__(self, request_id: str, capacity: int) -> None:
@@ -137,39 +137,39 @@ class RecordsOf(DecisionRecords):
         self._request_id = request_id
         self._decision_ids: set[str] = set()
 
-    def decided(
-        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, passed_over: tuple[SkippedWorker, ...] = ()
+    def record_decision(
+        self, request: PlacementRequest, decision: Decision, seen: list[Considered], now: float, skipped: tuple[SkippedWorker, ...] = ()
     ) -> None:
         if request.request_id == self._request_id:
             self._decision_ids.add(decision.decision_id)
-            super().decided(request, decision, seen, now, passed_over)
+            super().record_decision(request, decision, seen, now, skipped)
 
-    def refused(self, request: PlacementRequest, refusal: RoostError, now: float, passed_over: tuple[SkippedWorker, ...] = ()) -> None:
+    def record_rejection(self, request: PlacementRequest, error: RoostError, now: float, skipped: tuple[SkippedWorker, ...] = ()) -> None:
         if request.request_id == self._request_id:
-            super().refused(request, refusal, now, passed_over)
+            super().record_rejection(request, error, now, skipped)
 
     def dry_run_rejected(self, request: PlacementRequest, error: RoostError, now: float) -> None:
         if request.request_id == self._request_id:
             super().dry_run_rejected(request, error, now)
 
-    def waited(self, request_id: str, waited_s: float, now: float) -> None:
+    def record_wait(self, request_id: str, waited_s: float, now: float) -> None:
         if request_id == self._request_id:
-            super().waited(request_id, waited_s, now)
+            super().record_wait(request_id, waited_s, now)
 
-    def settled(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
-        super().settled([outcome for outcome in outcomes if outcome.decision_id in self._decision_ids], now)
+    def record_outcomes(self, outcomes: Iterable[DecisionOutcome], now: float) -> None:
+        super().record_outcomes([outcome for outcome in outcomes if outcome.decision_id in self._decision_ids], now)
 
 
-def told(kept: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
+def build_record(raw: RawRecord, outcomes: Iterable[tuple[DecisionOutcome, float]] = ()) -> DecisionRecord:
     """Build a full record from a raw one, with its outcome if `outcomes` has it. Thread-safe."""
-    now, request, result, passed_over = kept.decided_at, kept.request, kept.result, kept.passed_over
+    now, request, result, skipped = raw.decided_at, raw.request, raw.result, raw.skipped
     if isinstance(result, RoostError):
-        return DecisionRecord(now, request, result, passed_over=passed_over)
-    considered = sorted(kept.seen, key=lambda each: _rank(each, result.worker_id))
+        return DecisionRecord(now, request, result, skipped=skipped)
+    considered = sorted(raw.seen, key=lambda each: _rank(each, result.worker_id))
     for outcome, settled_at in outcomes:
         if outcome.decision_id == result.decision_id:
-            return DecisionRecord(now, request, result, tuple(considered), outcome.cache_result, settled_at, passed_over)
-    return DecisionRecord(now, request, result, tuple(considered), passed_over=passed_over)
+            return DecisionRecord(now, request, result, tuple(considered), outcome.cache_result, settled_at, skipped)
+    return DecisionRecord(now, request, result, tuple(considered), skipped=skipped)
 
 
 def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
@@ -177,10 +177,10 @@ def _rank(considered: Considered, chosen: str) -> tuple[bool, float]:
     return (considered.entry.node_id != chosen, 0.0 if considered.cost is None else considered.cost.total_s)
 
 
-def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
+def capture_considered(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
     """Capture up to MAX_CONSIDERED workers: the chosen one and those that the policy priced, or `others` if it priced none."""
-    if len(priced) > MOST_CONSIDERED or chosen not in priced:
-        return _some_seen(priced, chosen, others, model)
+    if len(priced) > MAX_CONSIDERED or chosen not in priced:
+        return _capture_cheapest(priced, chosen, others, model)
     seen = []
     for each in priced:
         # faster than a comprehension here
@@ -188,11 +188,11 @@ def seen_by(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Itera
     return seen
 
 
-def _some_seen(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
+def _capture_cheapest(priced: Mapping[Candidate, Priced], chosen: Candidate, others: Iterable[Candidate], model: str) -> list[Considered]:
     costs = {each: cost for each, (cost, _) in priced.items()}
     found: dict[Candidate, Cost | None] = {chosen: costs.get(chosen)}
     for each in sorted(costs, key=lambda each: costs[each].total_s) or others:
-        if len(found) >= MOST_CONSIDERED:
+        if len(found) >= MAX_CONSIDERED:
             break
         found[each] = costs.get(each)
     return [Considered(each.entry, each.reserved.count, each.reserved.by_model.get(model, 0), cost) for each, cost in found.items()]

@@ -12,7 +12,7 @@ def regret_s(placer: Placer, request: PlacementRequest, ours: str, theirs: str) 
     Costs are as of the placer's last call, and include the delay to other requests. Return None if either worker is not a candidate. The
     call does not affect later decisions.
     """
-    fleet, costs, _ = placer.ground
+    fleet, costs, _ = placer.plan_context
     workers = [fleet.get(name) for name in (ours, theirs)]
-    prices = [costs.of(worker.aside(), request)[0].total_s for worker in workers if worker is not None]
+    prices = [costs.of(worker.detached_copy(), request)[0].total_s for worker in workers if worker is not None]
     return max(0.0, prices[1] - prices[0]) if len(prices) == len(workers) else None

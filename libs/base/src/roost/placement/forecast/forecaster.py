@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 
 from roost.placement.cost.costs import CostModel
 from roost.placement.cost.peaks import SlidingPeak
-from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MAX_KNOWN, IdleGaps
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MAX_TRACKED_MODELS, IdleGaps
 from roost.placement.state.fleet import Fleet
 
-LOOK_EVERY_S: Final = 0.5
+SAMPLE_INTERVAL_S: Final = 0.5
 
 
 class Forecast(NamedTuple):
@@ -44,7 +44,7 @@ class Forecast(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Known:
+class _ModelHistory:
     """One model's history, last used at `used_at`.
 
     The keep-alive end `held_until` and the prewarm window `loads_from` to `loads_until` are computed lazily after each use.
@@ -65,130 +65,133 @@ class Forecaster:
     def __init__(self) -> None:
         self.prewarmed: Counter[str] = Counter()  # counts by result: "used" or "wasted"
         self._gaps = IdleGaps()
-        self._known: dict[str, _Known] = {}  # least recently used first
-        self._looked_at = -math.inf
-        self._told_rates: Mapping[str, float] = {}
-        self._there: frozenset[str] = frozenset()
-        self._unasked: set[str] = set()  # ready models that were prewarmed and not requested since
+        self._histories: dict[str, _ModelHistory] = {}  # least recently used first
+        self._sampled_at = -math.inf
+        self._remote_rates: Mapping[str, float] = {}
+        self._ready: frozenset[str] = frozenset()
+        self._unused_prewarms: set[str] = set()  # ready models that were prewarmed and not requested since
 
-    def look(self, fleet: Fleet, costs: CostModel, now: float, waited_for: Callable[[], Iterable[str]] = tuple) -> None:
+    def sample(self, fleet: Fleet, costs: CostModel, now: float, queued_models: Callable[[], Iterable[str]] = tuple) -> None:
         """Sample which models are ready and in use. `queued_models` returns the models with requests queued in the scheduler."""
-        if now < self._looked_at + LOOK_EVERY_S:
+        if now < self._sampled_at + SAMPLE_INTERVAL_S:
             return
-        running, before = _running(fleet), self._looked_at
-        self._looked_at = now
-        for model in (*running, *waited_for(), *self._asked(costs, before)):
-            known = self._known.pop(model, None)
-            if known is None:
-                if len(self._known) >= MAX_KNOWN:
-                    del self._known[next(iter(self._known))]
-                known = _Known(now)
-            elif known.used_at < before:
-                self._gaps.ended(model, now - known.used_at)
-            self._known[model] = known
-            known.used_at, known.loads_from = now, math.nan
-        for model, known in self._known.items():
-            if known.peak.most or model in running:
-                known.peak.count(running.get(model, 0), now, for_s=self.cold_start_s(fleet, costs, model))
-        self._follow_loads(frozenset(fleet.ready_models()), before)
+        running, before = _running(fleet), self._sampled_at
+        self._sampled_at = now
+        for model in (*running, *queued_models(), *self._requested_since(costs, before)):
+            history = self._histories.pop(model, None)
+            if history is None:
+                if len(self._histories) >= MAX_TRACKED_MODELS:
+                    del self._histories[next(iter(self._histories))]
+                history = _ModelHistory(now)
+            elif history.used_at < before:
+                self._gaps.record_gap(model, now - history.used_at)
+            self._histories[model] = history
+            history.used_at, history.loads_from = now, math.nan
+        for model, history in self._histories.items():
+            if history.peak.maximum or model in running:
+                history.peak.add(running.get(model, 0), now, for_s=self.cold_start_s(fleet, costs, model))
+        self._track_prewarms(frozenset(fleet.ready_models()), before)
 
-    def _asked(self, costs: CostModel, since: float) -> set[str]:
+    def _requested_since(self, costs: CostModel, since: float) -> set[str]:
         """Return the models requested here after `since`, and those whose rate at other schedulers has risen."""
-        told, before = costs.demand.told_rates(), self._told_rates
-        self._told_rates = told
-        return {*costs.demand.asked_since(since), *(model for model, rate in told.items() if rate > before.get(model, 0.0))}
+        remote, before = costs.demand.remote_rates(), self._remote_rates
+        self._remote_rates = remote
+        return {*costs.demand.requested_since(since), *(model for model, rate in remote.items() if rate > before.get(model, 0.0))}
 
-    def _follow_loads(self, there: frozenset[str], before: float) -> None:
+    def _track_prewarms(self, ready: frozenset[str], before: float) -> None:
         """Count prewarm results. A model counts as prewarmed if it became ready without a request."""
         if before > -math.inf:
-            self._unasked |= {model for model in there - self._there if not self._is_used_since(model, before)}
-        self._there = there
-        for model in sorted(self._unasked):
+            self._unused_prewarms |= {model for model in ready - self._ready if not self._is_used_since(model, before)}
+        self._ready = ready
+        for model in sorted(self._unused_prewarms):
             if self._is_used_since(model, before):
-                self._unasked.discard(model)
+                self._unused_prewarms.discard(model)
                 self.prewarmed["used"] += 1
-                self._known[model].prewarmed_used += 1
-            elif model not in there:
-                self._unasked.discard(model)
+                self._histories[model].prewarmed_used += 1
+            elif model not in ready:
+                self._unused_prewarms.discard(model)
                 self.prewarmed["wasted"] += 1
-                if model in self._known:
-                    self._known[model].prewarmed_wasted += 1
+                if model in self._histories:
+                    self._histories[model].prewarmed_wasted += 1
 
     def _is_used_since(self, model: str, since: float) -> bool:
-        known = self._known.get(model)
-        return known is not None and known.used_at > since
+        history = self._histories.get(model)
+        return history is not None and history.used_at > since
 
     def cold_start_s(self, fleet: Fleet, costs: CostModel, model: str) -> float:
         """Return the cost of a cold start in seconds of keeping an idle replica: from the catalogue, else COLD_START_LOADS load times."""
         if worth_s := fleet.cold_start_worth_s(model):
             return worth_s
         for group in fleet.groups_for(model):
-            return COLD_START_LOADS * costs.estimates.whole_load_s(group.members[0], model)
+            return COLD_START_LOADS * costs.estimates.full_load_s(group.members[0], model)
         return 0.0
 
-    def awaited(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
+    def prewarm_candidates(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
         """Yield the unloaded models that are worth prewarming now, each with the end of its prewarm window."""
-        for model, known in self._known.items():
-            if known.used_at < now and not fleet.has_ready(model) and not fleet.loading_on(model):
-                self._expect(model, known, self.cold_start_s(fleet, costs, model))
-                if known.loads_from <= now < known.loads_until:
-                    yield model, known.loads_until
+        for model, history in self._histories.items():
+            if history.used_at < now and not fleet.has_ready(model) and not fleet.loading_on(model):
+                self._compute_windows(model, history, self.cold_start_s(fleet, costs, model))
+                if history.loads_from <= now < history.loads_until:
+                    yield model, history.loads_until
 
-    def _expect(self, model: str, known: _Known, cold_start_s: float) -> None:
-        if math.isnan(known.loads_from):
+    def _compute_windows(self, model: str, history: _ModelHistory, cold_start_s: float) -> None:
+        if math.isnan(history.loads_from):
             first, *later = self._gaps.windows(model, cold_start_s)
-            known.held_until = known.used_at + first.until_s
-            known.loads_from = known.used_at + later[0].from_s if later else math.inf
-            known.loads_until = known.used_at + later[0].until_s if later else math.inf
+            history.held_until = history.used_at + first.until_s
+            history.loads_from = history.used_at + later[0].from_s if later else math.inf
+            history.loads_until = history.used_at + later[0].until_s if later else math.inf
 
     def not_worth_holding(self, fleet: Fleet, costs: CostModel, now: float) -> Iterator[tuple[str, float]]:
         """Yield the idle models whose last replica is no longer worth keeping, each with its idle time."""
-        for model, known in self._known.items():
-            if known.used_at >= self._looked_at or not fleet.has_ready(model):
+        for model, history in self._histories.items():
+            if history.used_at >= self._sampled_at or not fleet.has_ready(model):
                 continue
             cold_start_s = self.cold_start_s(fleet, costs, model)
-            self._expect(model, known, cold_start_s)
-            is_awaited = known.loads_from - cold_start_s <= now < known.loads_until
-            if now >= known.held_until and not is_awaited:
-                yield model, now - known.used_at
+            self._compute_windows(model, history, cold_start_s)
+            is_awaited = history.loads_from - cold_start_s <= now < history.loads_until
+            if now >= history.held_until and not is_awaited:
+                yield model, now - history.used_at
 
-    def chance(self, model: str, now: float, until: float) -> float:
+    def request_probability(self, model: str, now: float, until: float) -> float:
         """Return the probability that an idle model is requested before `until`; 1.0 if it has no history."""
-        known = self._known.get(model)
-        return 1.0 if known is None else self._gaps.chance(model, now - known.used_at, until - now)
+        history = self._histories.get(model)
+        return 1.0 if history is None else self._gaps.request_probability(model, now - history.used_at, until - now)
 
     def forecasts(self, fleet: Fleet, costs: CostModel, now: float) -> list[Forecast]:
         """Return forecasts for all models that were used or have replica bounds, highest request rate first."""
-        bounds = {model.name: (model.min_copies, model.max_copies) for model in fleet.bounded()}
-        found = [self._forecast(model, known, fleet, costs, now) for model, known in self._known.items()]
-        found += [Forecast(model, 0.0, 0, fleet.copies(model), 0.0, 0.0, math.inf, 0, 0) for model in bounds.keys() - self._known.keys()]
-        found = [_within(each, *bounds[each.model]) if each.model in bounds else each for each in found]
+        bounds = {model.name: (model.min_copies, model.max_copies) for model in fleet.bounded_models()}
+        found = [self._forecast(model, history, fleet, costs, now) for model, history in self._histories.items()]
+        found += [
+            Forecast(model, 0.0, 0, fleet.replica_count(model), 0.0, 0.0, math.inf, 0, 0)
+            for model in bounds.keys() - self._histories.keys()
+        ]
+        found = [_apply_bounds(each, *bounds[each.model]) if each.model in bounds else each for each in found]
         return sorted(found, key=lambda each: (-each.rate, each.model))
 
-    def _forecast(self, model: str, known: _Known, fleet: Fleet, costs: CostModel, now: float) -> Forecast:
+    def _forecast(self, model: str, history: _ModelHistory, fleet: Fleet, costs: CostModel, now: float) -> Forecast:
         ready, loading = fleet.ready_on(model), fleet.loading_on(model)
-        cold_start_s, idle_s = self.cold_start_s(fleet, costs, model), max(0.0, now - known.used_at)
-        is_in_use = known.used_at >= self._looked_at
-        held_for_s = math.inf if is_in_use else self._gaps.holding(model, idle_s, cold_start_s).for_s
-        self._expect(model, known, cold_start_s)
+        cold_start_s, idle_s = self.cold_start_s(fleet, costs, model), max(0.0, now - history.used_at)
+        is_in_use = history.used_at >= self._sampled_at
+        held_for_s = math.inf if is_in_use else self._gaps.keep_alive(model, idle_s, cold_start_s).for_s
+        self._compute_windows(model, history, cold_start_s)
         slots = min((each.state.slots for each in (*ready.values(), *loading.values())), default=1)
         return Forecast(
             model,
             costs.demand.rate(model, now),
-            max(math.ceil(known.peak.most / slots), int(held_for_s > 0)),
+            max(math.ceil(history.peak.maximum / slots), int(held_for_s > 0)),
             len(ready) + len(loading),
             0.0 if is_in_use else idle_s,
             held_for_s,
-            max(0.0, known.loads_from - now) if now < known.loads_until else math.inf,
-            known.prewarmed_used,
-            known.prewarmed_wasted,
+            max(0.0, history.loads_from - now) if now < history.loads_until else math.inf,
+            history.prewarmed_used,
+            history.prewarmed_wasted,
         )
 
     def __repr__(self) -> str:
-        return f"<Forecaster of {len(self._known)} models, {self._gaps!r}>"
+        return f"<Forecaster of {len(self._histories)} models, {self._gaps!r}>"
 
 
-def _within(forecast: Forecast, least: int, most: int) -> Forecast:
+def _apply_bounds(forecast: Forecast, least: int, most: int) -> Forecast:
     """Apply the catalogue's replica bounds to a forecast."""
     wanted = max(forecast.copies_wanted, least)
     is_kept = 0 < forecast.copies_held <= least

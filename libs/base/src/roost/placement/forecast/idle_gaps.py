@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 COLD_START_LOADS: Final = 30.0  # one cold start costs as much as keeping an idle replica for this many load times
 SHORTEST_S: Final = 0.5  # shorter gaps are ignored
 BINS: Final = 80  # the last bin ends at about 5 days
-FADES: Final = 0.9  # per new gap of the model; about the last 10 dominate
-ALL_FADE: Final = 0.97  # the same for the histogram of all models; about the last 30 dominate
+DECAY: Final = 0.9  # per new gap of the model; about the last 10 dominate
+GLOBAL_DECAY: Final = 0.97  # the same for the histogram of all models; about the last 30 dominate
 PRIOR_GAPS: Final = 8.0  # weight of the histogram of all models, in gaps
-KNOWN_GAPS: Final = 3  # with fewer gaps, keep a replica for the cost of one cold start, which is at most twice the optimum
-MAX_KNOWN: Final = 10_000  # further models get no histogram of their own
-NONE: Final = 1e-9  # tolerance for rounding errors in sums of weights
-AHEAD_SHARE: Final = 1 / 3  # minimum gain of a prewarm, as a share of a cold start's cost; below it, half are wasted
+MIN_GAPS: Final = 3  # with fewer gaps, keep a replica for the cost of one cold start, which is at most twice the optimum
+MAX_TRACKED_MODELS: Final = 10_000  # further models get no histogram of their own
+EPSILON: Final = 1e-9  # tolerance for rounding errors in sums of weights
+MIN_PREWARM_GAIN: Final = 1 / 3  # minimum gain of a prewarm, as a share of a cold start's cost; below it, half are wasted
 
 _ENDS_S: Final[tuple[float, ...]] = tuple(SHORTEST_S * 2.0 ** (number / 4.0) for number in range(BINS))
 
@@ -48,36 +48,36 @@ class IdleGaps:
         self._counts: dict[str, int] = {}
         self._all = [0.0] * BINS
 
-    def ended(self, model: str, gap_s: float) -> None:
+    def record_gap(self, model: str, gap_s: float) -> None:
         """Record an idle gap that a new request has just ended."""
         if gap_s <= SHORTEST_S:
             return
-        place = _bin(gap_s)
-        _fade(self._all, ALL_FADE)
-        self._all[place] += 1.0
+        bin_index = _bin(gap_s)
+        _decay(self._all, GLOBAL_DECAY)
+        self._all[bin_index] += 1.0
         own = self._own.get(model)
         if own is None:
-            if len(self._own) >= MAX_KNOWN:
+            if len(self._own) >= MAX_TRACKED_MODELS:
                 return
             own = self._own[model] = [0.0] * BINS
-        _fade(own, FADES)
-        own[place] += 1.0
+        _decay(own, DECAY)
+        own[bin_index] += 1.0
         self._counts[model] = self._counts.get(model, 0) + 1
 
-    def chance(self, model: str, idle_s: float, within_s: float) -> float:
+    def request_probability(self, model: str, idle_s: float, within_s: float) -> float:
         """Return the probability of a request within `within_s`, given `idle_s` of idleness; 1.0 before any gap is recorded."""
         if not any(self._all):
             return 1.0
         weights = self._weights(model)
-        away = _longer(weights, idle_s)
-        return 1.0 - _longer(weights, idle_s + within_s) / away if away > NONE else 0.0
+        away = _weight_above(weights, idle_s)
+        return 1.0 - _weight_above(weights, idle_s + within_s) / away if away > EPSILON else 0.0
 
-    def holding(self, model: str, idle_s: float, cold_start_s: float) -> KeepAliveCosts:
+    def keep_alive(self, model: str, idle_s: float, cold_start_s: float) -> KeepAliveCosts:
         """Return the best keep-alive time for a replica that has been idle for `idle_s`, if a cold start costs `cold_start_s`.
 
         It minimizes the expected cost over the bin boundaries (Karlin et al., Algorithmica 1994, section 4).
         """
-        if self._counts.get(model, 0) < KNOWN_GAPS:
+        if self._counts.get(model, 0) < MIN_GAPS:
             left_s = max(0.0, cold_start_s - idle_s)
             return KeepAliveCosts(left_s, left_s)
         begins = _bin(idle_s)
@@ -85,7 +85,7 @@ class IdleGaps:
         begins_s = _ENDS_S[begins - 1] if begins else 0.0
         weights[0] *= max(0.0, (_ENDS_S[begins] - idle_s) / (_ENDS_S[begins] - begins_s))  # the part of the bin that is still ahead
         left = total = math.fsum(weights)
-        if total <= NONE:  # no recorded gap is this long
+        if total <= EPSILON:  # no recorded gap is this long
             return KeepAliveCosts()
         best, held_s, spared, begins_s = KeepAliveCosts(), 0.0, 0.0, idle_s
         for weight, ends_s in zip(weights, _ENDS_S[begins:], strict=True):
@@ -95,16 +95,16 @@ class IdleGaps:
             gain_s = (spared * cold_start_s - held_s - left * (ends_s - idle_s)) / total
             if gain_s > best.gain_s:
                 best = KeepAliveCosts(ends_s - idle_s, gain_s)
-            if left <= NONE:  # no longer gaps remain
+            if left <= EPSILON:  # no longer gaps remain
                 break
             begins_s = ends_s
         return best
 
     def windows(self, model: str, cold_start_s: float) -> Iterator[KeepAliveWindow]:
         """Yield the intervals in which a replica is worth having: first the keep-alive time, then each prewarm window."""
-        until_s = self.holding(model, 0.0, cold_start_s).for_s
+        until_s = self.keep_alive(model, 0.0, cold_start_s).for_s
         yield KeepAliveWindow(0.0, until_s)
-        if self._counts.get(model, 0) < KNOWN_GAPS:
+        if self._counts.get(model, 0) < MIN_GAPS:
             return
         longer = [0.0]  # cumulative weights, from the last bin to the first
         for weight in reversed(self._weights(model)):
@@ -114,8 +114,8 @@ class IdleGaps:
             if from_s <= until_s:
                 continue
             away, back_too_late, gain_s = longer[BINS - 1 - number], longer[BINS - 1 - _bin(from_s + cold_start_s)], 0.0
-            if away - back_too_late > AHEAD_SHARE * away:  # otherwise too few gaps end soon enough for a prewarm to pay off
-                ahead = self.holding(model, from_s, cold_start_s)
+            if away - back_too_late > MIN_PREWARM_GAIN * away:  # otherwise too few gaps end soon enough for a prewarm to pay off
+                ahead = self.keep_alive(model, from_s, cold_start_s)
                 gain_s = away * ahead.gain_s if is_worth_loading(ahead, cold_start_s) else 0.0
             if gain_s > most:  # start later while the gain keeps growing
                 best, most = KeepAliveWindow(from_s, from_s + ahead.for_s), gain_s
@@ -133,23 +133,23 @@ class IdleGaps:
         return f"<IdleGaps of {len(self._own)} models, {math.fsum(self._all):g} in all>"
 
 
-def _fade(counts: list[float], by: float) -> None:
+def _decay(counts: list[float], by: float) -> None:
     for number, count in enumerate(counts):
         if count:
             counts[number] = count * by
 
 
-def _longer(weights: list[float], gap_s: float) -> float:
+def _weight_above(weights: list[float], gap_s: float) -> float:
     """Return the weight of the gaps longer than `gap_s`, interpolating within its bin."""
-    place = _bin(gap_s)
-    begins_s = _ENDS_S[place - 1] if place else 0.0
-    left = max(0.0, (_ENDS_S[place] - gap_s) / (_ENDS_S[place] - begins_s))
-    return left * weights[place] + math.fsum(weights[place + 1 :])
+    bin_index = _bin(gap_s)
+    begins_s = _ENDS_S[bin_index - 1] if bin_index else 0.0
+    left = max(0.0, (_ENDS_S[bin_index] - gap_s) / (_ENDS_S[bin_index] - begins_s))
+    return left * weights[bin_index] + math.fsum(weights[bin_index + 1 :])
 
 
 def is_worth_loading(ahead: KeepAliveCosts, cold_start_s: float) -> bool:
     """Return whether prewarming an unloaded model gains enough, relative to the cost of a cold start."""
-    return ahead.gain_s > AHEAD_SHARE * cold_start_s
+    return ahead.gain_s > MIN_PREWARM_GAIN * cold_start_s
 
 
 def _bin(gap_s: float) -> int:

@@ -12,20 +12,20 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from roost.placement.plans.plan import Plan, Step
+from roost.placement.plans.plan import Plan, PlannedAction
 
-LOOK_EVERY_S: Final = 0.5
-RESTS_S: Final = 5.0
-MOST_A_MINUTE: Final = 60
-COUNTED_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.5
+COOLDOWN_S: Final = 5.0
+MAX_PER_MINUTE: Final = 60
+RATE_WINDOW_S: Final = 60.0
 
 
 class Proposal(NamedTuple):
     """An action that a plan proposes. If `is_enabled` is False, it is only displayed."""
 
     plan: str
-    step: Step
-    is_on: bool
+    step: PlannedAction
+    is_enabled: bool
 
 
 def owner_of(model: str, node_ids: Iterable[str]) -> str:
@@ -39,43 +39,43 @@ def owner_of(model: str, node_ids: Iterable[str]) -> str:
 class BackgroundPlanner:
     """Collects proposals from all `plans`, and starts those of the `enabled` plans for models that this scheduler `owns`."""
 
-    def __init__(self, plans: Mapping[str, Plan], on: Collection[str], ours: Callable[[str], bool] = lambda _: True) -> None:
+    def __init__(self, plans: Mapping[str, Plan], enabled: Collection[str], owns: Callable[[str], bool] = lambda _: True) -> None:
         self._plans = plans
-        self._on = frozenset(on)
-        self._ours = ours
-        self._looks_at = float("-inf")
-        self._begun: deque[tuple[float, Step]] = deque()
+        self._enabled = frozenset(enabled)
+        self._owns = owns
+        self._next_poll_at = float("-inf")
+        self._started: deque[tuple[float, PlannedAction]] = deque()
         self.proposals: tuple[Proposal, ...] = ()
 
     @property
-    def acts(self) -> bool:
+    def is_active(self) -> bool:
         """Whether any enabled plan could start an action."""
-        return any(plan.has_work for name, plan in self._plans.items() if name in self._on)
+        return any(plan.has_work for name, plan in self._plans.items() if name in self._enabled)
 
-    def look(self, waited_for: Callable[[], Collection[str]], now: float) -> tuple[Step, ...]:
+    def poll(self, queued_models: Callable[[], Collection[str]], now: float) -> tuple[PlannedAction, ...]:
         """Return the actions to start now. `queued_models` returns the models with requests queued in the scheduler."""
-        if now < self._looks_at:
+        if now < self._next_poll_at:
             return ()
-        self._looks_at = now + LOOK_EVERY_S
-        models = waited_for()
+        self._next_poll_at = now + POLL_INTERVAL_S
+        models = queued_models()
         self.proposals = tuple(
-            Proposal(name, step, name in self._on and self._ours(step.model))
+            Proposal(name, step, name in self._enabled and self._owns(step.model))
             for name, plan in self._plans.items()
-            for step in plan.look(models, now)
+            for step in plan.propose(models, now)
         )
-        return tuple(each.step for each in self.proposals if each.is_on and self.begins(each.step, now))
+        return tuple(each.step for each in self.proposals if each.is_enabled and self.try_start(each.step, now))
 
-    def begins(self, step: Step, now: float) -> bool:
+    def try_start(self, step: PlannedAction, now: float) -> bool:
         """Return whether the rate limits allow the action, and if so count it as started."""
-        begun = self._begun
-        while begun and begun[0][0] + COUNTED_S <= now:
-            begun.popleft()
-        if len(begun) >= MOST_A_MINUTE:
+        started = self._started
+        while started and started[0][0] + RATE_WINDOW_S <= now:
+            started.popleft()
+        if len(started) >= MAX_PER_MINUTE:
             return False
-        if any(at + RESTS_S > now and earlier[:2] == step[:2] for at, earlier in begun):
+        if any(at + COOLDOWN_S > now and earlier[:2] == step[:2] for at, earlier in started):
             return False
-        begun.append((now, step))
+        started.append((now, step))
         return True
 
     def __repr__(self) -> str:
-        return f"<BackgroundPlanner {len(self.proposals)} proposals, {len(self._begun)} started recently>"
+        return f"<BackgroundPlanner {len(self.proposals)} proposals, {len(self._started)} started recently>"

@@ -13,52 +13,52 @@ import itertools
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from roost.placement.plans.destinations import home_for, slots_elsewhere
-from roost.placement.plans.migration import LOOKED_AT, MARGIN, PAUSE_S
-from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
+from roost.placement.plans.destinations import load_destination, slots_elsewhere
+from roost.placement.plans.migration import MARGIN, MAX_WORKERS_CHECKED, PAUSE_S
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
 
 
-class _Way(NamedTuple):
+class _DefragmentOption(NamedTuple):
     """A way to clear one worker: the number of requests to move, and the next actions."""
 
     running: int
-    steps: tuple[Step, ...]
+    steps: tuple[PlannedAction, ...]
 
 
 class Defragment(Plan):
     """Frees one worker's memory for a queued model that has no replica. Stateless."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
         del now
-        fleet = self._ground.fleet
-        for model in waited_for:
+        fleet = self._context.fleet
+        for model in queued_models:
             if fleet.has_ready(model) or fleet.loading_on(model):
                 continue
             members = itertools.chain.from_iterable(group.members for group in fleet.groups_for(model))
-            ways = [self._way(candidate, model) for candidate in itertools.islice(members, LOOKED_AT)]
-            possible = [way for way in ways if way is not None]
+            options = [self._option_for(candidate, model) for candidate in itertools.islice(members, MAX_WORKERS_CHECKED)]
+            possible = [option for option in options if option is not None]
             if possible:
-                yield from min(possible, key=lambda way: way.running).steps
+                yield from min(possible, key=lambda option: option.running).steps
 
-    def _way(self, candidate: Candidate, model: str) -> _Way | None:
+    def _option_for(self, candidate: Candidate, model: str) -> _DefragmentOption | None:
         """Plan how to fit the model on the worker, or return None if impossible. No steps means that nothing needs to move."""
-        rooms = self._ground.rooms
+        eviction = self._context.eviction
         if model in candidate.state.models or model in candidate.reserved.by_model:
-            return _Way(0, ())
-        short = rooms.estimates.size_bytes(candidate, model) - rooms.free_bytes(candidate)
-        steps: list[Step] = []
+            return _DefragmentOption(0, ())
+        short = eviction.estimates.size_bytes(candidate, model) - eviction.free_bytes(candidate)
+        steps: list[PlannedAction] = []
         running = 0
-        for victim in rooms.victims(candidate):
+        for victim in eviction.victims(candidate):
             if short <= 0:
                 break
             status = candidate.state.models[victim.model]
             here = status.in_flight + status.queued
             if here:
-                step = self._away(candidate, victim.model, here, model)
+                step = self._move_off(candidate, victim.model, here, model)
                 if step is None:
                     continue
                 steps.append(step)
@@ -68,17 +68,17 @@ class Defragment(Plan):
             short -= victim.size_bytes
         if short > 0:
             return None
-        copies = tuple(step for step in steps if isinstance(step, PlannedLoad))
-        return _Way(running, copies or tuple(steps))  # migrate only once every destination is ready
+        loads = tuple(step for step in steps if isinstance(step, PlannedLoad))
+        return _DefragmentOption(running, loads or tuple(steps))  # migrate only once every destination is ready
 
-    def _away(self, candidate: Candidate, model: str, running: int, wanted: str) -> Step | None:
+    def _move_off(self, candidate: Candidate, model: str, running: int, wanted: str) -> PlannedAction | None:
         """Return the next action that moves the model's requests off the worker, or None if waiting is as fast."""
-        ground, here = self._ground, candidate.node_id
+        context, here = self._context, candidate.node_id
         if not candidate.state.models[model].is_ready or model in candidate.reserved.by_model:
             return None  # more requests are about to arrive
-        stays_s = ground.rooms.estimates.own_service_s(candidate, model)
-        if slots_elsewhere(ground, model, but=here) >= running:
+        stays_s = context.eviction.estimates.model_service_s(candidate, model)
+        if slots_elsewhere(context, model, excluding=here) >= running:
             return PlannedMigration(here, model, f"frees memory for {wanted}") if stays_s >= MARGIN * PAUSE_S else None
-        takes_s = ground.rooms.estimates.whole_load_s(candidate, model) + PAUSE_S
-        home = home_for(ground, model, running, but=here) if stays_s >= MARGIN * takes_s else ""
-        return PlannedLoad(home, model, f"so that it can move off {here} and free memory for {wanted}") if home else None
+        takes_s = context.eviction.estimates.full_load_s(candidate, model) + PAUSE_S
+        target = load_destination(context, model, running, excluding=here) if stays_s >= MARGIN * takes_s else ""
+        return PlannedLoad(target, model, f"so that it can move off {here} and free memory for {wanted}") if target else None

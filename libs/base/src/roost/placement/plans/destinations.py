@@ -13,26 +13,26 @@ def free_slots(candidate: Candidate, model: str) -> int:
     return min(free, status.max_parallel - status.in_flight) if status.max_parallel else free
 
 
-def slots_elsewhere(ground: PlanContext, model: str, but: str = "") -> int:
+def slots_elsewhere(context: PlanContext, model: str, excluding: str = "") -> int:
     """Count the free slots for the model on all workers that have it ready, except `excluding`."""
-    return sum(max(0, free_slots(other, model)) for name, other in ground.fleet.ready_on(model).items() if name != but)
+    return sum(max(0, free_slots(other, model)) for name, other in context.fleet.ready_on(model).items() if name != excluding)
 
 
-def home_for(ground: PlanContext, model: str, requests: int, but: str = "") -> str:
+def load_destination(context: PlanContext, model: str, requests: int, excluding: str = "") -> str:
     """Return the worker with the most free slots (at least `requests`) that can load the model at no eviction cost; empty if none."""
-    if not ground.fleet.may_copy(model):
+    if not context.fleet.can_add_replica(model):
         return ""
-    homes = [
+    options = [
         (candidate.state.slots - candidate.outstanding, candidate.node_id)
-        for group in ground.fleet.groups_for(model)
+        for group in context.fleet.groups_for(model)
         for candidate in group.members
-        if candidate.node_id != but and _could_load(ground, candidate, model)
+        if candidate.node_id != excluding and _could_load(context, candidate, model)
     ]
-    free, name = max(homes, default=(0, ""))
+    free, name = max(options, default=(0, ""))
     return name if free >= requests else ""
 
 
-def _could_load(ground: PlanContext, candidate: Candidate, model: str) -> bool:
+def _could_load(context: PlanContext, candidate: Candidate, model: str) -> bool:
     if model in candidate.state.models or model in candidate.reserved.by_model:
         return False
-    return ground.rooms.estimates.size_bytes(candidate, model) <= ground.rooms.unmissed_bytes(candidate)
+    return context.eviction.estimates.size_bytes(candidate, model) <= context.eviction.reclaimable_bytes(candidate)

@@ -11,20 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.plans.destinations import home_for, slots_elsewhere
-from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
+from roost.placement.plans.destinations import load_destination, slots_elsewhere
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 
 
 class DrainMigration(Plan):
     """Moves running requests off draining workers. Stateless."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
-        del waited_for, now
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
+        del queued_models, now
         promised = 0  # slots already assigned to an earlier model
-        for node_id, entry in self._ground.fleet.draining().items():
+        for node_id, entry in self._context.fleet.draining().items():
             for status in entry.state.models.values():
                 running = status.in_flight + status.queued
                 if not running or not status.is_ready:
@@ -34,12 +34,12 @@ class DrainMigration(Plan):
                     yield step
                     promised += running
 
-    def _step(self, node_id: str, model: str, running: int, promised: int) -> Step | None:
-        free = slots_elsewhere(self._ground, model) - promised
+    def _step(self, node_id: str, model: str, running: int, promised: int) -> PlannedAction | None:
+        free = slots_elsewhere(self._context, model) - promised
         if free >= running:
             return PlannedMigration(node_id, model, f"{node_id} is draining; other workers have {free} free slots for {running} requests")
-        if self._ground.fleet.loading_on(model):
+        if self._context.fleet.loading_on(model):
             return None
-        home = home_for(self._ground, model, running - max(0, free))
+        target = load_destination(self._context, model, running - max(0, free))
         why = f"{node_id} is draining with {running} requests, and other workers have too few free slots"
-        return PlannedLoad(home, model, why) if home else None
+        return PlannedLoad(target, model, why) if target else None

@@ -19,29 +19,29 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from roost.placement.cost.memory import Victim
-from roost.placement.cost.queueing_theory import BUSIEST, mean_queue
+from roost.placement.cost.queueing_theory import MAX_UTILIZATION, mean_queue
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
-from roost.placement.plans.queueing_delay import LOOK_AGAIN_S, QueueingDelays
+from roost.placement.plans.queueing_delay import RECHECK_S, QueueingDelays
 from roost.placement.policies.load import load
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-LEAST_BUSY = 0.3  # with 1-2 slots, about this share of requests already waits
-LEAST_GAP = 0.2  # utilization gap between the hot worker and a new replica's worker
-QUIETER = 0.7  # a replaced model may have at most this share of the hot model's utilization
-OVERRUN = 1.2  # utilization; the margin above 1 covers estimation error
-TAKES_TURNS = 0.6  # a model below this utilization may lose its dedicated worker; simulated waits drop 4%
-LEAST_GAIN = 0.05  # utilization; about the error of a 30 s rate estimate with 1 s requests
-EXCHANGE_CAUTION = 2.0  # both models are unavailable during a swap; at 1, simulated waits were 1% longer than with no swaps
-LOOKED_AT = 12  # least loaded workers, and cheapest models on each
+MIN_UTILIZATION = 0.3  # with 1-2 slots, about this share of requests already waits
+MIN_GAP = 0.2  # utilization gap between the hot worker and a new replica's worker
+MAX_VICTIM_RATIO = 0.7  # a replaced model may have at most this share of the hot model's utilization
+OVERLOAD = 1.2  # utilization; the margin above 1 covers estimation error
+MAX_DEDICATED_UTILIZATION = 0.6  # a model below this utilization may lose its dedicated worker; simulated waits drop 4%
+MIN_GAIN = 0.05  # utilization; about the error of a 30 s rate estimate with 1 s requests
+SWAP_COST_FACTOR = 2.0  # both models are unavailable during a swap; at 1, simulated waits were 1% longer than with no swaps
+MAX_CHECKED = 12  # least loaded workers, and cheapest models on each
 
 
-class _Change(NamedTuple):
+class _BalanceOption(NamedTuple):
     """A possible rebalance, which pays off once the accumulated queueing delay reaches `break_even_s`."""
 
-    rent_s: float
-    wishes: tuple[PlannedLoad, ...]
+    break_even_s: float
+    loads: tuple[PlannedLoad, ...]
 
 
 class ModelBalance(Plan):
@@ -49,120 +49,133 @@ class ModelBalance(Plan):
 
     needs_whole_view = True
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._fleet, self._rooms = ground.fleet, ground.rooms
-        self._rents = QueueingDelays(ground)
+    def __init__(self, context: PlanContext) -> None:
+        self._fleet, self._eviction = context.fleet, context.eviction
+        self._delays = QueueingDelays(context)
 
-    def asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
+    def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
         fleet, model = self._fleet, request.model
-        rent = self._rents.pay(request, choice, backlog, now)
-        if rent is None or now < rent.looks_at or fleet.loading_on(model) or fleet.about_to_load(model):
+        delay = self._delays.add(request, choice, backlog, now)
+        if delay is None or now < delay.next_check_at or fleet.loading_on(model) or fleet.about_to_load(model):
             return ()
-        rent.looks_at = now + LOOK_AGAIN_S
-        if rent.paid_s < self._rents.load_s(model) or (isinstance(choice, Deferral) and choice.copy_to):
+        delay.next_check_at = now + RECHECK_S
+        if delay.total_s < self._delays.load_s(model) or (isinstance(choice, Deferral) and choice.replicate_to):
             return ()
-        home = min(fleet.ready_on(model).values(), key=self._rooms.busy_share)
-        best = min(self._changes(request, home), default=None)
-        if best is None or best.rent_s > rent.paid_s:
+        hot_worker = min(fleet.ready_on(model).values(), key=self._eviction.utilization)
+        best = min(self._options(request, hot_worker), default=None)
+        if best is None or best.break_even_s > delay.total_s:
             return ()
-        why = f"{home.node_id} is at {self._rooms.busy_share(home):.0%} slot utilization, and {model}'s {rent.told(now)}"
+        why = (
+            f"{hot_worker.node_id} is at {self._eviction.utilization(hot_worker):.0%} slot utilization, and {model}'s {delay.describe(now)}"
+        )
         for holder in fleet.ready_on(model).values():
             for neighbour in holder.ready:  # their delay had the same cause
-                self._rents.spend(neighbour, now)
-        return [wish._replace(why=why) for wish in best.wishes]
+                self._delays.reset(neighbour, now)
+        return [planned._replace(why=why) for planned in best.loads]
 
-    def _changes(self, request: PlacementRequest, home: Candidate) -> Iterator[_Change]:
-        fleet, busy = self._fleet, self._rooms.busy_share(home)
-        if busy < LEAST_BUSY:
+    def _options(self, request: PlacementRequest, hot_worker: Candidate) -> Iterator[_BalanceOption]:
+        fleet, busy = self._fleet, self._eviction.utilization(hot_worker)
+        if busy < MIN_UTILIZATION:
             return
-        may_exchange = busy >= BUSIEST and self._is_stuck(home)
-        others = (each for each in fleet.candidates() if each is not home and each.node_id not in request.excluded and _is_at_rest(each))
-        for other in heapq.nsmallest(LOOKED_AT, others, key=load):
+        may_swap = busy >= MAX_UTILIZATION and self._needs_swap(hot_worker)
+        others = (
+            each for each in fleet.candidates() if each is not hot_worker and each.node_id not in request.excluded and _is_stable(each)
+        )
+        for other in heapq.nsmallest(MAX_CHECKED, others, key=load):
             if other.state.queue_depth:  # utilization assumes equal use of replicas; a worker with a queue is already busy
                 continue
-            gap = busy - self._rooms.busy_share(other)
-            if gap >= LEAST_GAP and (copy := self._copy(request, other, gap / busy)) is not None:
-                yield copy
-            if may_exchange and gap >= 2 * LEAST_GAIN:
-                yield from self._exchanges(home, other)
+            gap = busy - self._eviction.utilization(other)
+            if gap >= MIN_GAP and (replica := self._replica_option(request, other, gap / busy)) is not None:
+                yield replica
+            if may_swap and gap >= 2 * MIN_GAIN:
+                yield from self._swap_options(hot_worker, other)
 
-    def _is_stuck(self, home: Candidate) -> bool:
+    def _needs_swap(self, hot_worker: Candidate) -> bool:
         """Return whether only a swap can relieve the worker: its models have no other replicas, and no pending load will reshuffle them.
 
         Pending loads are ignored for an overloaded worker, because its models are always in use and too costly to evict.
         """
         fleet = self._fleet
-        is_alone = all(fleet.copies(model) == 1 for model in home.ready)
-        if len(home.ready) == 1 or any(self._is_overrun(model, home) for model in home.ready):  # sharing the worker is not the cause
+        is_alone = all(fleet.replica_count(model) == 1 for model in hot_worker.ready)
+        if len(hot_worker.ready) == 1 or any(
+            self._is_overloaded(model, hot_worker) for model in hot_worker.ready
+        ):  # sharing the worker is not the cause
             return False
-        is_always_busy = self._rooms.busy_share(home) >= 1.0
-        return is_alone and _is_at_rest(home) and (is_always_busy or all(map(fleet.has_ready, self._rooms.demand.lines)))
+        is_always_busy = self._eviction.utilization(hot_worker) >= 1.0
+        return is_alone and _is_stable(hot_worker) and (is_always_busy or all(map(fleet.has_ready, self._eviction.demand.queued_by_model)))
 
-    def _is_overrun(self, model: str, there: Candidate) -> bool:
+    def _is_overloaded(self, model: str, candidate: Candidate) -> bool:
         """Return whether the model's demand exceeds what its replicas could serve even on dedicated workers."""
-        return self._rooms.share_of(there, model) > OVERRUN and self._rooms.demand.waiting(model) > 0
+        return self._eviction.replica_utilization(candidate, model) > OVERLOAD and self._eviction.demand.queued(model) > 0
 
-    def _copy(self, request: PlacementRequest, there: Candidate, spared: float) -> _Change | None:
+    def _replica_option(self, request: PlacementRequest, candidate: Candidate, spared: float) -> _BalanceOption | None:
         """Price a new replica on the candidate. `spared` is the share of the queueing delay that it is expected to remove."""
-        rooms, model = self._rooms, request.model
-        if not self._may_load(there, model) or not self._fleet.may_copy(model):
+        eviction, model = self._eviction, request.model
+        if not self._may_load(candidate, model) or not self._fleet.can_add_replica(model):
             return None
-        load_s, leaving = rooms.estimates.whole_load_s(there, model), []
-        short = rooms.estimates.size_bytes(there, model) - rooms.free_bytes(there)
-        for victim in self._movable(there):
-            if short > 0 and self._may_yield(victim.model, request, there):
+        load_s, evicted = eviction.estimates.full_load_s(candidate, model), []
+        short = eviction.estimates.size_bytes(candidate, model) - eviction.free_bytes(candidate)
+        for victim in self._movable(candidate):
+            if short > 0 and self._may_evict(victim.model, request, candidate):
                 short -= victim.size_bytes
-                leaving.append(victim.model)
+                evicted.append(victim.model)
         if short > 0:
             return None
-        return _Change((load_s + sum(rooms.room(there, model))) / spared, (PlannedLoad(there.node_id, model, in_place_of=tuple(leaving)),))
+        return _BalanceOption(
+            (load_s + sum(eviction.plan_for(candidate, model))) / spared,
+            (PlannedLoad(candidate.node_id, model, in_place_of=tuple(evicted)),),
+        )
 
-    def _may_yield(self, resident: str, request: PlacementRequest, there: Candidate) -> bool:
+    def _may_evict(self, resident: str, request: PlacementRequest, candidate: Candidate) -> bool:
         """Return whether `resident` may be evicted for a replica of the request's model.
 
         A sole replica may be evicted if the hot model is overloaded, or if it gets at most 1 request per load time. One with a dedicated
         worker is evicted only for overload, and never for a tenant's request, because it may serve another tenant.
         """
-        rooms, model, copies = self._rooms, request.model, len(self._fleet.ready_on(resident))
-        is_rare = rooms.demand.rate(resident, rooms.now) * rooms.estimates.whole_load_s(there, resident) <= 1.0
-        is_overrun = self._is_overrun(model, there)
-        may_take_turns = is_overrun and request.tenant is None and rooms.share_of(there, resident) < TAKES_TURNS
-        may_go = (is_rare or is_overrun) if len(there.ready) > 1 else may_take_turns
-        if copies == 1 and not may_go:
+        eviction, model, replicas = self._eviction, request.model, len(self._fleet.ready_on(resident))
+        is_rare = eviction.demand.rate(resident, eviction.now) * eviction.estimates.full_load_s(candidate, resident) <= 1.0
+        is_overloaded = self._is_overloaded(model, candidate)
+        may_take_turns = (
+            is_overloaded and request.tenant is None and eviction.replica_utilization(candidate, resident) < MAX_DEDICATED_UTILIZATION
+        )
+        may_go = (is_rare or is_overloaded) if len(candidate.ready) > 1 else may_take_turns
+        if replicas == 1 and not may_go:
             return False
-        return rooms.share_of(there, resident) * copies / max(1, copies - 1) <= QUIETER * rooms.share_of(there, model)
+        return eviction.replica_utilization(candidate, resident) * replicas / max(
+            1, replicas - 1
+        ) <= MAX_VICTIM_RATIO * eviction.replica_utilization(candidate, model)
 
-    def _exchanges(self, home: Candidate, other: Candidate) -> Iterator[_Change]:
+    def _swap_options(self, hot_worker: Candidate, other: Candidate) -> Iterator[_BalanceOption]:
         """Yield possible swaps, each priced by how much it shortens both workers' queues in total."""
-        rooms = self._rooms
-        busy, busy_there = rooms.busy_share(home), rooms.busy_share(other)
-        for goes, comes in product(self._movable(home), self._movable(other)):
-            relief = rooms.share_of(home, goes.model) - rooms.share_of(home, comes.model)
-            burden = rooms.share_of(other, goes.model) - rooms.share_of(other, comes.model)
-            if min(relief, busy - busy_there - burden) < LEAST_GAIN:
+        eviction = self._eviction
+        busy, busy_there = eviction.utilization(hot_worker), eviction.utilization(other)
+        for outgoing, incoming in product(self._movable(hot_worker), self._movable(other)):
+            relief = eviction.replica_utilization(hot_worker, outgoing.model) - eviction.replica_utilization(hot_worker, incoming.model)
+            burden = eviction.replica_utilization(other, outgoing.model) - eviction.replica_utilization(other, incoming.model)
+            if min(relief, busy - busy_there - burden) < MIN_GAIN:
                 continue
             shorter = mean_queue(busy) + mean_queue(busy_there) - mean_queue(busy - relief) - mean_queue(busy_there + burden)
-            if shorter <= 0 or not (self._fits(goes.model, other, comes) and self._fits(comes.model, home, goes)):
+            if shorter <= 0 or not (self._fits(outgoing.model, other, incoming) and self._fits(incoming.model, hot_worker, outgoing)):
                 continue
             spared = shorter / mean_queue(busy)
-            loads_s = rooms.estimates.whole_load_s(other, goes.model) + rooms.estimates.whole_load_s(home, comes.model)
-            wishes = (
-                PlannedLoad(other.node_id, goes.model, in_place_of=(comes.model,)),
-                PlannedLoad(home.node_id, comes.model, in_place_of=(goes.model,)),
+            loads_s = eviction.estimates.full_load_s(other, outgoing.model) + eviction.estimates.full_load_s(hot_worker, incoming.model)
+            loads = (
+                PlannedLoad(other.node_id, outgoing.model, in_place_of=(incoming.model,)),
+                PlannedLoad(hot_worker.node_id, incoming.model, in_place_of=(outgoing.model,)),
             )
-            yield _Change(EXCHANGE_CAUTION * (loads_s + goes.cost_s + comes.cost_s) / spared, wishes)
+            yield _BalanceOption(SWAP_COST_FACTOR * (loads_s + outgoing.cost_s + incoming.cost_s) / spared, loads)
 
-    def _movable(self, there: Candidate) -> Iterator[Victim]:
-        return islice((each for each in self._rooms.victims(there) if not self._fleet.must_keep(each.model)), LOOKED_AT)
+    def _movable(self, candidate: Candidate) -> Iterator[Victim]:
+        return islice((each for each in self._eviction.victims(candidate) if not self._fleet.is_at_min_replicas(each.model)), MAX_CHECKED)
 
-    def _fits(self, model: str, there: Candidate, leaving: Victim) -> bool:
-        room_bytes = self._rooms.free_bytes(there) + leaving.size_bytes
-        return self._may_load(there, model) and self._rooms.estimates.size_bytes(there, model) <= room_bytes
+    def _fits(self, model: str, candidate: Candidate, evicted: Victim) -> bool:
+        room_bytes = self._eviction.free_bytes(candidate) + evicted.size_bytes
+        return self._may_load(candidate, model) and self._eviction.estimates.size_bytes(candidate, model) <= room_bytes
 
-    def _may_load(self, there: Candidate, model: str) -> bool:
-        return not there.has_or_loads(model) and there.group in self._fleet.groups_for(model)
+    def _may_load(self, candidate: Candidate, model: str) -> bool:
+        return not candidate.has_or_loads(model) and candidate.group in self._fleet.groups_for(model)
 
 
-def _is_at_rest(candidate: Candidate) -> bool:
+def _is_stable(candidate: Candidate) -> bool:
     """Return whether the worker has no pending loads and no failures."""
     return not (candidate.loading or candidate.reserved.loads or candidate.state.failing)

@@ -35,7 +35,7 @@ class PlannedMigration(NamedTuple):
     why: str = ""
 
 
-Step = PlannedLoad | PlannedMigration
+PlannedAction = PlannedLoad | PlannedMigration
 
 
 class PlanContext(NamedTuple):
@@ -43,12 +43,12 @@ class PlanContext(NamedTuple):
 
     fleet: Fleet
     costs: CostModel
-    foresight: Forecaster
+    forecaster: Forecaster
 
     @property
-    def rooms(self) -> EvictionCosts:
+    def eviction(self) -> EvictionCosts:
         """The eviction cost model, which is enough for plans that price no individual request."""
-        return self.costs.rooms
+        return self.costs.eviction
 
 
 class Plan(Protocol):
@@ -62,30 +62,30 @@ class Plan(Protocol):
         """Whether the plan could currently propose a background action."""
         return True
 
-    def asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
+    def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
         """Return the loads to start because a new request will wait for a slot or a load, behind `backlog` queued requests."""
         del request, choice, backlog, now
         return ()
 
-    def served(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
+    def on_hit(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
         """Return a load to start after a cache hit, if any. Under heavy traffic, only a sample of hits is passed."""
         del request, now
         return None
 
-    def instead(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
+    def override(self, request: PlacementRequest, choice: Choice | Deferral, now: float) -> Choice | None:
         """Return a better choice for a request that would wait for memory, if any. The scheduler always uses it."""
         del request, choice, now
         return None
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterable[Step]:
+    def propose(self, queued_models: Collection[str], now: float) -> Iterable[PlannedAction]:
         """Return the background actions to start now, without assuming that they will run.
 
         `queued_models` are the models with requests queued in the scheduler.
         """
-        del waited_for, now
+        del queued_models, now
         return ()
 
-    def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> PlannedLoad | None:
+    def on_deferred(self, request: PlacementRequest, deferral: Deferral, now: float) -> PlannedLoad | None:
         """Return a load to start because a new or retried request was deferred, if any."""
-        del request, patience, now
+        del request, deferral, now
         return None

@@ -11,9 +11,9 @@ from roost.placement.plans.plan import PlanContext
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 
-FADES_IN_S = WINDOW_S  # decays like the demand: older delay does not predict future delay
-CROWDED = 0.6  # slot utilization of a model's workers above which its requests will keep waiting
-LOOK_AGAIN_S = 0.25  # delay before rechecking when no action was worthwhile
+DECAY_S = WINDOW_S  # decays like the demand: older delay does not predict future delay
+BUSY_UTILIZATION = 0.6  # slot utilization of a model's workers above which its requests will keep waiting
+RECHECK_S = 0.25  # delay before rechecking when no action was worthwhile
 
 
 @dataclass(slots=True)
@@ -22,44 +22,44 @@ class QueueingDelay:
 
     since: float
     as_of: float
-    paid_s: float = 0.0
-    looks_at: float = -math.inf
+    total_s: float = 0.0
+    next_check_at: float = -math.inf
 
-    def told(self, now: float) -> str:
+    def describe(self, now: float) -> str:
         """Describe the delay for a planned action's reason."""
-        return f"requests waited {self.paid_s:.1f} s in total over {now - self.since:.1f} s"
+        return f"requests waited {self.total_s:.1f} s in total over {now - self.since:.1f} s"
 
 
 class QueueingDelays:
     """Tracks each model's accumulated queueing delay."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._fleet, self._costs, _ = ground
-        self._rents: dict[str, QueueingDelay] = {}
+    def __init__(self, context: PlanContext) -> None:
+        self._fleet, self._costs, _ = context
+        self._delays: dict[str, QueueingDelay] = {}
 
-    def pay(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> QueueingDelay | None:
+    def add(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> QueueingDelay | None:
         """Add the request's expected slot wait, weighted by 1 + priority, and return its model's total. Return None if it does not wait."""
         model = request.model
         waits_s = self._waits_s(model, choice, backlog)
         if waits_s <= 0:
             return None
-        rent = self._rents.get(model)
-        if rent is None:
-            if len(self._rents) >= MAX_MODELS:
-                self._rents.clear()
-            rent = self._rents[model] = QueueingDelay(now, now)
-        rent.paid_s = rent.paid_s * math.exp((rent.as_of - now) / FADES_IN_S) + (1 + request.priority) * waits_s
-        rent.as_of = now
-        return rent
+        delay = self._delays.get(model)
+        if delay is None:
+            if len(self._delays) >= MAX_MODELS:
+                self._delays.clear()
+            delay = self._delays[model] = QueueingDelay(now, now)
+        delay.total_s = delay.total_s * math.exp((delay.as_of - now) / DECAY_S) + (1 + request.priority) * waits_s
+        delay.as_of = now
+        return delay
 
-    def spend(self, model: str, now: float) -> None:
+    def reset(self, model: str, now: float) -> None:
         """Reset the model's delay after an action was taken to reduce it."""
-        self._rents[model] = QueueingDelay(now, now)
+        self._delays[model] = QueueingDelay(now, now)
 
     def load_s(self, model: str) -> float:
         """Return the model's expected load time; infinite if no worker can load it."""
         for group in self._fleet.groups_for(model):
-            return self._costs.estimates.whole_load_s(group.members[0], model)
+            return self._costs.estimates.full_load_s(group.members[0], model)
         return math.inf
 
     def _waits_s(self, model: str, choice: Choice | Deferral, backlog: int) -> float:
@@ -70,10 +70,10 @@ class QueueingDelays:
         if cost is None or holder is None:
             return 0.0
         waits_s = cost.queue_s
-        would_load = isinstance(choice, Deferral) and choice.copy_to  # the slot wait exceeds even a load
+        would_load = isinstance(choice, Deferral) and choice.replicate_to  # the slot wait exceeds even a load
         joins = not ready and len(loading) == 1  # a replica cannot shorten this wait, but it signals growing demand
         if would_load or joins:
             waits_s += cost.load_s
         if backlog:
-            waits_s += backlog * self._costs.estimates.own_service_s(holder, model) / (holder.state.slots * (len(ready) + len(loading)))
+            waits_s += backlog * self._costs.estimates.model_service_s(holder, model) / (holder.state.slots * (len(ready) + len(loading)))
         return waits_s

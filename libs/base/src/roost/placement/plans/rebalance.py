@@ -13,25 +13,25 @@ from collections.abc import Collection, Iterator
 
 from roost.placement.plans.destinations import slots_elsewhere
 from roost.placement.plans.migration import MARGIN, PAUSE_S
-from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedMigration
 from roost.placement.state.candidate import Candidate
 
-LEFT_SHARE = 0.5  # the mean remaining share of a running request
+REMAINING_SHARE = 0.5  # the mean remaining share of a running request
 
 
 class Rebalance(Plan):
     """Migrates one model off the worker with the longest queue. Stateless."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
-        del waited_for, now
-        queues = [(each.state.queue_depth, each.node_id) for each in self._ground.fleet.candidates() if each.state.queue_depth]
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
+        del queued_models, now
+        queues = [(each.state.queue_depth, each.node_id) for each in self._context.fleet.candidates() if each.state.queue_depth]
         if not queues:
             return
         waiting, node_id = max(queues)
-        candidate = self._ground.fleet.get(node_id)
+        candidate = self._context.fleet.get(node_id)
         if candidate is None:
             return
         movable = [(running, model) for model, running in _in_use(candidate) if self._is_worth_it(candidate, model, running, waiting)]
@@ -41,13 +41,13 @@ class Rebalance(Plan):
             yield PlannedMigration(node_id, model, why)
 
     def _is_worth_it(self, candidate: Candidate, model: str, running: int, waiting: int) -> bool:
-        status, ground = candidate.state.models[model], self._ground
+        status, context = candidate.state.models[model], self._context
         others_wait = waiting - status.queued
         if others_wait <= 0 or model in candidate.reserved.by_model:  # the model's own queue can use the slots elsewhere
             return False
-        if slots_elsewhere(ground, model, but=candidate.node_id) < running:
+        if slots_elsewhere(context, model, excluding=candidate.node_id) < running:
             return False
-        gained_s = min(others_wait, status.in_flight) * LEFT_SHARE * ground.costs.estimates.own_service_s(candidate, model)
+        gained_s = min(others_wait, status.in_flight) * REMAINING_SHARE * context.costs.estimates.model_service_s(candidate, model)
         return gained_s >= MARGIN * running * PAUSE_S
 
 

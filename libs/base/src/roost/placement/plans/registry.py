@@ -40,10 +40,10 @@ SHARED_PLANS: frozenset[str] = frozenset({"prewarm", "bounds", "release"})
 """Background plans that also run on schedulers with a shared view, each for the models that it owns."""
 
 
-def plans_with_initiative(ground: PlanContext) -> Mapping[str, Plan]:
+def background_plans(context: PlanContext) -> Mapping[str, Plan]:
     """Build every plan that proposes background actions, whether enabled or not."""
-    plans = {name: make(ground) for name, make in PLANS.items()}
-    return {name: plan for name, plan in plans.items() if type(plan).look is not Plan.look}
+    plans = {name: make(context) for name, make in PLANS.items()}
+    return {name: plan for name, plan in plans.items() if type(plan).propose is not Plan.propose}
 
 
 def plan_names() -> tuple[str, ...]:
@@ -51,7 +51,7 @@ def plan_names() -> tuple[str, ...]:
     return tuple(PLANS)
 
 
-def plans_named(names: str) -> tuple[str, ...]:
+def parse_plans(names: str) -> tuple[str, ...]:
     """Parse a comma-separated list of plan names, which may be empty. Raises InvalidField for an unknown name."""
     plans = tuple(filter(None, (name.strip() for name in names.split(","))))
     for name in plans:

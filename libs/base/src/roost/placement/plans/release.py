@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedMigration
 
 STEADY_S = 30.0
 
@@ -19,17 +19,17 @@ STEADY_S = 30.0
 class Release(Plan):
     """Evicts idle last replicas, and tracks since when each has qualified."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
         self._since: dict[str, float] = {}
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
-        fleet, costs, foresight = self._ground
-        kept = {model.name for model in fleet.bounded() if model.min_copies}
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
+        fleet, costs, forecaster = self._context
+        kept = {model.name for model in fleet.bounded_models() if model.min_copies}
         idle = {
             model: idle_s
-            for model, idle_s in foresight.not_worth_holding(fleet, costs, now)
-            if model not in kept and model not in waited_for and fleet.copies(model) == 1
+            for model, idle_s in forecaster.not_worth_holding(fleet, costs, now)
+            if model not in kept and model not in queued_models and fleet.replica_count(model) == 1
         }
         self._since = {model: min(now, self._since.get(model, now)) for model in idle}
         for model, since in self._since.items():

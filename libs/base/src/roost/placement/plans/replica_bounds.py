@@ -12,44 +12,44 @@ import math
 from collections.abc import Collection, Iterator
 
 from roost.placement.plans.destinations import slots_elsewhere
-from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad, PlannedMigration, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedLoad, PlannedMigration
 from roost.placement.state.candidate import Candidate
 
 
 class EnforceReplicaBounds(Plan):
     """Adds or removes at most 1 replica per model and poll. Stateless."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
 
     @property
     def has_work(self) -> bool:
-        return bool(self._ground.fleet.bounded())
+        return bool(self._context.fleet.bounded_models())
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
-        del waited_for, now
-        fleet = self._ground.fleet
-        for model in fleet.bounded():
-            copies = fleet.copies(model.name)
-            if copies < model.min_copies:
-                home = self._home(model.name)
-                if home:
-                    yield PlannedLoad(home, model.name, f"replica count {copies} is below min_copies ({model.min_copies})")
-            elif 0 < model.max_copies < copies and fleet.has_ready(model.name):
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
+        del queued_models, now
+        fleet = self._context.fleet
+        for model in fleet.bounded_models():
+            replicas = fleet.replica_count(model.name)
+            if replicas < model.min_copies:
+                target = self._load_target(model.name)
+                if target:
+                    yield PlannedLoad(target, model.name, f"replica count {replicas} is below min_copies ({model.min_copies})")
+            elif 0 < model.max_copies < replicas and fleet.has_ready(model.name):
                 running, name = min((_running(each, model.name), name) for name, each in fleet.ready_on(model.name).items())
-                if slots_elsewhere(self._ground, model.name, but=name) >= running:
-                    yield PlannedMigration(name, model.name, f"replica count {copies} is above max_copies ({model.max_copies})")
+                if slots_elsewhere(self._context, model.name, excluding=name) >= running:
+                    yield PlannedMigration(name, model.name, f"replica count {replicas} is above max_copies ({model.max_copies})")
 
-    def _home(self, model: str) -> str:
+    def _load_target(self, model: str) -> str:
         """Return the worker that can load the model now at the lowest eviction cost; empty if all memory is in use."""
-        rooms = self._ground.rooms
-        homes = [
-            (model in candidate.state.failing, *rooms.room(candidate, model), rooms.busy_share(candidate), candidate.node_id)
-            for group in self._ground.fleet.groups_for(model)
+        eviction = self._context.eviction
+        options = [
+            (model in candidate.state.failing, *eviction.plan_for(candidate, model), eviction.utilization(candidate), candidate.node_id)
+            for group in self._context.fleet.groups_for(model)
             for candidate in group.members
             if model not in candidate.state.models and model not in candidate.reserved.by_model
         ]
-        _, memory_s, *_, name = min(homes, default=(False, math.inf, 0.0, 0.0, ""))
+        _, memory_s, *_, name = min(options, default=(False, math.inf, 0.0, 0.0, ""))
         return name if memory_s <= 0 else ""
 
 

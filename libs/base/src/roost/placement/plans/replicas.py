@@ -15,29 +15,29 @@ import math
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
 from roost.placement.policies.policy import Deferral
 from roost.placement.request import PlacementRequest
-from roost.placement.state.reservations import TOLD_FOR_S
+from roost.placement.state.reservations import LOAD_COMMAND_TIMEOUT_S
 
-MAX_ASKED = 10_000  # models; beyond this, expired entries are dropped
+MAX_TRACKED = 10_000  # models; beyond this, expired entries are dropped
 
 
 class Replicate(Plan):
     """Orders the replicas that deferrals propose, and remembers each model's last order."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._fleet = ground.fleet
-        self._asked: dict[str, tuple[float, str]] = {}
+    def __init__(self, context: PlanContext) -> None:
+        self._fleet = context.fleet
+        self._last_order: dict[str, tuple[float, str]] = {}
 
-    def waits(self, request: PlacementRequest, patience: Deferral, now: float) -> PlannedLoad | None:
+    def on_deferred(self, request: PlacementRequest, deferral: Deferral, now: float) -> PlannedLoad | None:
         model = request.model
-        if not patience.copy_to or (not patience.is_hedge and self._is_coming(model, now)):
+        if not deferral.replicate_to or (not deferral.is_hedge and self._is_pending(model, now)):
             return None
-        if len(self._asked) >= MAX_ASKED:
-            self._asked = {name: asked for name, asked in self._asked.items() if asked[0] + TOLD_FOR_S > now}
-        self._asked[model] = now, patience.copy_to
-        why = "hedge: the load may finish before a slot is free" if patience.is_hedge else "queueing costs more than loading a replica"
-        return PlannedLoad(patience.copy_to, model, why)
+        if len(self._last_order) >= MAX_TRACKED:
+            self._last_order = {name: order for name, order in self._last_order.items() if order[0] + LOAD_COMMAND_TIMEOUT_S > now}
+        self._last_order[model] = now, deferral.replicate_to
+        why = "hedge: the load may finish before a slot is free" if deferral.is_hedge else "queueing costs more than loading a replica"
+        return PlannedLoad(deferral.replicate_to, model, why)
 
-    def _is_coming(self, model: str, now: float) -> bool:
+    def _is_pending(self, model: str, now: float) -> bool:
         """Return whether the model's last ordered replica may still be loading."""
-        asked_at, node_id = self._asked.get(model, (-math.inf, ""))
-        return asked_at + TOLD_FOR_S > now and node_id not in self._fleet.ready_on(model)
+        ordered_at, node_id = self._last_order.get(model, (-math.inf, ""))
+        return ordered_at + LOAD_COMMAND_TIMEOUT_S > now and node_id not in self._fleet.ready_on(model)

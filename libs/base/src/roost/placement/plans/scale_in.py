@@ -13,37 +13,37 @@ from collections.abc import Collection, Iterator
 
 from roost.placement.autoscaling import WorkersWanted
 from roost.placement.plans.destinations import slots_elsewhere
-from roost.placement.plans.plan import Plan, PlanContext, PlannedMigration, Step
+from roost.placement.plans.plan import Plan, PlanContext, PlannedAction, PlannedMigration
 from roost.placement.state.candidate import Candidate
 
 
 class ScaleIn(Plan):
     """Empties the least busy worker while the recommended worker count is below the actual one."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._ground = ground
+    def __init__(self, context: PlanContext) -> None:
+        self._context = context
         self._wanted = WorkersWanted()
 
-    def look(self, waited_for: Collection[str], now: float) -> Iterator[Step]:
-        wanted, fleet = self._wanted.look(self._ground, now), self._ground.fleet
-        if waited_for or not 0 < wanted < len(fleet):
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
+        wanted, fleet = self._wanted.update(self._context, now), self._context.fleet
+        if queued_models or not 0 < wanted < len(fleet):
             return
         # Ties go to the last name, which Kubernetes stops first.
         least = max(fleet.candidates(), key=lambda each: (-each.outstanding, each.node_id))
         why = f"{wanted} of {len(fleet)} workers are enough, and this one is the least busy"
-        yield from (PlannedMigration(least.node_id, model, why) for model in self._leaving(least))
+        yield from (PlannedMigration(least.node_id, model, why) for model in self._models_to_move(least))
 
-    def _leaving(self, candidate: Candidate) -> list[str]:
+    def _models_to_move(self, candidate: Candidate) -> list[str]:
         """Return the worker's models that have replicas elsewhere; empty if any of its requests could not move."""
-        leaving, promised = [], 0
+        models, promised = [], 0
         for status in candidate.state.models.values():
             running = status.in_flight + status.queued
             if running and not (status.is_ready and self._free_elsewhere(candidate, status.name) - promised >= running):
                 return []
-            if status.is_ready and len(self._ground.fleet.ready_on(status.name)) > 1:
-                leaving.append(status.name)
+            if status.is_ready and len(self._context.fleet.ready_on(status.name)) > 1:
+                models.append(status.name)
                 promised += running
-        return [] if candidate.reserved.by_model else leaving
+        return [] if candidate.reserved.by_model else models
 
     def _free_elsewhere(self, candidate: Candidate, model: str) -> int:
-        return slots_elsewhere(self._ground, model, but=candidate.node_id)
+        return slots_elsewhere(self._context, model, excluding=candidate.node_id)

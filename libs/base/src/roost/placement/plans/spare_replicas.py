@@ -25,13 +25,13 @@ from roost.placement.cost.demand import WINDOW_S
 from roost.placement.cost.eviction import SPARE_SHARE
 from roost.placement.cost.spare_memory import SpareMemory
 from roost.placement.plans.plan import Plan, PlanContext, PlannedLoad
-from roost.placement.plans.queueing_delay import CROWDED, LOOK_AGAIN_S, QueueingDelays
+from roost.placement.plans.queueing_delay import BUSY_UTILIZATION, RECHECK_S, QueueingDelays
 from roost.placement.policies.policy import Choice, Deferral
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-PRICE_LOADS = 0.3  # at 0.1 unneeded replicas are loaded; at 1 the extra waiting cancels the gain
-GROWS, MOST_GROWS = 2.0, 10.0  # bounds on the factor by which a load's queue grows until the load ends
+FREE_MEMORY_COST_LOADS = 0.3  # at 0.1 unneeded replicas are loaded; at 1 the extra waiting cancels the gain
+MIN_GROWTH, MAX_GROWTH = 2.0, 10.0  # bounds on the factor by which a load's queue grows until the load ends
 HEADROOM = 1.5  # free slots to keep, in square roots of the busy slots; about 1 request in 12 then finds none
 # Rates show a burst 10 s late, but the queue shows it at once. A model with SURGE queued requests per slot may replace spare replicas on
 # workers below QUIET utilization. On busier workers, replicas would keep evicting each other.
@@ -40,131 +40,140 @@ SURGE, QUIET = 0.5, 0.3
 # BACKED_UP_LOADS load times of queued work. Sidecars see this at once, but a rate change 30 s late. At 2 load times, replicas of fast
 # models keep evicting each other.
 BACKED_UP, BACKED_UP_LOADS = 0.2, 4.0
-OFTEN = 5.0  # per demand window, before a replica is added ahead of any wait
+MIN_REQUESTS = 5.0  # per demand window, before a replica is added ahead of any wait
 
 
-class _Wanted(NamedTuple):
+class _ReplicaDemand(NamedTuple):
     """A model that may get another replica."""
 
     model: str
     rate: float  # requests per second
-    copies: int
+    replicas: int
 
 
 class SpareReplicas(Plan):
     """Adds replicas in spare memory, based on queueing delay and slot headroom."""
 
-    def __init__(self, ground: PlanContext) -> None:
-        self._fleet, self._rooms = ground.fleet, ground.rooms
-        self._rents = QueueingDelays(ground)
-        self._spare = SpareMemory(ground.fleet, ground.rooms)
+    def __init__(self, context: PlanContext) -> None:
+        self._fleet, self._eviction = context.fleet, context.eviction
+        self._delays = QueueingDelays(context)
+        self._spare = SpareMemory(context.fleet, context.eviction)
 
-    def asked(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
-        model, rent = request.model, self._rents.pay(request, choice, backlog, now)
-        told = choice.copy_to if isinstance(choice, Deferral) else ""
-        if isinstance(choice, Choice) and self._costs_nothing(model, choice.candidate) and self._is_crowded(model, backlog, now):
-            home = self._home(request, told, now, may_replace=False)
-            return () if home is None else (self._bought(home, model, "a burst is waiting for its first load; memory is free", now),)
-        if rent is None or now < rent.looks_at:
+    def on_wait(self, request: PlacementRequest, choice: Choice | Deferral, backlog: int, now: float) -> Sequence[PlannedLoad]:
+        model, delay = request.model, self._delays.add(request, choice, backlog, now)
+        already_chosen = choice.replicate_to if isinstance(choice, Deferral) else ""
+        if isinstance(choice, Choice) and self._costs_nothing(model, choice.candidate) and self._is_short_of_slots(model, backlog, now):
+            target = self._load_target(request, already_chosen, now, may_replace=False)
+            return (
+                () if target is None else (self._add_replica(target, model, "a burst is waiting for its first load; memory is free", now),)
+            )
+        if delay is None or now < delay.next_check_at:
             return ()
-        load_s = self._rents.load_s(model)
-        if rent.paid_s < PRICE_LOADS * load_s or not self._is_crowded(model, backlog, now):
+        load_s = self._delays.load_s(model)
+        if delay.total_s < FREE_MEMORY_COST_LOADS * load_s or not self._is_short_of_slots(model, backlog, now):
             return ()
-        home = self._home(request, told, now, may_replace=rent.paid_s >= load_s)
-        if home is None:
-            rent.looks_at = now + LOOK_AGAIN_S
+        target = self._load_target(request, already_chosen, now, may_replace=delay.total_s >= load_s)
+        if target is None:
+            delay.next_check_at = now + RECHECK_S
             return ()
-        return (self._bought(home, model, f"{rent.told(now)}, a load takes {load_s:.1f} s", now),)
+        return (self._add_replica(target, model, f"{delay.describe(now)}, a load takes {load_s:.1f} s", now),)
 
     def _costs_nothing(self, model: str, chosen: Candidate) -> bool:
         """Return whether a replica is free of cost: the model's first load is in progress, and the worker can hold all models."""
         return model in chosen.loading and not self._fleet.has_ready(model) and self._spare.is_ample(chosen)
 
-    def served(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
+    def on_hit(self, request: PlacementRequest, now: float) -> PlannedLoad | None:
         fleet, model = self._fleet, request.model
         holders = [*fleet.ready_on(model).values(), *fleet.loading_on(model).values(), *fleet.about_to_load(model)]
         slots, busy = _slots(holders), sum([each.outstanding for each in holders])
-        if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._rooms.demand.rate(model, now) * WINDOW_S < OFTEN:
+        if slots - busy >= HEADROOM * math.sqrt(max(0, busy - 1)) or self._eviction.demand.rate(model, now) * WINDOW_S < MIN_REQUESTS:
             return None
-        home = self._home(request, "", now, may_replace=False)
+        target = self._load_target(request, "", now, may_replace=False)
         why = f"its workers have {busy} requests for {slots} slots, and memory is free"
-        return None if home is None else self._bought(home, model, why, now)
+        return None if target is None else self._add_replica(target, model, why, now)
 
-    def _bought(self, home: Candidate, model: str, why: str, now: float) -> PlannedLoad:
-        self._rents.spend(model, now)
-        self._spare.taken()
-        return PlannedLoad(home.node_id, model, why, evicts_no_other=True)
+    def _add_replica(self, target: Candidate, model: str, why: str, now: float) -> PlannedLoad:
+        self._delays.reset(model, now)
+        self._spare.invalidate()
+        return PlannedLoad(target.node_id, model, why, evicts_no_other=True)
 
-    def _is_crowded(self, model: str, backlog: int, now: float) -> bool:
+    def _is_short_of_slots(self, model: str, backlog: int, now: float) -> bool:
         """Return whether the model is short of slots: it is ready somewhere, or its first loads will provide too few."""
         if self._fleet.has_ready(model):
             return True
         loading = self._fleet.loading_on(model)
         slots = _slots((*loading.values(), *self._fleet.about_to_load(model)))
         first = min(loading.values(), key=lambda each: each.state.models[model].ready_in_s)
-        if self._rooms.estimates.is_service_known:
-            return self._rooms.demand.rate(model, now) * self._rooms.estimates.own_service_s(first, model) >= CROWDED * slots
+        if self._eviction.estimates.is_service_known:
+            return (
+                self._eviction.demand.rate(model, now) * self._eviction.estimates.model_service_s(first, model) >= BUSY_UTILIZATION * slots
+            )
         waiting = 1 + backlog + sum(_waiting_for(model, candidate) for candidate in loading.values())
-        return self._grows(model, first, now) * waiting > slots
+        return self._queue_growth(model, first, now) * waiting > slots
 
-    def _grows(self, model: str, first: Candidate, now: float) -> float:
+    def _queue_growth(self, model: str, first: Candidate, now: float) -> float:
         """Estimate the factor by which the queue grows until the load on `first` ends. With ample memory, extrapolate the arrivals."""
         if not self._spare.is_ample(first):
-            return GROWS
-        load_s = self._rooms.estimates.whole_load_s(first, model)
+            return MIN_GROWTH
+        load_s = self._eviction.estimates.full_load_s(first, model)
         lasted_s = load_s - first.state.models[model].ready_in_s + first.entry.age_s(now)
-        return MOST_GROWS if MOST_GROWS * lasted_s <= load_s else max(GROWS, load_s / lasted_s)
+        return MAX_GROWTH if MAX_GROWTH * lasted_s <= load_s else max(MIN_GROWTH, load_s / lasted_s)
 
-    def _home(self, request: PlacementRequest, told: str, now: float, *, may_replace: bool) -> Candidate | None:
+    def _load_target(self, request: PlacementRequest, already_chosen: str, now: float, *, may_replace: bool) -> Candidate | None:
         """Return the least utilized worker with spare memory for the model, or None. `already_chosen` names a worker to skip.
 
         `may_replace` allows evicting spare replicas.
         """
-        rooms, model = self._rooms, request.model
-        if not self._fleet.may_copy(model):
+        eviction, model = self._eviction, request.model
+        if not self._fleet.can_add_replica(model):
             return None
-        wanted = _Wanted(model, rooms.demand.rate(model, now), self._fleet.copies(model))
-        homes = [
+        wanted = _ReplicaDemand(model, eviction.demand.rate(model, now), self._fleet.replica_count(model))
+        targets = [
             each
             for group in self._fleet.groups_for(model)
             for each in group.members
-            if not (each.node_id in request.excluded or each.node_id == told or each.reserved.loads or each.has_or_loads(model))
-            and (rooms.has_room(each, model) or (may_replace and self._may_replace(each, wanted)))
-            and self._spare.allows(each, rooms.estimates.size_bytes(each, model), now)
+            if not (each.node_id in request.excluded or each.node_id == already_chosen or each.reserved.loads or each.has_or_loads(model))
+            and (eviction.fits_without_eviction(each, model) or (may_replace and self._may_replace(each, wanted)))
+            and self._spare.allows(each, eviction.estimates.size_bytes(each, model), now)
         ]
-        return min(homes, key=rooms.busy_share, default=None)
+        return min(targets, key=eviction.utilization, default=None)
 
-    def _may_replace(self, candidate: Candidate, wanted: _Wanted) -> bool:
+    def _may_replace(self, candidate: Candidate, wanted: _ReplicaDemand) -> bool:
         """Return whether spare replicas on the worker may be evicted for this model. It must need the slots more, to avoid thrashing."""
-        rooms = self._rooms
-        size_bytes = rooms.estimates.size_bytes(candidate, wanted.model)
-        busy_slots = wanted.rate * rooms.estimates.own_service_s(candidate, wanted.model)
-        if busy_slots > SPARE_SHARE * candidate.state.slots * wanted.copies or self._is_backed_up(wanted.model, candidate):
-            return size_bytes <= rooms.unmissed_bytes(candidate)
+        eviction = self._eviction
+        size_bytes = eviction.estimates.size_bytes(candidate, wanted.model)
+        busy_slots = wanted.rate * eviction.estimates.model_service_s(candidate, wanted.model)
+        if busy_slots > SPARE_SHARE * candidate.state.slots * wanted.replicas or self._is_backed_up(wanted.model, candidate):
+            return size_bytes <= eviction.reclaimable_bytes(candidate)
         holders = self._fleet.ready_on(wanted.model).values()
-        is_surging = rooms.busy_share(candidate) < QUIET and rooms.demand.waiting(wanted.model) >= SURGE * _slots(holders) > 0
-        if not is_surging and any(rooms.busy_share(holder) <= SPARE_SHARE for holder in holders):
+        is_surging = eviction.utilization(candidate) < QUIET and eviction.demand.queued(wanted.model) >= SURGE * _slots(holders) > 0
+        if not is_surging and any(eviction.utilization(holder) <= SPARE_SHARE for holder in holders):
             return False  # neither this model nor its neighbors overload its workers
-        unmissed = (each for each in rooms.victims(candidate) if not each.is_held and not each.cost_s)
-        spared_bytes = sum(each.size_bytes for each in unmissed if self._is_done_elsewhere(each.model, candidate))
-        return size_bytes <= rooms.free_bytes(candidate) + spared_bytes
+        evictable = (each for each in eviction.victims(candidate) if not each.is_held and not each.cost_s)
+        spared_bytes = sum(each.size_bytes for each in evictable if self._is_covered_elsewhere(each.model, candidate))
+        return size_bytes <= eviction.free_bytes(candidate) + spared_bytes
 
-    def _is_backed_up(self, model: str, there: Candidate) -> bool:
+    def _is_backed_up(self, model: str, candidate: Candidate) -> bool:
         """Return whether the model's workers are full and have a long backlog, while the candidate has a free slot and no load."""
-        holders, estimates = self._fleet.ready_on(model).values(), self._rooms.estimates
-        if there.loading or there.outstanding >= there.state.slots:
+        holders, estimates = self._fleet.ready_on(model).values(), self._eviction.estimates
+        if candidate.loading or candidate.outstanding >= candidate.state.slots:
             return False
         if not holders or any(each.state.busy_slots < each.state.slots for each in holders):
             return False
-        waiting = self._rooms.demand.waiting(model) + sum([each.state.queue_depth for each in holders])
-        work_s = waiting * estimates.own_service_s(there, model)
-        return waiting >= BACKED_UP * _slots(holders) and work_s >= BACKED_UP_LOADS * estimates.whole_load_s(there, model)
+        waiting = self._eviction.demand.queued(model) + sum([each.state.queue_depth for each in holders])
+        work_s = waiting * estimates.model_service_s(candidate, model)
+        return waiting >= BACKED_UP * _slots(holders) and work_s >= BACKED_UP_LOADS * estimates.full_load_s(candidate, model)
 
-    def _is_done_elsewhere(self, model: str, there: Candidate) -> bool:
+    def _is_covered_elsewhere(self, model: str, candidate: Candidate) -> bool:
         """Return whether another replica of the model could absorb the candidate's share without exceeding SPARE_SHARE."""
-        rooms, holders = self._rooms, self._fleet.ready_on(model)
-        moves = rooms.demand.rate(model, rooms.now) * rooms.estimates.own_service_s(there, model) / len(holders) / there.state.slots
-        return any(rooms.busy_share(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not there)
+        eviction, holders = self._eviction, self._fleet.ready_on(model)
+        moves = (
+            eviction.demand.rate(model, eviction.now)
+            * eviction.estimates.model_service_s(candidate, model)
+            / len(holders)
+            / candidate.state.slots
+        )
+        return any(eviction.utilization(holder) + moves <= SPARE_SHARE for holder in holders.values() if holder is not candidate)
 
 
 def _slots(holders: Iterable[Candidate]) -> int:

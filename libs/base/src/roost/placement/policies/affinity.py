@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup, IndexByModel
-from roost.placement.state.load_index import lightest
+from roost.placement.state.load_index import pick_min
 
 
 class Affinity(Policy):
@@ -24,20 +24,20 @@ class Affinity(Policy):
     def __init__(self, fleet: Fleet, rng: Rng) -> None:
         self._rng = rng
         self._holders = IndexByModel(fleet, lambda _model: load)
-        self._everyone = IndexByGroup(fleet, load)
-        self._coming = PendingLoads(fleet)
+        self._all_workers = IndexByGroup(fleet, load)
+        self._pending_loads = PendingLoads(fleet)
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         holders = self._holders.get(request.model)
-        ready = None if holders is None else lightest((holders,), self._rng, request.excluded)
-        chosen = ready or min(self._coming.to(request), key=load, default=None)
+        ready = None if holders is None else pick_min((holders,), self._rng, request.excluded)
+        chosen = ready or min(self._pending_loads.workers_for(request), key=load, default=None)
         if chosen is None:
-            chosen = lightest(self._everyone.for_model(request.model), self._rng, request.excluded)
-        return None if chosen is None else the(chosen)
+            chosen = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
+        return None if chosen is None else unpriced_choice(chosen)
 
-    def taken(self, request: PlacementRequest, choice: Choice) -> None:
-        self._coming.sending(choice.candidate, request.model)
+    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
+        self._pending_loads.record(choice.candidate, request.model)
 
-    def told_to_load(self, candidate: Candidate, model: str) -> None:
-        self._coming.sending(candidate, model)
+    def on_load_command(self, candidate: Candidate, model: str) -> None:
+        self._pending_loads.record(candidate, model)

@@ -34,15 +34,15 @@ class QueueState:
     waited_s: float = 0.0
     weight: float = 1.0
     is_due: bool = False
-    can_tell: bool = False
+    can_send_commands: bool = False
     is_new: bool = False
     is_for_load: bool = False
     is_one_tenant: bool = False
-    crowd: int = 0
+    over_share_backlog: int = 0
 
     def for_load(self) -> QueueState:
         """Return a copy with `is_for_load` set."""
-        return QueueState(self.backlog, self.waited_s, self.weight, self.is_due, self.can_tell, self.is_new, is_for_load=True)
+        return QueueState(self.backlog, self.waited_s, self.weight, self.is_due, self.can_send_commands, self.is_new, is_for_load=True)
 
 
 @value
@@ -58,7 +58,7 @@ class Choice:
     moves: tuple[Move, ...] = ()
 
 
-def the(candidate: Candidate) -> Choice:
+def unpriced_choice(candidate: Candidate) -> Choice:
     """Return a Choice without costs."""
     return Choice(candidate, None, NOTHING_PRICED)
 
@@ -73,5 +73,5 @@ class Deferral:
 
     retry_in_s: float
     cost: Cost
-    copy_to: str = ""
+    replicate_to: str = ""
     is_hedge: bool = False

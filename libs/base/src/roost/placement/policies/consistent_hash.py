@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
@@ -23,10 +23,10 @@ from roost.placement.state.fleet import Fleet
 from roost.placement.state.sorted_list import Ordered, ordered
 
 LOAD_BOUND = 1.25  # 1 + epsilon: a worker's maximum load relative to the mean
-PLACES = 32  # per worker; ring shares then differ by about 1 / sqrt(32) = 18%
+VIRTUAL_NODES = 32  # per worker; ring shares then differ by about 1 / sqrt(32) = 18%
 
 
-def place_of(text: str) -> int:
+def ring_position(text: str) -> int:
     """Hash a string to a ring position that is the same in every process."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
 
@@ -41,40 +41,40 @@ class ConsistentHash(Policy):
         del rng  # not needed: 64-bit positions do not tie
         self._fleet = fleet
         self._ring: Ordered[tuple[int, str]] = ordered()
-        fleet.follow(self)
+        fleet.subscribe(self)
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         groups = self._fleet.groups_for(request.model)
-        barred = [candidate for node_id in request.excluded if (candidate := self._fleet.get(node_id)) and candidate.group in groups]
-        workers = sum(len(group.members) for group in groups) - len(barred)
+        excluded = [candidate for node_id in request.excluded if (candidate := self._fleet.get(node_id)) and candidate.group in groups]
+        workers = sum(len(group.members) for group in groups) - len(excluded)
         if workers == 0:
             return None
-        outstanding = sum(group.outstanding for group in groups) - sum(candidate.outstanding for candidate in barred)
+        outstanding = sum(group.outstanding for group in groups) - sum(candidate.outstanding for candidate in excluded)
         bound = math.ceil(LOAD_BOUND * (outstanding + 1) / workers)
-        for _, node_id in self._from((place_of(request.model), "")):
+        for _, node_id in self._walk_ring((ring_position(request.model), "")):
             candidate = self._fleet.get(node_id)
             if candidate is not None and candidate.outstanding < bound and candidate.group in groups and node_id not in request.excluded:
-                return the(candidate)
+                return unpriced_choice(candidate)
         raise AssertionError("no worker is below the bound, although the mean is")
 
-    def _from(self, place: tuple[int, str]) -> Iterator[tuple[int, str]]:
+    def _walk_ring(self, start: tuple[int, str]) -> Iterator[tuple[int, str]]:
         """Iterate once around the ring, starting at `start`."""
-        return chain(self._ring.irange(place), self._ring.irange(None, place))
+        return chain(self._ring.irange(start), self._ring.irange(None, start))
 
-    def joined(self, candidate: Candidate) -> None:
-        for number in range(PLACES):
-            self._ring.add((place_of(f"{candidate.node_id}#{number}"), candidate.node_id))
+    def on_joined(self, candidate: Candidate) -> None:
+        for number in range(VIRTUAL_NODES):
+            self._ring.add((ring_position(f"{candidate.node_id}#{number}"), candidate.node_id))
 
-    def left(self, candidate: Candidate) -> None:
-        for number in range(PLACES):
-            self._ring.remove((place_of(f"{candidate.node_id}#{number}"), candidate.node_id))
+    def on_left(self, candidate: Candidate) -> None:
+        for number in range(VIRTUAL_NODES):
+            self._ring.remove((ring_position(f"{candidate.node_id}#{number}"), candidate.node_id))
 
-    def lighter(self, candidate: Candidate) -> None:
+    def on_load_decreased(self, candidate: Candidate) -> None:
         pass
 
-    def gained(self, candidate: Candidate, model: str) -> None:
+    def on_model_ready(self, candidate: Candidate, model: str) -> None:
         pass
 
-    def lost(self, candidate: Candidate, model: str) -> None:
+    def on_model_lost(self, candidate: Candidate, model: str) -> None:
         pass

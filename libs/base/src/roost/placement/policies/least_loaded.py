@@ -6,12 +6,12 @@ This spreads requests evenly over slots. With more models than one worker holds,
 from __future__ import annotations
 
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup
-from roost.placement.state.load_index import lightest
+from roost.placement.state.load_index import pick_min
 
 
 class LeastLoaded(Policy):
@@ -20,9 +20,9 @@ class LeastLoaded(Policy):
 
     def __init__(self, fleet: Fleet, rng: Rng) -> None:
         self._rng = rng
-        self._everyone = IndexByGroup(fleet, load)
+        self._all_workers = IndexByGroup(fleet, load)
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
-        chosen = lightest(self._everyone.for_model(request.model), self._rng, request.excluded)
-        return None if chosen is None else the(chosen)
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
+        chosen = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
+        return None if chosen is None else unpriced_choice(chosen)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Protocol
 
-from roost.placement.policies.choice import Choice, Deferral, QueueState, the
+from roost.placement.policies.choice import Choice, Deferral, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 
-__all__ = ["Choice", "Deferral", "Policy", "QueueState", "the"]
+__all__ = ["Choice", "Deferral", "Policy", "QueueState", "unpriced_choice"]
 
 
 class Policy(Protocol):
@@ -18,26 +18,26 @@ class Policy(Protocol):
     """The name that selects the policy in the configuration. A class without one is not registered."""
     because: str
     """The phrase that follows the worker's name in a decision's reason, such as "is least loaded"."""
-    is_patient: bool = False
+    can_defer: bool = False
     """Whether `choose` may return a Deferral."""
     is_spread: bool = False
     """Whether schedulers with the same view already choose differently, so that `TwoChoices` must not wrap the policy."""
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | Deferral | None:
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | Deferral | None:
         """Choose an eligible, non-excluded worker, breaking ties at random. Return None only if there is none.
 
         If `queue_state` is None, the request cannot wait and must not be deferred. The only side effect is drawing random numbers.
         """
 
-    def taken(self, request: PlacementRequest, choice: Choice) -> None:
+    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
         """Record that the request was placed as `choose` proposed. Does nothing by default."""
         del request, choice
 
-    def loader(self, request: PlacementRequest) -> Candidate | None:
+    def loading_worker(self, request: PlacementRequest) -> Candidate | None:
         """Return a worker with a reported or pending load that the request could join, or None. Returns None by default."""
         del request
         return None
 
-    def told_to_load(self, candidate: Candidate, model: str) -> None:
+    def on_load_command(self, candidate: Candidate, model: str) -> None:
         """Record that the worker was ordered to load the model. No report shows the load yet."""
         del candidate, model

@@ -7,7 +7,7 @@ ln n requests above the mean. Like least-loaded, it ignores loaded models, so it
 from __future__ import annotations
 
 from roost.placement.policies.load import load
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.fleet import Fleet
@@ -25,7 +25,7 @@ class PowerOfTwo(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         drawn = draw(self._fleet, request, self._rng, self._choices)
-        return the(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random
+        return unpriced_choice(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random

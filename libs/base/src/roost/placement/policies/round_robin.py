@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
@@ -29,10 +29,10 @@ class RoundRobin(Policy):
         self._rng = rng
         self._names: Ordered[str] = ordered()
         self._last: str | None = None
-        fleet.follow(self)
+        fleet.subscribe(self)
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         last = self._last
         if last is None and len(self._names):
             last = self._names[self._rng.randrange(len(self._names))]
@@ -42,10 +42,10 @@ class RoundRobin(Policy):
         for name in self._after(last):
             candidate = self._fleet.get(name)
             if candidate is not None and candidate.group in groups and name not in request.excluded:
-                return the(candidate)
+                return unpriced_choice(candidate)
         return None
 
-    def taken(self, request: PlacementRequest, choice: Choice) -> None:
+    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
         del request
         self._last = choice.candidate.node_id
 
@@ -53,17 +53,17 @@ class RoundRobin(Policy):
         """Iterate over all worker names once, starting after `last`."""
         return chain(self._names.irange(last, None, (False, True)), self._names.irange(None, last))
 
-    def joined(self, candidate: Candidate) -> None:
+    def on_joined(self, candidate: Candidate) -> None:
         self._names.add(candidate.node_id)
 
-    def left(self, candidate: Candidate) -> None:
+    def on_left(self, candidate: Candidate) -> None:
         self._names.remove(candidate.node_id)
 
-    def lighter(self, candidate: Candidate) -> None:
+    def on_load_decreased(self, candidate: Candidate) -> None:
         pass
 
-    def gained(self, candidate: Candidate, model: str) -> None:
+    def on_model_ready(self, candidate: Candidate, model: str) -> None:
         pass
 
-    def lost(self, candidate: Candidate, model: str) -> None:
+    def on_model_lost(self, candidate: Candidate, model: str) -> None:
         pass

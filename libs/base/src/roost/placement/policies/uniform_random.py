@@ -6,7 +6,7 @@ many workers: the busiest of n gets about ln n / ln ln n times its share. Its hi
 
 from __future__ import annotations
 
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.fleet import Fleet
@@ -21,7 +21,7 @@ class UniformRandom(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         drawn = draw(self._fleet, request, self._rng, 1)
-        return the(drawn[0]) if drawn else None
+        return unpriced_choice(drawn[0]) if drawn else None

@@ -9,13 +9,13 @@ unloaded model makes every idle worker load it.
 
 from __future__ import annotations
 
-from roost.placement.policies.policy import Choice, Policy, QueueState, the
+from roost.placement.policies.policy import Choice, Policy, QueueState, unpriced_choice
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup, IndexByModel
-from roost.placement.state.load_index import lightest
+from roost.placement.state.load_index import pick_min
 
 
 def _with_model(candidate: Candidate) -> float:
@@ -40,15 +40,15 @@ class WeightedScore(Policy):
     def __init__(self, fleet: Fleet, rng: Rng) -> None:
         self._rng = rng
         self._holders = IndexByModel(fleet, lambda _model: _with_model)
-        self._everyone = IndexByGroup(fleet, _without_model)
+        self._all_workers = IndexByGroup(fleet, _without_model)
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | None:
-        del waiting
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
+        del queue_state
         holders = self._holders.get(request.model)
         if holders is None:
-            best = lightest(self._everyone.for_model(request.model), self._rng, request.excluded)
+            best = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
         else:
-            best = lightest((holders,), self._rng, request.excluded) if request.excluded else holders.lightest(self._rng)
+            best = pick_min((holders,), self._rng, request.excluded) if request.excluded else holders.pick_min(self._rng)
             if best is None or _with_model(best) >= 0:  # otherwise no worker without the model can win
-                best = lightest([holders, *self._everyone.for_model(request.model)], self._rng, request.excluded)
-        return None if best is None else the(best)
+                best = pick_min([holders, *self._all_workers.for_model(request.model)], self._rng, request.excluded)
+        return None if best is None else unpriced_choice(best)

@@ -18,8 +18,8 @@ from roost.placement.placer import Placer
 from roost.placement.queueing.model_queue import ModelQueue, Ticket
 from roost.placement.state.occupancy import has_slots_to_spare
 
-FRESH = 0.5  # share of the head's wait
-PASSED_WITHIN = 1 / 3  # share of the head's allowed wait
+MAX_NEWEST_WAIT = 0.5  # share of the head's wait
+BYPASS_WITHIN = 1 / 3  # share of the head's allowed wait
 
 
 class QueueBypass:
@@ -27,20 +27,22 @@ class QueueBypass:
 
     def __init__(self, placer: Placer, *, aging_s: float, longest_wait_s: float) -> None:
         self._placer = placer
-        self._within_s = min(aging_s, PASSED_WITHIN * longest_wait_s)
+        self._within_s = min(aging_s, BYPASS_WITHIN * longest_wait_s)
 
-    def next_of(self, line: ModelQueue, now: float) -> Ticket | None:
+    def next_of(self, queue: ModelQueue, now: float) -> Ticket | None:
         """Return the ticket to bind next, or None if the queue is empty."""
-        first = line.first(now)
-        if first is None or (newest := line.newest_of_equals()) is None or newest is first:
+        first = queue.first(now)
+        if first is None or (newest := queue.newest_of_equals()) is None or newest is first:
             return first
         request, waited_s = first.request, now - first.since
-        if now - newest.since >= FRESH * waited_s or waited_s >= min(self._within_s, PASSED_WITHIN * (request.deadline_s or math.inf)):
+        if now - newest.since >= MAX_NEWEST_WAIT * waited_s or waited_s >= min(
+            self._within_s, BYPASS_WITHIN * (request.deadline_s or math.inf)
+        ):
             return first
         holders = self._placer.fleet.ready_on(request.model)
         if len(holders) <= 1 or has_slots_to_spare(next(iter(holders.values())), more=1):
             return first
-        return newest if waited_s * self._placer.demand.rate(request.model, now) < len(line.tickets) else first
+        return newest if waited_s * self._placer.demand.rate(request.model, now) < len(queue.tickets) else first
 
     def __repr__(self) -> str:
         return f"<QueueBypass within {self._within_s:g} s>"

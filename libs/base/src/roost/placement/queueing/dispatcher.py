@@ -18,23 +18,23 @@ from roost.placement.decision import Action, Decision
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Deferral, QueueState
 from roost.placement.queueing.bypass import QueueBypass
-from roost.placement.queueing.fairness import NOBODY, Tenant
+from roost.placement.queueing.fairness import NO_TENANT, Tenant
 from roost.placement.queueing.model_queue import ModelQueue, ModelQueueSnapshot, Ticket
-from roost.placement.queueing.ordering import in_order
+from roost.placement.queueing.ordering import order_queues
 from roost.placement.queueing.starvation import StarvationDeadlines
 from roost.placement.rejections import WorkersStarting
 from roost.placement.request import PlacementRequest
 
 MAX_WAITING = 1_000  # each queued request holds a call open; beyond this, a rejection with a retry hint is better
 WAITING_PER_SLOT = 256  # at least the workers' own queue capacity, because a rejected request loses its position
-MOST_WAITING = 100_000
-SOONEST_ROOM_S, LATEST_ROOM_S = 0.1, 10.0  # range of the retry hint when the queue is full
+HARD_QUEUE_LIMIT = 100_000
+MIN_RETRY_HINT_S, MAX_RETRY_HINT_S = 0.1, 10.0  # range of the retry hint when the queue is full
 RETRY_S = 0.1  # catches changes that no report signals: decaying demand and ending residencies
-SOONEST_RETRY_S = 0.005
-PRESENT_S = 10.0  # a tenant counts as active for this long after a placement
+MIN_RETRY_S = 0.005
+TENANT_ACTIVE_S = 10.0  # a tenant counts as active for this long after a placement
 AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
-_LineKey = tuple[str, frozenset[str]]
+_QueueKey = tuple[str, frozenset[str]]
 
 
 class Binding(NamedTuple):
@@ -44,7 +44,7 @@ class Binding(NamedTuple):
     result: Decision | RoostError
 
 
-Waits = Callable[[PlacementRequest, Deferral, float], None]
+DeferralHook = Callable[[PlacementRequest, Deferral, float], None]
 """Called with the request, its deferral and the time, whenever a new or retried request is deferred."""
 
 
@@ -62,7 +62,7 @@ class Dispatcher:
         capacity: int = MAX_WAITING,
         per_slot: int = 0,
         aging_s: float = AGING_S,
-        waits: Waits | None = None,
+        on_deferred: DeferralHook | None = None,
         longest_wait_s: float = math.inf,
     ) -> None:
         self._placer = placer
@@ -71,13 +71,15 @@ class Dispatcher:
         self._capacity = capacity
         self._per_slot = per_slot
         self._aging_s = aging_s
-        self._waits = waits
-        self._can_tell = waits is not None
-        self._alone = [QueueState(weight=1.0 + priority, can_tell=self._can_tell, is_new=True) for priority in range(PRIORITIES)]
-        self._given = 0  # the number of the last ticket
-        self._lines: dict[_LineKey, ModelQueue] = {}
-        self._turns = StarvationDeadlines(placer.fleet, placer.estimates)
-        self._passing = QueueBypass(placer, aging_s=aging_s, longest_wait_s=longest_wait_s)
+        self._on_deferred = on_deferred
+        self._can_send_commands = on_deferred is not None
+        self._empty_queue_states = [
+            QueueState(weight=1.0 + priority, can_send_commands=self._can_send_commands, is_new=True) for priority in range(PRIORITIES)
+        ]
+        self._last_ticket = 0  # the number of the last ticket
+        self._queues: dict[_QueueKey, ModelQueue] = {}
+        self._deadlines = StarvationDeadlines(placer.fleet, placer.estimates)
+        self._bypass = QueueBypass(placer, aging_s=aging_s, longest_wait_s=longest_wait_s)
         self.count = 0  # queued requests; read-only
 
     def place(self, request: PlacementRequest, now: float) -> Decision | None:
@@ -87,202 +89,210 @@ class Dispatcher:
         it would have to wait and its tenant has used more than another active tenant.
         """
         if not request.may_queue:
-            if request.tenant is None or not self._has_had_more(request.tenant, now):
+            if request.tenant is None or not self._is_over_share(request.tenant, now):
                 return self._placer.decide(request, now)
-            self._placer.asked(request, now)
-            found = self._placer.decide_or_wait(request, self._waiting_before(request, now), now)
+            self._placer.record_arrival(request, now)
+            found = self._placer.decide_or_defer(request, self._queue_state_for(request, now), now)
             if isinstance(found, Deferral):
                 raise NoCapacity("no slot is free and this tenant is over its fair share; set allow_queueing to wait", RETRY_S)
             return found
         try:
-            self._placer.asked(request, now)
-            result = self._placer.decide_or_wait(request, self._waiting_before(request, now), now)
+            self._placer.record_arrival(request, now)
+            result = self._placer.decide_or_defer(request, self._queue_state_for(request, now), now)
         except NoWorkers:
-            if self._is_too_late(request, self._placer.failures.barred_for_s(request, self._placer.fleet, now)):
+            if self._backoff_outlasts_wait(request, self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)):
                 raise
             return None
         if isinstance(result, Deferral):
-            if self._waits is not None:
-                self._waits(request, result, now)
+            if self._on_deferred is not None:
+                self._on_deferred(request, result, now)
             return None
         return result
 
-    def wait(self, request: PlacementRequest, now: float) -> Ticket:
+    def enqueue(self, request: PlacementRequest, now: float) -> Ticket:
         """Queue the request, to be tried by `bind`. Raises NoCapacity or TenantLimit."""
         if request.tenant is not None:
             self._shares.check_may_wait(request.tenant)
         if self.count >= self._capacity:
-            self._check_room(request)
+            self._check_capacity(request)
         key = (request.model, request.excluded)
-        line = self._lines.get(key)
-        if line is None:
-            line = self._lines[key] = ModelQueue(MOST_WAITING, self._aging_s, self._shares)
-            line.retry_at = now
-        self._given += 1
-        ticket = Ticket(self._given, request, now, found_ready=self._placer.fleet.has_ready(request.model))
-        line.add(ticket)
-        self._placer.demand.waits(request.model)
+        queue = self._queues.get(key)
+        if queue is None:
+            queue = self._queues[key] = ModelQueue(HARD_QUEUE_LIMIT, self._aging_s, self._shares)
+            queue.retry_at = now
+        self._last_ticket += 1
+        ticket = Ticket(self._last_ticket, request, now, found_ready=self._placer.fleet.has_ready(request.model))
+        queue.add(ticket)
+        self._placer.demand.add_queued(request.model)
         self.count += 1
         return ticket
 
-    def _check_room(self, request: PlacementRequest) -> None:
+    def _check_capacity(self, request: PlacementRequest) -> None:
         """Raise NoCapacity if the queues are full. The retry hint is the end of the next load that will serve a queue."""
-        room = min(MOST_WAITING, max(self._capacity, self._per_slot * self._placer.fleet.slots()))
-        if self.count >= room and not self._shares.is_crowded_out(request.tenant or NOBODY, room):
-            ready_in_s = self._placer.fleet.next_ready_in_s(key[0] for key in self._lines)
-            retry_s = 1.0 if ready_in_s is None else min(LATEST_ROOM_S, max(SOONEST_ROOM_S, ready_in_s))
+        limit = min(HARD_QUEUE_LIMIT, max(self._capacity, self._per_slot * self._placer.fleet.slots()))
+        if self.count >= limit and not self._shares.is_crowded_out(request.tenant or NO_TENANT, limit):
+            ready_in_s = self._placer.fleet.next_ready_in_s(key[0] for key in self._queues)
+            retry_s = 1.0 if ready_in_s is None else min(MAX_RETRY_HINT_S, max(MIN_RETRY_HINT_S, ready_in_s))
             raise NoCapacity(f"the queue is full: {self.count} requests are waiting for a worker", retry_s)
 
-    def take_out(self, ticket: Ticket) -> bool:
+    def remove(self, ticket: Ticket) -> bool:
         """Remove a queued request. Return False if it is no longer queued."""
         key = (ticket.request.model, ticket.request.excluded)
-        line = self._lines.get(key)
-        if line is None or not line.remove(ticket):
+        queue = self._queues.get(key)
+        if queue is None or not queue.remove(ticket):
             return False
-        self._placer.demand.waits(ticket.request.model, -1)
+        self._placer.demand.add_queued(ticket.request.model, -1)
         self.count -= 1
-        if not line.tickets:
-            del self._lines[key]
+        if not queue.tickets:
+            del self._queues[key]
         return True
 
-    def bind(self, now: float, changed: str = "", *, has_opened: bool = False) -> list[Binding]:
+    def bind(self, now: float, changed: str = "", *, gained_capability: bool = False) -> list[Binding]:
         """Bind every request that can be placed now. Tries the queues that are due and those that worker `changed` can serve.
 
         `gained_capability` means that this worker can take requests that it could not before.
         """
-        if not self._lines:
+        if not self._queues:
             return []
-        ready = self._placer.fleet.ready_there(changed)
+        ready = self._placer.fleet.ready_models_on(changed)
         tried = [
-            line
-            for key, line in self._lines.items()
-            if line.retry_at <= now or key[0] in ready or (has_opened and line.is_stuck and self._placer.may_take(changed, *key))
+            queue
+            for key, queue in self._queues.items()
+            if queue.retry_at <= now or key[0] in ready or (gained_capability and queue.is_stuck and self._placer.may_take(changed, *key))
         ]
         bound: list[Binding] = []
-        if self._shares.are_needed:
-            self._bind_in_turns(tried, now, bound)
+        if self._shares.is_contended:
+            self._bind_fairly(tried, now, bound)
         else:
-            for line in in_order(tried, self._placer.estimates.services, self._aging_s, now):
-                self._bind_line(line, now, bound)
+            for queue in order_queues(tried, self._placer.estimates.services, self._aging_s, now):
+                self._bind_queue(queue, now, bound)
         self.count -= len(bound)
-        self._lines = {key: line for key, line in self._lines.items() if line.tickets}
+        self._queues = {key: queue for key, queue in self._queues.items() if queue.tickets}
         return bound
 
     def next_timer(self) -> float:
         """Return the time at which `bind` is next due; infinite if nothing is queued."""
-        return min((line.retry_at for line in self._lines.values()), default=math.inf)
+        return min((queue.retry_at for queue in self._queues.values()), default=math.inf)
 
-    def waiting(self) -> list[Ticket]:
+    def tickets(self) -> list[Ticket]:
         """Return the tickets of all queued requests."""
-        return [ticket for line in self._lines.values() for ticket in line.tickets]
+        return [ticket for queue in self._queues.values() for ticket in queue.tickets]
 
     def models(self) -> tuple[str, ...]:
         """Return the models that have queued requests."""
-        return tuple(dict.fromkeys(model for model, _ in self._lines))
+        return tuple(dict.fromkeys(model for model, _ in self._queues))
 
     @property
-    def given(self) -> int:
+    def last_ticket(self) -> int:
         """The number of the last ticket issued."""
-        return self._given
+        return self._last_ticket
 
-    def standing(self, ticket: Ticket, now: float) -> tuple[int, float]:
+    def queue_position(self, ticket: Ticket, now: float) -> tuple[int, float]:
         """Return the number of requests ahead of the ticket, and the seconds until its model finishes loading (0.0 if not loading)."""
         model = ticket.request.model
-        line = self._lines.get((model, ticket.request.excluded))
-        ahead = 0 if line is None else line.place(ticket, now)
+        queue = self._queues.get((model, ticket.request.excluded))
+        ahead = 0 if queue is None else queue.position(ticket, now)
         return ahead, self._placer.fleet.next_ready_in_s((model,)) or 0.0
 
-    def is_moving(self, ticket: Ticket) -> bool:
+    def is_servable(self, ticket: Ticket) -> bool:
         """Return whether the ticket is in a queue that some worker can serve."""
-        line = self._lines.get((ticket.request.model, ticket.request.excluded))
-        return line is not None and ticket in line.tickets and not line.is_stuck
+        queue = self._queues.get((ticket.request.model, ticket.request.excluded))
+        return queue is not None and ticket in queue.tickets and not queue.is_stuck
 
     def __contains__(self, ticket: object) -> bool:
         """Return whether the ticket is still queued."""
         if not isinstance(ticket, Ticket):
             return False
-        line = self._lines.get((ticket.request.model, ticket.request.excluded))
-        return line is not None and ticket in line.tickets
+        queue = self._queues.get((ticket.request.model, ticket.request.excluded))
+        return queue is not None and ticket in queue.tickets
 
     def __len__(self) -> int:
         return self.count
 
     def snapshot(self) -> tuple[ModelQueueSnapshot, ...]:
         """Return each queue's tickets and retry state."""
-        return tuple(ModelQueueSnapshot(tuple(line.tickets), line.retry_at, line.is_stuck, line.served_at) for line in self._lines.values())
+        return tuple(
+            ModelQueueSnapshot(tuple(queue.tickets), queue.retry_at, queue.is_stuck, queue.served_at) for queue in self._queues.values()
+        )
 
-    def go_on(self, lines: Iterable[ModelQueueSnapshot], given: int) -> None:
+    def restore(self, queues: Iterable[ModelQueueSnapshot], last_ticket: int) -> None:
         """Replace the queues with those of a snapshot. `last_ticket` is the number of the last ticket issued."""
-        self._given = given
-        self._turns = StarvationDeadlines(self._placer.fleet, self._placer.estimates)
-        self._lines = {}
-        for tickets, retry_at, is_stuck, served_at in lines:
+        self._last_ticket = last_ticket
+        self._deadlines = StarvationDeadlines(self._placer.fleet, self._placer.estimates)
+        self._queues = {}
+        for tickets, retry_at, is_stuck, served_at in queues:
             request = tickets[0].request
-            line = self._lines[request.model, request.excluded] = ModelQueue(MOST_WAITING, self._aging_s, self._shares)
-            line.retry_at, line.is_stuck, line.served_at = retry_at, is_stuck, served_at
+            queue = self._queues[request.model, request.excluded] = ModelQueue(HARD_QUEUE_LIMIT, self._aging_s, self._shares)
+            queue.retry_at, queue.is_stuck, queue.served_at = retry_at, is_stuck, served_at
             for ticket in tickets:
-                line.add(ticket)
-            self._placer.demand.waits(request.model, len(tickets))
-        self.count = sum(len(line.tickets) for line in self._lines.values())
+                queue.add(ticket)
+            self._placer.demand.add_queued(request.model, len(tickets))
+        self.count = sum(len(queue.tickets) for queue in self._queues.values())
 
-    def _bind_line(self, line: ModelQueue, now: float, bound: list[Binding]) -> None:
-        while (ticket := self._passing.next_of(line, now)) is not None and self._bind_one(line, ticket, now, bound):
+    def _bind_queue(self, queue: ModelQueue, now: float, bound: list[Binding]) -> None:
+        while (ticket := self._bypass.next_of(queue, now)) is not None and self._bind_one(queue, ticket, now, bound):
             pass
 
-    def _bind_in_turns(self, lines: list[ModelQueue], now: float, bound: list[Binding]) -> None:
+    def _bind_fairly(self, queues: list[ModelQueue], now: float, bound: list[Binding]) -> None:
         """Bind requests one at a time in fair-share order, which changes with every binding."""
-        while firsts := [(line.turn(ticket, now), at, ticket) for at, line in enumerate(lines) if (ticket := line.first(now)) is not None]:
+        while firsts := [
+            (queue.fair_share_key(ticket, now), at, ticket) for at, queue in enumerate(queues) if (ticket := queue.first(now)) is not None
+        ]:
             _, at, ticket = min(firsts)
-            if not self._bind_one(lines[at], ticket, now, bound):
-                del lines[at]
+            if not self._bind_one(queues[at], ticket, now, bound):
+                del queues[at]
 
-    def _bind_one(self, line: ModelQueue, ticket: Ticket, now: float, bound: list[Binding]) -> bool:
+    def _bind_one(self, queue: ModelQueue, ticket: Ticket, now: float, bound: list[Binding]) -> bool:
         """Try to bind or reject the ticket. Return False if it, and so its queue, must keep waiting."""
-        result = self._try(line, ticket, now)
+        result = self._try(queue, ticket, now)
         if result is None:
             return False
-        line.remove(ticket)
+        queue.remove(ticket)
         if ticket.request.tenant is not None:
-            line.served_at = now
-        self._placer.demand.waits(ticket.request.model, -1)
+            queue.served_at = now
+        self._placer.demand.add_queued(ticket.request.model, -1)
         bound.append(Binding(ticket, result))
         return True
 
-    def _try(self, line: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:
-        request = self._placer.named(ticket.request)  # the alias may have been unknown on arrival
-        due_in_s = self._due_in_s(line, request, now)
+    def _try(self, queue: ModelQueue, ticket: Ticket, now: float) -> Decision | RoostError | None:
+        request = self._placer.resolve_alias(ticket.request)  # the alias may have been unknown on arrival
+        due_in_s = self._due_in_s(queue, request, now)
         try:
             if request.deadline_s:
                 request = replace(request, deadline_s=max(1e-6, request.deadline_s - (now - ticket.since)))
-            if self._has_its_share(request, now):
-                state = QueueState(weight=1.0 + request.priority, can_tell=self._can_tell, crowd=len(line.tickets) - 1)
+            if self._replica_exceeds_share(request, now):
+                state = QueueState(
+                    weight=1.0 + request.priority, can_send_commands=self._can_send_commands, over_share_backlog=len(queue.tickets) - 1
+                )
             else:
-                is_one_tenant = not self._shares.are_several
-                state = QueueState(0, line.waited_s(now), line.weight, due_in_s <= 0, self._can_tell, is_one_tenant=is_one_tenant)
-            result = self._placer.decide_or_wait(request, state, now)
-        except NoWorkers as refusal:
-            more_come = isinstance(refusal, WorkersStarting)
-            barred_s = refusal.retry_after_s if more_come else self._placer.failures.barred_for_s(request, self._placer.fleet, now)
-            if not more_come and self._is_too_late(request, barred_s, now - ticket.since):
-                return refusal
-            line.retry_at = now + max(RETRY_S, barred_s)
-            line.is_stuck = True
+                is_one_tenant = not self._shares.has_several_tenants
+                state = QueueState(
+                    0, queue.waited_s(now), queue.weight, due_in_s <= 0, self._can_send_commands, is_one_tenant=is_one_tenant
+                )
+            result = self._placer.decide_or_defer(request, state, now)
+        except NoWorkers as error:
+            is_starting = isinstance(error, WorkersStarting)
+            backoff_s = error.retry_after_s if is_starting else self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
+            if not is_starting and self._backoff_outlasts_wait(request, backoff_s, now - ticket.since):
+                return error
+            queue.retry_at = now + max(RETRY_S, backoff_s)
+            queue.is_stuck = True
             return None
-        except RoostError as refusal:
-            return refusal
-        line.is_stuck = False
+        except RoostError as error:
+            return error
+        queue.is_stuck = False
         if isinstance(result, Deferral):
-            if self._waits is not None:
-                self._waits(request, result, now)
-            until_turn_s = due_in_s if due_in_s > 0 else RETRY_S  # an overdue queue still has to wait for a slot
-            line.retry_at = now + max(SOONEST_RETRY_S, min(RETRY_S, result.retry_in_s, until_turn_s))
+            if self._on_deferred is not None:
+                self._on_deferred(request, result, now)
+            until_due_s = due_in_s if due_in_s > 0 else RETRY_S  # an overdue queue still has to wait for a slot
+            queue.retry_at = now + max(MIN_RETRY_S, min(RETRY_S, result.retry_in_s, until_due_s))
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
-            self._placer.statistics.waited_for_load(result.decision_id)
+            self._placer.statistics.recount_as_join(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
 
-    def _due_in_s(self, line: ModelQueue, request: PlacementRequest, now: float) -> float:
+    def _due_in_s(self, queue: ModelQueue, request: PlacementRequest, now: float) -> float:
         """Return the time until the queue's starvation deadline.
 
         With tenants, a load serves only part of a queue, so serving a request restarts the deadline. A request for an unloaded model is due
@@ -291,38 +301,40 @@ class Dispatcher:
         tenant = request.tenant
         if tenant is not None and not self._placer.fleet.has_ready(request.model) and self._shares.is_outnumbered(tenant):
             return 0.0
-        return self.turn_s(request.model, now) - (now - max(line.oldest_since(), line.served_at))
+        return self.starvation_deadline_s(request.model, now) - (now - max(queue.oldest_since(), queue.served_at))
 
-    def _is_too_late(self, request: PlacementRequest, barred_s: float, waited_s: float = 0.0) -> bool:
+    def _backoff_outlasts_wait(self, request: PlacementRequest, backoff_s: float, waited_s: float = 0.0) -> bool:
         """Return whether the backoff outlasts the request's remaining wait. An infinite backoff means no worker yet, and one may join."""
-        return min(request.deadline_s or math.inf, self._longest_wait_s - waited_s) < barred_s < math.inf
+        return min(request.deadline_s or math.inf, self._longest_wait_s - waited_s) < backoff_s < math.inf
 
-    def turn_s(self, model: str, now: float) -> float:
+    def starvation_deadline_s(self, model: str, now: float) -> float:
         """Return how long the model's oldest request may wait before it is bound whatever that costs other requests."""
-        return self._turns.turn_s(model, len(self._lines), self._longest_wait_s, now)
+        return self._deadlines.deadline_s(model, len(self._queues), self._longest_wait_s, now)
 
-    def _waiting_before(self, request: PlacementRequest, now: float) -> QueueState:
-        line = self._lines.get((request.model, request.excluded))
-        ahead = 0 if line is None else line.ahead_of(request, now)
-        if request.tenant is not None and self._has_its_share(request, now):
-            return QueueState(min(1, ahead), weight=1.0 + request.priority, can_tell=self._can_tell, is_new=True)
-        if line is None:
-            return self._alone[request.priority]
-        return QueueState(ahead, line.waited_s(now), line.weight + 1 + request.priority, can_tell=self._can_tell, is_new=True)
+    def _queue_state_for(self, request: PlacementRequest, now: float) -> QueueState:
+        queue = self._queues.get((request.model, request.excluded))
+        ahead = 0 if queue is None else queue.ahead_of(request, now)
+        if request.tenant is not None and self._replica_exceeds_share(request, now):
+            return QueueState(min(1, ahead), weight=1.0 + request.priority, can_send_commands=self._can_send_commands, is_new=True)
+        if queue is None:
+            return self._empty_queue_states[request.priority]
+        return QueueState(
+            ahead, queue.waited_s(now), queue.weight + 1 + request.priority, can_send_commands=self._can_send_commands, is_new=True
+        )
 
-    def _has_had_more(self, tenant: Tenant, now: float) -> bool:
-        return self._shares.are_several and self._shares.would_be_ahead(tenant, 0.0, since=now - PRESENT_S)
+    def _is_over_share(self, tenant: Tenant, now: float) -> bool:
+        return self._shares.has_several_tenants and self._shares.would_be_ahead(tenant, 0.0, since=now - TENANT_ACTIVE_S)
 
-    def _has_its_share(self, request: PlacementRequest, now: float) -> bool:
+    def _replica_exceeds_share(self, request: PlacementRequest, now: float) -> bool:
         """Return whether another replica of the model would put the request's tenant over its fair share.
 
         If so, the tenant's backlog must not justify evicting other tenants' models. False if the model has no replica yet.
         """
         tenant = request.tenant
-        if tenant is None or not self._shares.are_several:
+        if tenant is None or not self._shares.has_several_tenants:
             return False
-        load_s = self._placer.load_of_copy_s(request)
-        return load_s is not None and self._shares.would_be_ahead(tenant, load_s, since=now - PRESENT_S)
+        load_s = self._placer.replica_load_s(request)
+        return load_s is not None and self._shares.would_be_ahead(tenant, load_s, since=now - TENANT_ACTIVE_S)
 
     def __repr__(self) -> str:
-        return f"<Dispatcher {self.count}/{self._capacity} waiting for {len(self._lines)} models>"
+        return f"<Dispatcher {self.count}/{self._capacity} waiting for {len(self._queues)} models>"

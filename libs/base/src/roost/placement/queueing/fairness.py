@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from roost.cluster.errors import TenantLimit
 from roost.cluster.names import PRIORITIES
 
-MOST_REMEMBERED: Final = 1_000  # beyond this, accounts at or below the virtual time are dropped, which does not affect ordering
+MAX_ACCOUNTS: Final = 1_000  # beyond this, accounts at or below the virtual time are dropped, which does not affect ordering
 RETRY_S: Final = 1.0  # retry hint for a tenant at its queue limit
-OUTNUMBERS, BY_AT_LEAST = 4, 8  # a ratio and a margin that tenants with equal traffic rarely reach
+OUTNUMBER_RATIO, OUTNUMBER_MARGIN = 4, 8  # a ratio and a margin that tenants with equal traffic rarely reach
 
 
 class Tenant(NamedTuple):
@@ -22,29 +22,29 @@ class Tenant(NamedTuple):
 
     name: str = ""
     weight: float = 1.0
-    most_waiting: int = 0
+    max_queued: int = 0
 
 
-NOBODY: Final = Tenant()
+NO_TENANT: Final = Tenant()
 
 
 class Account(NamedTuple):
     """A tenant's usage in virtual time (slot seconds per weight), and the time of its last placement."""
 
-    had_s: float
+    usage_s: float
     served_at: float
 
 
 class SharesSnapshot(NamedTuple):
     """Saved fair-share state: the virtual time, and (name, `usage_s`, `served_at`) for each tenant."""
 
-    level_s: float = 0.0
+    virtual_time_s: float = 0.0
     accounts: tuple[tuple[str, float, float], ...] = ()
 
 
-NOTHING_SHARED: Final = SharesSnapshot()
+EMPTY_SHARES: Final = SharesSnapshot()
 
-Turn = tuple[int, float, float]
+FairShareKey = tuple[int, float, float]
 """A sort key for requests of different tenants; the smallest goes next."""
 
 
@@ -56,24 +56,24 @@ class Shares:
 
     def __init__(self) -> None:
         self._accounts: dict[str, Account] = {}
-        self._level_s = 0.0
+        self._virtual_time_s = 0.0
         self._waiting: Counter[str] = Counter()
 
     @property
-    def are_needed(self) -> bool:
+    def is_contended(self) -> bool:
         """Whether more than one tenant has queued requests."""
         return len(self._waiting) > 1
 
     @property
-    def are_several(self) -> bool:
+    def has_several_tenants(self) -> bool:
         """Whether requests of more than one tenant have been placed."""
         return len(self._accounts) > 1
 
-    def came(self, tenant: Tenant) -> None:
+    def on_enqueued(self, tenant: Tenant) -> None:
         """Count a newly queued request of the tenant."""
         self._waiting[tenant.name] += 1
 
-    def went(self, tenant: Tenant) -> None:
+    def on_dequeued(self, tenant: Tenant) -> None:
         """Count a request of the tenant as no longer queued."""
         self._waiting[tenant.name] -= 1
         if not self._waiting[tenant.name]:
@@ -81,53 +81,53 @@ class Shares:
 
     def check_may_wait(self, tenant: Tenant) -> None:
         """Raise TenantLimit if the tenant has reached its limit of queued requests."""
-        if 0 < tenant.most_waiting <= self._waiting[tenant.name]:
-            raise TenantLimit(tenant.name, f"{tenant.most_waiting} requests waiting for a worker", "waiting", RETRY_S)
+        if 0 < tenant.max_queued <= self._waiting[tenant.name]:
+            raise TenantLimit(tenant.name, f"{tenant.max_queued} requests waiting for a worker", "waiting", RETRY_S)
 
-    def is_crowded_out(self, tenant: Tenant, room: int) -> bool:
+    def is_crowded_out(self, tenant: Tenant, capacity: int) -> bool:
         """Return whether the tenant holds less than an equal share of a full queue, and may therefore exceed its `capacity`."""
         tenants = len(self._waiting) + (tenant.name not in self._waiting)
-        return tenants > 1 and self._waiting[tenant.name] * tenants < room
+        return tenants > 1 and self._waiting[tenant.name] * tenants < capacity
 
     def is_outnumbered(self, tenant: Tenant) -> bool:
         """Return whether another tenant has far more queued requests than this one."""
-        return max(self._waiting.values(), default=0) >= OUTNUMBERS * self._waiting[tenant.name] + BY_AT_LEAST
+        return max(self._waiting.values(), default=0) >= OUTNUMBER_RATIO * self._waiting[tenant.name] + OUTNUMBER_MARGIN
 
     def charge(self, tenant: Tenant, seconds: float, now: float) -> None:
         """Charge the tenant `seconds` of slot time, for a placement or a load made on its behalf."""
         account = self._accounts.get(tenant.name)
         if account is not None:
-            self._level_s = max(self._level_s, account.had_s)
-        if len(self._accounts) >= MOST_REMEMBERED:
-            self._accounts = {name: each for name, each in self._accounts.items() if each.had_s > self._level_s}
-        self._accounts[tenant.name] = Account(self._level_s + seconds / tenant.weight, now)
+            self._virtual_time_s = max(self._virtual_time_s, account.usage_s)
+        if len(self._accounts) >= MAX_ACCOUNTS:
+            self._accounts = {name: each for name, each in self._accounts.items() if each.usage_s > self._virtual_time_s}
+        self._accounts[tenant.name] = Account(self._virtual_time_s + seconds / tenant.weight, now)
 
-    def turn(self, name: str, priority: int, since: float, now: float, *, aging_s: float) -> Turn:
+    def sort_key(self, name: str, priority: int, since: float, now: float, *, aging_s: float) -> FairShareKey:
         """Return the sort key of a tenant's first request: aged priority, then lowest usage, then arrival.
 
         Aging counts from the tenant's last placement. Aging by each request's own wait would favor the tenant with the longest queue.
         """
         account = self._accounts.get(name)
         unserved_s = now - since if account is None else min(now - since, now - account.served_at)
-        had_s = self._level_s if account is None else max(self._level_s, account.had_s)
-        return -min(PRIORITIES - 1, priority + int(unserved_s / aging_s)), had_s, since
+        usage_s = self._virtual_time_s if account is None else max(self._virtual_time_s, account.usage_s)
+        return -min(PRIORITIES - 1, priority + int(unserved_s / aging_s)), usage_s, since
 
     def would_be_ahead(self, tenant: Tenant, seconds: float, since: float) -> bool:
         """Return whether a charge of `seconds` would put the tenant's usage above that of another tenant served after `since`."""
         account = self._accounts.get(tenant.name)
-        had_s = max(self._level_s, 0.0 if account is None else account.had_s) + seconds / tenant.weight
-        return any(each.had_s < had_s and each.served_at >= since for name, each in self._accounts.items() if name != tenant.name)
+        usage_s = max(self._virtual_time_s, 0.0 if account is None else account.usage_s) + seconds / tenant.weight
+        return any(each.usage_s < usage_s and each.served_at >= since for name, each in self._accounts.items() if name != tenant.name)
 
     def snapshot(self) -> SharesSnapshot:
         """Return the accounts. Queued counts are omitted; the queues rebuild them."""
-        return SharesSnapshot(self._level_s, tuple((name, *account) for name, account in self._accounts.items()))
+        return SharesSnapshot(self._virtual_time_s, tuple((name, *account) for name, account in self._accounts.items()))
 
-    def go_on(self, snapshot: SharesSnapshot) -> None:
+    def restore(self, snapshot: SharesSnapshot) -> None:
         """Restore the accounts from a snapshot and reset the queued counts."""
-        self._level_s = snapshot.level_s
-        self._accounts = {name: Account(had_s, served_at) for name, had_s, served_at in snapshot.accounts}
+        self._virtual_time_s = snapshot.virtual_time_s
+        self._accounts = {name: Account(usage_s, served_at) for name, usage_s, served_at in snapshot.accounts}
         self._waiting.clear()
 
     def __repr__(self) -> str:
-        owed = ", ".join(f"{name or 'others'} +{each.had_s - self._level_s:.3g} s" for name, each in self._accounts.items())
+        owed = ", ".join(f"{name or 'others'} +{each.usage_s - self._virtual_time_s:.3g} s" for name, each in self._accounts.items())
         return f"<Shares {owed or 'empty'}>"

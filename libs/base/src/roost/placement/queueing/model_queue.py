@@ -7,7 +7,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from roost.placement.queueing.fairness import NOBODY, Shares, Tenant, Turn
+from roost.placement.queueing.fairness import NO_TENANT, FairShareKey, Shares, Tenant
 from roost.placement.queueing.priority_queue import PriorityQueue, QueueHandle
 from roost.placement.request import PlacementRequest
 
@@ -54,26 +54,26 @@ class ModelQueue:
         queue = self._queues.get(tenant)
         if queue is None:
             queue = self._queues[tenant] = PriorityQueue(capacity=self._capacity, aging_s=self._aging_s)
-        self.tickets[ticket] = queue.push(ticket, ticket.request.own_priority, ticket.since)
-        self._shares.came(tenant)
+        self.tickets[ticket] = queue.push(ticket, ticket.request.priority_within_tenant, ticket.since)
+        self._shares.on_enqueued(tenant)
         self._count(ticket, 1)
 
     def remove(self, ticket: Ticket) -> bool:
-        place = self.tickets.pop(ticket, None)
-        if place is None:
+        handle = self.tickets.pop(ticket, None)
+        if handle is None:
             return False
         tenant = _tenant_of(ticket.request)
-        self._queues[tenant].remove(place)
+        self._queues[tenant].remove(handle)
         if not self._queues[tenant]:
             del self._queues[tenant]
-        self._shares.went(tenant)
+        self._shares.on_dequeued(tenant)
         self._count(ticket, -1)
         return True
 
     def first(self, now: float) -> Ticket | None:
         """Return the head of the queue by tenant share, priority and age, or None if the queue is empty."""
         firsts = [first[1] for queue in self._queues.values() if (first := queue.first(now)) is not None]
-        return min(firsts, key=lambda ticket: self.turn(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
+        return min(firsts, key=lambda ticket: self.fair_share_key(ticket, now)) if len(firsts) > 1 else firsts[0] if firsts else None
 
     def newest_of_equals(self) -> Ticket | None:
         """Return the newest ticket if all tickets have the same tenant and priority, else None."""
@@ -81,25 +81,25 @@ class ModelQueue:
             return None
         newest = next(reversed(self.tickets))
         depths = next(iter(self._queues.values())).depth_by_priority()
-        return newest if depths[newest.request.own_priority] == len(self.tickets) else None
+        return newest if depths[newest.request.priority_within_tenant] == len(self.tickets) else None
 
-    def turn(self, ticket: Ticket, now: float) -> Turn:
+    def fair_share_key(self, ticket: Ticket, now: float) -> FairShareKey:
         """Return the fair-share sort key of a tenant's first ticket. Keys are comparable across queues."""
         request = ticket.request
-        return self._shares.turn(_tenant_of(request).name, request.priority, ticket.since, now, aging_s=self._aging_s)
+        return self._shares.sort_key(_tenant_of(request).name, request.priority, ticket.since, now, aging_s=self._aging_s)
 
     def ahead_of(self, request: PlacementRequest, now: float) -> int:
         """Count the requests that would be bound before this one if it were queued now."""
         tenant = _tenant_of(request)
         queue = self._queues.get(tenant)
-        return self._with_others(0 if queue is None else queue.ahead_of(request.own_priority, now), tenant)
+        return self._with_other_tenants(0 if queue is None else queue.ahead_of(request.priority_within_tenant, now), tenant)
 
-    def place(self, ticket: Ticket, now: float) -> int:
+    def position(self, ticket: Ticket, now: float) -> int:
         """Count the requests that will be bound before the ticket, assuming no new arrivals."""
-        place, tenant = self.tickets.get(ticket), _tenant_of(ticket.request)
-        return 0 if place is None else self._with_others(self._queues[tenant].place(place, now), tenant)
+        handle, tenant = self.tickets.get(ticket), _tenant_of(ticket.request)
+        return 0 if handle is None else self._with_other_tenants(self._queues[tenant].position(handle, now), tenant)
 
-    def _with_others(self, ahead: int, tenant: Tenant) -> int:
+    def _with_other_tenants(self, ahead: int, tenant: Tenant) -> int:
         """Add to `ahead` the other tenants' requests expected to go first, in proportion to their weights."""
         others = [(other.weight / tenant.weight, len(queue)) for other, queue in self._queues.items() if other != tenant]
         return ahead + sum(min(waiting, int((ahead + 1) * ratio)) for ratio, waiting in others)
@@ -117,4 +117,4 @@ class ModelQueue:
 
 
 def _tenant_of(request: PlacementRequest) -> Tenant:
-    return request.tenant or NOBODY
+    return request.tenant or NO_TENANT

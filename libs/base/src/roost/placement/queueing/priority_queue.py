@@ -21,7 +21,7 @@ from roost.placement.state.sorted_list import Ordered, ordered
 TOP_PRIORITY = PRIORITIES - 1
 RETRY_AFTER_S = 1.0  # a full queue advances within about one service time
 
-_NOBODY_WAITS = (0,) * PRIORITIES
+_EMPTY_DEPTHS = (0,) * PRIORITIES
 
 T = TypeVar("T")
 
@@ -92,11 +92,11 @@ class PriorityQueue(Generic[T]):
         number = self._top[0] if self._top else self._aging[0][1] if self._aging else None
         return None if number is None else (QueueHandle(number), self._waiting[number].item)
 
-    def remove(self, ticket: QueueHandle) -> bool:
+    def remove(self, handle: QueueHandle) -> bool:
         """Remove an item. Return False if it is no longer queued."""
-        if ticket.number not in self._waiting:
+        if handle.number not in self._waiting:
             return False
-        self._take(ticket.number)
+        self._take(handle.number)
         return True
 
     def ahead_of(self, priority: int, now: float, waited_s: float = 0.0) -> int:
@@ -107,19 +107,19 @@ class PriorityQueue(Generic[T]):
             return len(self._top)
         return len(self._top) + self._aging.bisect_right((-urgency_s, self._next_number))
 
-    def place(self, ticket: QueueHandle, now: float) -> int:
+    def position(self, handle: QueueHandle, now: float) -> int:
         """Count the items that would be served before this one if all were ready; 0 if it is no longer queued."""
         self._promote(now)
-        waiting = self._waiting.get(ticket.number)
+        waiting = self._waiting.get(handle.number)
         if waiting is None:
             return 0
         if waiting.is_at_top:
-            return self._top.bisect_right(ticket.number) - 1
-        return len(self._top) + self._aging.bisect_right((-waiting.urgency_s, ticket.number)) - 1
+            return self._top.bisect_right(handle.number) - 1
+        return len(self._top) + self._aging.bisect_right((-waiting.urgency_s, handle.number)) - 1
 
     def depth_by_priority(self) -> tuple[int, ...]:
         """Count the queued items by original priority, indexed 0-9."""
-        return tuple(self._depths) if self._waiting else _NOBODY_WAITS
+        return tuple(self._depths) if self._waiting else _EMPTY_DEPTHS
 
     def __len__(self) -> int:
         return len(self._waiting)

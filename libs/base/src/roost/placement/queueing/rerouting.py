@@ -24,16 +24,16 @@ from roost.placement.plans.migration import MARGIN
 from roost.placement.policies.policy import Choice
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
-from roost.placement.state.failures import without
+from roost.placement.state.failures import exclude_skipped
 
 PAUSE_S = 0.02  # time for a re-routed request to reach its next worker
 LOAD_MARGIN = 1.5  # safety factor on the cost of a load, including evictions
 STUCK_LOADS = 2.2  # in load times: the load waits behind more than 1 other. At 1.5 there are 25% more loads
-LOOKED_AT = 2  # models with the longest queues; each costs as much as a decision
+MAX_MODELS_CHECKED = 2  # models with the longest queues; each costs as much as a decision
 # All sidecars see a free slot at once, so the one with the longest queue goes first. Each next one waits this much longer, by when the
 # target worker has reported what it received.
-TURN_S = 0.6
-LOOKS_EVERY_S = 0.05  # one report interval; in a large cluster, updates arrive continuously
+STAGGER_S = 0.6
+POLL_INTERVAL_S = 0.05  # one report interval; in a large cluster, updates arrive continuously
 
 
 class _Gain(NamedTuple):
@@ -48,40 +48,42 @@ class _Gain(NamedTuple):
 class Rerouter:
     """Proposes re-routes for the queue of `local_worker`, at most one per report of that worker."""
 
-    def __init__(self, placer: Placer, own: str) -> None:
+    def __init__(self, placer: Placer, local_worker: str) -> None:
         self._placer = placer
-        self._own = own
-        self._looks_at = -math.inf
+        self._local_worker = local_worker
+        self._next_poll_at = -math.inf
         self._acted_on: WorkerState | None = None
 
     @property
-    def is_looking(self) -> bool:
+    def has_queued_requests(self) -> bool:
         """Whether the local worker has queued requests, which updates from other workers could help."""
-        own = self._placer.fleet.get(self._own)
+        own = self._placer.fleet.get(self._local_worker)
         return own is not None and own.state.queue_depth > 0
 
-    def look(self, now: float) -> RerouteEffect | None:
+    def poll(self, now: float) -> RerouteEffect | None:
         """Return a re-route for the model that gains most, or None if none is worthwhile."""
-        own = self._placer.fleet.get(self._own)
-        if now < self._looks_at or own is None or not own.state.queue_depth or own.state is self._acted_on:
+        own = self._placer.fleet.get(self._local_worker)
+        if now < self._next_poll_at or own is None or not own.state.queue_depth or own.state is self._acted_on:
             return None
-        self._looks_at = now + LOOKS_EVERY_S
+        self._next_poll_at = now + POLL_INTERVAL_S
         self._placer.advance(now)
         waiting = sorted((each for each in own.state.models.values() if each.queued), key=lambda each: (-each.queued, each.name))
-        found = [self._gain(own, each, now) for each in waiting[:LOOKED_AT]]
+        found = [self._gain(own, each, now) for each in waiting[:MAX_MODELS_CHECKED]]
         if without_memory := [each for each in waiting if not (each.is_ready or each.size_bytes)]:
             found.append(self._gain_of_load(own, max(without_memory, key=lambda each: each.ready_in_s), now))
         best = max(filter(None, found), default=None)
         if best is None:
             return None
         self._acted_on = own.state
-        return RerouteEffect(self._own, best.model, f"{best.to} is expected to serve it {best.seconds:.2f} s sooner", best.requests)
+        return RerouteEffect(
+            self._local_worker, best.model, f"{best.to} is expected to serve it {best.seconds:.2f} s sooner", best.requests
+        )
 
     def _gain(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Evaluate re-routing the model's requests that wait for a slot. Return None if staying is as good."""
         model = status.name
         staying_s = self._staying_s(own, model)
-        if staying_s <= PAUSE_S or (choice := self._elsewhere(model, now)) is None:
+        if staying_s <= PAUSE_S or (choice := self._choose_other_worker(model, now)) is None:
             return None
         other = choice.candidate
         if model not in other.ready:
@@ -91,24 +93,24 @@ class Rerouter:
         free, ahead = free_slots(other, model), self._ahead(own, other, model)
         going_s = choice.cost.total_s if choice.cost is not None else 0.0 if free > 0 else math.inf
         gained_s = staying_s - PAUSE_S - MARGIN * going_s
-        if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < TURN_S * ahead):
+        if gained_s <= 0 or (free <= ahead and other.entry.age_s(now) < STAGGER_S * ahead):
             return None
         return _Gain(gained_s, model, max(1, min(free - ahead, status.queued)), other.node_id)
 
     def _gain_of_load(self, own: Candidate, status: ModelStatus, now: float) -> _Gain | None:
         """Evaluate re-routing all requests of a load that still waits for memory, which cancels the load."""
-        if status.ready_in_s < STUCK_LOADS * self._placer.ground.costs.estimates.whole_load_s(own, status.name):
+        if status.ready_in_s < STUCK_LOADS * self._placer.plan_context.costs.estimates.full_load_s(own, status.name):
             return None
-        choice = self._elsewhere(status.name, now)
+        choice = self._choose_other_worker(status.name, now)
         if choice is None or choice.cost is None or choice.cost.memory_s:
             return None
         gained_s = status.ready_in_s - LOAD_MARGIN * choice.cost.total_s
         return _Gain(gained_s, status.name, status.queued, choice.candidate.node_id) if gained_s > 0 else None
 
-    def _elsewhere(self, model: str, now: float) -> Choice | None:
+    def _choose_other_worker(self, model: str, now: float) -> Choice | None:
         """Return the policy's choice for a new request that excludes the local worker."""
-        placer, request = self._placer, PlacementRequest("", model, excluded=frozenset({self._own}))
-        choice = placer.choose(without(request, placer.failures.passed_over(request, placer.fleet, now)))
+        placer, request = self._placer, PlacementRequest("", model, excluded=frozenset({self._local_worker}))
+        choice = placer.choose(exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now)))
         return choice if isinstance(choice, Choice) else None
 
     def _ahead(self, own: Candidate, other: Candidate, model: str) -> int:
@@ -119,15 +121,15 @@ class Rerouter:
 
     def _staying_s(self, own: Candidate, model: str) -> float:
         """Estimate the wait of the model's last queued request: that of a new request, minus one slot interval."""
-        costs = self._placer.ground.costs
+        costs = self._placer.plan_context.costs
         cost, _ = costs.of(own, PlacementRequest("", model))
-        return cost.queue_s + cost.load_s + cost.memory_s - costs.estimates.own_service_s(own, model) / own.state.slots
+        return cost.queue_s + cost.load_s + cost.memory_s - costs.estimates.model_service_s(own, model) / own.state.slots
 
     def __repr__(self) -> str:
-        return f"<Rerouter for {self._own}>"
+        return f"<Rerouter for {self._local_worker}>"
 
 
 def _idle_load_s(choice: Choice) -> float:
     """Return the choice's cost if it waits only for its own load on a worker with no other load or reservation; else infinite."""
-    cost, there = choice.cost, choice.candidate
-    return math.inf if cost is None or cost.queue_s or cost.memory_s or there.loading or there.reserved.count else cost.total_s
+    cost, target = choice.cost, choice.candidate
+    return math.inf if cost is None or cost.queue_s or cost.memory_s or target.loading or target.reserved.count else cost.total_s

@@ -19,20 +19,20 @@ from roost.placement.cost.queueing_theory import drain_s
 from roost.placement.state.fleet import Fleet
 
 # If all models fit, a request should not wait more than 2 load times to spare others a load. The 1 s floor covers very fast loads.
-TURN_LOADS = 2.0
-SHORTEST_TURN_S = 1.0
+MIN_DEADLINE_LOADS = 2.0
+MIN_DEADLINE_S = 1.0
 # Reached at 2 models per space. In simulated clusters with 1-2 spaces per worker, a lower value raises the mean wait and a higher one
 # raises p99.
-MOST_CYCLES = 3.0
+MAX_CYCLES = 3.0
 DUE_WITHIN, DUE_AT_THE_LATEST = 0.5, 0.9  # shares of the queue timeout
-COUNTED_FOR_S = 0.5  # how long the counts of models and spaces are reused
+CACHE_TTL_S = 0.5  # how long the counts of models and spaces are reused
 
 
-def turn_s(load_s: float, service_s: float, slots: int, models_per_space: float, stretches_to_s: float) -> float:
+def deadline_s(load_s: float, service_s: float, slots: int, models_per_space: float, stretches_to_s: float) -> float:
     """Return how long a queue's head may wait before its model must be loaded. Extra cycles extend this only up to `stretches_to_s`."""
     cycle_s = models_per_space * ((1.0 + RESIDENCY_LOADS) * load_s + drain_s(service_s, slots))
-    cycles = 1.0 + (MOST_CYCLES - 1.0) * min(1.0, models_per_space - 1.0)
-    return max(SHORTEST_TURN_S, TURN_LOADS * load_s, cycle_s, min(cycles * cycle_s, stretches_to_s))
+    cycles = 1.0 + (MAX_CYCLES - 1.0) * min(1.0, models_per_space - 1.0)
+    return max(MIN_DEADLINE_S, MIN_DEADLINE_LOADS * load_s, cycle_s, min(cycles * cycle_s, stretches_to_s))
 
 
 class StarvationDeadlines:
@@ -46,17 +46,19 @@ class StarvationDeadlines:
         self._spaces = 0.0
         self._all_fit = True
 
-    def turn_s(self, model: str, waiting: int, longest_wait_s: float, now: float) -> float:
+    def deadline_s(self, model: str, waiting: int, longest_wait_s: float, now: float) -> float:
         """Return the model's starvation deadline in seconds. `waiting` is the number of queues; `longest_wait_s` is the queue timeout."""
         for group in self._fleet.groups_for(model):
-            some = group.members[0]
-            if not 0 <= now - self._as_of <= COUNTED_FOR_S:
+            candidate = group.members[0]
+            if not 0 <= now - self._as_of <= CACHE_TTL_S:
                 self._count(now)
             models_per_space = (len(self._held) + waiting) / max(1.0, self._spaces)
-            load_s, service_s = self._estimates.whole_load_s(some, model), self._estimates.own_service_s(some, model)
-            fair_s = turn_s(load_s, service_s, some.state.slots, models_per_space, 0.0 if self._all_fit else DUE_WITHIN * longest_wait_s)
+            load_s, service_s = self._estimates.full_load_s(candidate, model), self._estimates.model_service_s(candidate, model)
+            fair_s = deadline_s(
+                load_s, service_s, candidate.state.slots, models_per_space, 0.0 if self._all_fit else DUE_WITHIN * longest_wait_s
+            )
             return min(fair_s, DUE_AT_THE_LATEST * longest_wait_s)
-        return SHORTEST_TURN_S
+        return MIN_DEADLINE_S
 
     def _count(self, now: float) -> None:
         """Recount resident models and memory spaces. A worker has as many spaces as models of its mean resident size fit, at least 1."""
@@ -66,7 +68,7 @@ class StarvationDeadlines:
             held_bytes = sum(status.size_bytes for status in models.values())
             self._spaces += max(1.0, len(models) * capacity / held_bytes if held_bytes and capacity else len(models))
             self._held.update(candidate.ready)
-        self._all_fit = len(self._held.union(self._estimates.demand.lines)) <= self._spaces
+        self._all_fit = len(self._held.union(self._estimates.demand.queued_by_model)) <= self._spaces
 
     def __repr__(self) -> str:
         return f"<StarvationDeadlines {len(self._held)} models in {self._spaces:.1f} spaces>"

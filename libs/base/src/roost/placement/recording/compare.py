@@ -17,8 +17,8 @@ from roost.placement.decision import Decision
 from roost.placement.effects import AnswerEffect
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording import events, format1
-from roost.placement.recording.journal import written
-from roost.placement.recording.player import MakeRng, decider_of
+from roost.placement.recording.journal import to_recorded
+from roost.placement.recording.player import MakeRng, restore_decider
 from roost.placement.request import PlacementRequest
 
 
@@ -49,122 +49,122 @@ class ResultPair:
 class PolicyComparison:
     """Feeds one recording to a scheduler with another policy, running that scheduler's own timers, and pairs up the results."""
 
-    def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, policy: str) -> None:
+    def __init__(self, header: events.RecordingHeader, make_rng: MakeRng, policy: str) -> None:
         """Raises InvalidField if the policy is unknown."""
-        self._decider = decider_of(beginning, make_rng, policy=policy)
-        self.asked: list[ResultPair] = []
+        self._decider = restore_decider(header, make_rng, policy=policy)
+        self.pairs: list[ResultPair] = []
         self._recorded: dict[int, int] = {}  # recorded ticket number -> index in `pairs`
         self._other: dict[Ticket, int] = {}  # the other scheduler's ticket -> index
-        self._asked_by: dict[str, int] = {}  # recorded decision id -> index
-        self._now = beginning.state.placer.now
-        for line in beginning.state.lines:
+        self._by_decision_id: dict[str, int] = {}  # recorded decision id -> index
+        self._now = header.state.placer.now
+        for line in header.state.queues:
             for ticket in line.tickets:
                 self._recorded[ticket.number] = self._other[ticket] = self._new(ticket.request, ticket.since)
 
     def _new(self, request: PlacementRequest, since: float) -> int:
-        self.asked.append(ResultPair(request, since, PolicyResult(), PolicyResult()))
-        return len(self.asked) - 1
+        self.pairs.append(ResultPair(request, since, PolicyResult(), PolicyResult()))
+        return len(self.pairs) - 1
 
-    def take(self, event: events.Event) -> None:
+    def feed(self, event: events.Event) -> None:
         """Process the next recorded event."""
-        self._pass(event.now)
+        self._run_timers(event.now)
         match event:
             case events.RecordedEvent(fact, now, answers):
-                self._heard(fact, now)
-                self._were_answered(answers)
+                self._on_event(fact, now)
+                self._store_results(answers)
             case events.RecordedRequest():
-                self._was_asked(event)
+                self._on_request(event)
             case events.RecordedDryRun():
                 pass  # a dry run places no request
             case events.RecordedCancel(number):
-                self._gave_up(number)
+                self._on_cancel(number)
             case events.RecordedTimer(_, answers):
-                self._were_answered(answers)
+                self._store_results(answers)
 
-    def _pass(self, now: float) -> None:
+    def _run_timers(self, now: float) -> None:
         """Fire the other scheduler's timers that are due by `now`."""
         while (at := self._decider.next_timer()) is not None and at <= now:
             self._now = max(self._now, at)
             self._decider.handle_timer(self._now)
-            self._settle()
+            self._collect_results()
         self._now = now
 
-    def _heard(self, fact: inputs.Fact, now: float) -> None:
+    def _on_event(self, fact: inputs.SchedulerInput, now: float) -> None:
         if isinstance(fact, inputs.Reported) and fact.state.outcomes:
-            fact = replace(fact, state=replace(fact.state, outcomes=self._as_other(fact.state.outcomes)))
+            fact = replace(fact, state=replace(fact.state, outcomes=self._translate_outcomes(fact.state.outcomes)))
         try:
-            self._decider.hear(fact, now)
+            self._decider.handle_event(fact, now)
         except RoostError:  # the worker table is full
             return
-        self._settle()
+        self._collect_results()
 
-    def _was_asked(self, event: events.RecordedRequest) -> None:
+    def _on_request(self, event: events.RecordedRequest) -> None:
         position = self._new(event.request, event.now)
         if isinstance(event.answer, int):
             self._recorded[event.answer] = position
         else:
-            self._was_answered(position, event.answer)
-        other = self.asked[position].other
+            self._store_result(position, event.answer)
+        other = self.pairs[position].other
         try:
-            answer = self._decider.ask(event.request, event.now)
-        except RoostError as refusal:
-            other.answer = written(refusal)
+            answer = self._decider.schedule(event.request, event.now)
+        except RoostError as error:
+            other.answer = to_recorded(error)
             return
         if isinstance(answer, Ticket):
             self._other[answer] = position
         else:
             other.answer = answer
 
-    def _settle(self) -> None:
+    def _collect_results(self) -> None:
         """Collect the other scheduler's results for queued requests."""
         for effect in self._decider.effects():
             if isinstance(effect, AnswerEffect):
-                asked = self.asked[self._other.pop(effect.ticket)]
-                asked.other.answer, asked.other.waited_s = written(effect.result), self._now - asked.since
+                pair = self.pairs[self._other.pop(effect.ticket)]
+                pair.other.answer, pair.other.waited_s = to_recorded(effect.result), self._now - pair.since
 
-    def _were_answered(self, answers: events.Answers) -> None:
+    def _store_results(self, answers: events.Answers) -> None:
         for number, answer in answers:
             position = self._recorded.pop(number, None)
             if position is not None:
-                self._was_answered(position, answer)
+                self._store_result(position, answer)
 
-    def _was_answered(self, position: int, answer: events.Answer) -> None:
-        asked = self.asked[position]
-        asked.recorded.answer, asked.recorded.waited_s = answer, self._now - asked.since
+    def _store_result(self, position: int, answer: events.Answer) -> None:
+        pair = self.pairs[position]
+        pair.recorded.answer, pair.recorded.waited_s = answer, self._now - pair.since
         if isinstance(answer, Decision):
-            self._asked_by[answer.decision_id] = position
+            self._by_decision_id[answer.decision_id] = position
 
-    def _gave_up(self, number: int) -> None:
+    def _on_cancel(self, number: int) -> None:
         position = self._recorded.pop(number, None)
         if position is None:
             return
-        asked = self.asked[position]
-        asked.recorded.gave_up, asked.recorded.waited_s = True, self._now - asked.since
-        ticket = next((each for each, its in self._other.items() if its == position), None)
-        if ticket is not None and self._decider.give_up(ticket, self._now):
+        pair = self.pairs[position]
+        pair.recorded.gave_up, pair.recorded.waited_s = True, self._now - pair.since
+        ticket = next((each for each, index in self._other.items() if index == position), None)
+        if ticket is not None and self._decider.cancel(ticket, self._now):
             del self._other[ticket]
-            asked.other.gave_up, asked.other.waited_s = True, self._now - asked.since
+            pair.other.gave_up, pair.other.waited_s = True, self._now - pair.since
 
-    def _as_other(self, outcomes: Iterable[DecisionOutcome]) -> tuple[DecisionOutcome, ...]:
+    def _translate_outcomes(self, outcomes: Iterable[DecisionOutcome]) -> tuple[DecisionOutcome, ...]:
         """Translate reported outcomes to the other policy's decision ids, dropping requests that it did not place."""
         found: list[DecisionOutcome] = []
         for outcome in outcomes:
-            position = self._asked_by.pop(outcome.decision_id, None)
+            position = self._by_decision_id.pop(outcome.decision_id, None)
             if position is None:
                 found.append(outcome)
                 continue
-            answer = self.asked[position].other.answer
+            answer = self.pairs[position].other.answer
             if isinstance(answer, Decision):
                 found.append(DecisionOutcome(answer.decision_id, outcome.cache_result))
         return tuple(found)
 
 
-def compare(happened: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, policy: str) -> list[ResultPair]:
+def compare(recording: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, policy: str) -> list[ResultPair]:
     """Compare a whole recording with `policy`. Raises InvalidField if the policy is unknown, or BadRecording."""
     comparison: PolicyComparison | None = None
-    for each in format1.as_today(happened):
+    for each in format1.to_current_format(recording):
         if isinstance(each, events.RecordingHeader):
             comparison = PolicyComparison(each, make_rng, policy)
         elif comparison is not None:
-            comparison.take(each)
-    return [] if comparison is None else comparison.asked
+            comparison.feed(each)
+    return [] if comparison is None else comparison.pairs

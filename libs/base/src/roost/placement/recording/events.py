@@ -11,7 +11,7 @@ from roost.cluster.errors import RoostError
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.decision import Decision
-from roost.placement.inputs import Fact
+from roost.placement.inputs import SchedulerInput
 from roost.placement.request import PlacementRequest
 
 
@@ -34,7 +34,7 @@ Answers = tuple[tuple[int, Answer], ...]
 class RecordedEvent(NamedTuple):
     """A recorded call to `Decider.handle_event`."""
 
-    fact: Fact
+    event: SchedulerInput
     now: float
     answers: Answers = ()
 
@@ -83,7 +83,7 @@ class Origin(NamedTuple):
 class RecordingHeader(NamedTuple):
     """The start of a recording: the scheduler's configuration, state and random seed at that point."""
 
-    terms: SchedulerConfig
+    config: SchedulerConfig
     origin: Origin
     seed: int
     state: DeciderSnapshot

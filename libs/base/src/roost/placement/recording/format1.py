@@ -113,7 +113,7 @@ class V1Queued(NamedTuple):
     request: PlacementRequest
     now: float
     number: int
-    refusal: RecordedRejection | None
+    rejection: RecordedRejection | None
 
 
 class V1GaveUp(NamedTuple):
@@ -127,7 +127,7 @@ class V1Bound(NamedTuple):
 
     now: float
     changed: str
-    has_opened: bool
+    gained_capability: bool
     answers: tuple[tuple[int, Answer], ...]
 
 
@@ -157,29 +157,29 @@ KINDS: Final = (
 class V1Player:
     """Replays format 1 events on a scheduler's view, placer and dispatcher."""
 
-    def __init__(self, decider: Decider, beginning: events.RecordingHeader) -> None:
+    def __init__(self, decider: Decider, header: events.RecordingHeader) -> None:
         self._decider = decider
-        self._numbers = {ticket: ticket.number for line in beginning.state.lines for ticket in line.tickets}
-        self._now = beginning.state.placer.now
+        self._numbers = {ticket: ticket.number for line in header.state.queues for ticket in line.tickets}
+        self._now = header.state.placer.now
 
-    def tell(self, event: Event) -> list[ReplayedAnswer]:
+    def play(self, event: Event) -> list[ReplayedAnswer]:
         """Replay one event, and return its recorded and replayed results in pairs."""
         self._now = getattr(event, "now", self._now)
         match event:
             case V1Placed(request, now, answer):
                 return [ReplayedAnswer(request.request_id, answer, self._place(request, now))]
-            case V1Queued(request, now, number, refusal):
-                return [ReplayedAnswer(request.request_id, refusal, self._wait(request, now, number))]
+            case V1Queued(request, now, number, rejection):
+                return [ReplayedAnswer(request.request_id, rejection, self._wait(request, now, number))]
             case V1GaveUp(number):
                 self._give_up(number)
                 return []
             case V1Bound():
                 return self._bind(event)
             case _:
-                self._hear(event)
+                self._apply(event)
                 return []
 
-    def _hear(self, event: Event) -> None:
+    def _apply(self, event: Event) -> None:
         view, placer = self._decider.view, self._decider.placer
         match event:
             case V1Report(state, now, is_streamed, stream):
@@ -188,7 +188,7 @@ class V1Player:
             case V1StreamLost(node_id, epoch, now, stream):
                 view.stream_lost(node_id, epoch, now, stream=stream)
             case V1Liveness(node_id, liveness, now):
-                view.judge(node_id, liveness, now)
+                view.set_liveness(node_id, liveness, now)
             case V1Forgotten(node_id):
                 view.forget(node_id)
             case V1Left(node_id, epoch, stream):
@@ -198,7 +198,7 @@ class V1Player:
             case V1Settled(node_id, outcomes, now):
                 placer.settle(node_id, outcomes, now)
             case V1Seen(node_id, made_before):
-                placer.seen(node_id, made_before)
+                placer.confirm_reservations(node_id, made_before)
             case V1TimePassed(now):
                 placer.advance(now)
             case _:
@@ -206,40 +206,42 @@ class V1Player:
 
     def _place(self, request: PlacementRequest, now: float) -> Answer | None:
         try:
-            return self._decider.waiting.place(request, now)
+            return self._decider.dispatcher.place(request, now)
         except RoostError as error:
-            return self._refused(request, error)
+            return self._record_rejection(request, error)
 
     def _wait(self, request: PlacementRequest, now: float, number: int) -> RecordedRejection | None:
         try:
-            self._numbers[self._decider.waiting.wait(request, now)] = number
+            self._numbers[self._decider.dispatcher.enqueue(request, now)] = number
         except RoostError as error:
-            return self._refused(request, error)
+            return self._record_rejection(request, error)
         return None
 
     def _give_up(self, number: int) -> None:
-        ticket = next((each for each, its in self._numbers.items() if its == number), None)
+        ticket = next((each for each, ticket_number in self._numbers.items() if ticket_number == number), None)
         if ticket is None:
             return
         del self._numbers[ticket]
-        if self._decider.waiting.take_out(ticket):
+        if self._decider.dispatcher.remove(ticket):
             waited_s = self._now - ticket.since
-            self._refused(ticket.request, NoWorkers(f"cancelled after waiting about {waited_s:.1f} s for a worker"))
+            self._record_rejection(ticket.request, NoWorkers(f"cancelled after waiting about {waited_s:.1f} s for a worker"))
 
     def _bind(self, event: V1Bound) -> list[ReplayedAnswer]:
-        bound = self._decider.waiting.bind(event.now, event.changed, has_opened=event.has_opened)
-        again = [(ticket, self._refused(ticket.request, each) if isinstance(each, RoostError) else each) for ticket, each in bound]
-        told: list[ReplayedAnswer] = []
-        for position in range(max(len(event.answers), len(again))):
+        bound = self._decider.dispatcher.bind(event.now, event.changed, gained_capability=event.gained_capability)
+        replayed = [
+            (ticket, self._record_rejection(ticket.request, each) if isinstance(each, RoostError) else each) for ticket, each in bound
+        ]
+        pairs: list[ReplayedAnswer] = []
+        for position in range(max(len(event.answers), len(replayed))):
             number, answer = event.answers[position] if position < len(event.answers) else (0, None)
-            ticket, other = again[position] if position < len(again) else (None, None)
-            its = 0 if ticket is None else self._numbers.pop(ticket)
-            told.append(ReplayedAnswer(_request_id(ticket, answer), answer, other if number in {0, its} else None))
-        return told
+            ticket, other = replayed[position] if position < len(replayed) else (None, None)
+            ticket_number = 0 if ticket is None else self._numbers.pop(ticket)
+            pairs.append(ReplayedAnswer(_request_id(ticket, answer), answer, other if number in {0, ticket_number} else None))
+        return pairs
 
-    def _refused(self, request: PlacementRequest, error: RoostError) -> RecordedRejection:
+    def _record_rejection(self, request: PlacementRequest, error: RoostError) -> RecordedRejection:
         if self._decider.records is not None:
-            self._decider.records.refused(request, error, self._now)
+            self._decider.records.record_rejection(request, error, self._now)
         return RecordedRejection.of(error)
 
 
@@ -249,15 +251,17 @@ def _request_id(ticket: Ticket | None, answer: Answer | None) -> str:
     return "" if answer is None or isinstance(answer, RecordedRejection) else answer.request_id
 
 
-def as_today(happened: Iterable[events.RecordingHeader | events.Event | Event]) -> Iterator[events.RecordingHeader | events.Event]:
+def to_current_format(
+    recording: Iterable[events.RecordingHeader | events.Event | Event],
+) -> Iterator[events.RecordingHeader | events.Event]:
     """Convert format 1 events to the current format. Other entries pass through unchanged."""
     translation = _Translation()
-    for each in happened:
+    for each in recording:
         if isinstance(each, KINDS):
             yield from translation.of(each)
         else:
             yield each
-    yield from translation.rest()
+    yield from translation.flush()
 
 
 class _Translation:
@@ -271,30 +275,32 @@ class _Translation:
     def of(self, event: Event) -> Iterator[events.Event]:
         report, self._report = self._report, None
         if report is not None:
-            is_told = isinstance(event, V1Seen) and event.node_id == report.state.node_id
-            yield _told(report, event) if is_told and isinstance(event, V1Seen) else _reported(report)
+            is_gossip = isinstance(event, V1Seen) and event.node_id == report.state.node_id
+            yield _as_gossip(report, event) if is_gossip and isinstance(event, V1Seen) else _as_report(report)
         self._now = getattr(event, "now", self._now)
         if isinstance(event, V1Report):
             self._report = event
             return
-        today = self._of_asking(event)
-        fact_of = _FACTS.get(type(event))
-        if today is not None:
-            yield today
-        elif fact_of is not None:
-            yield events.RecordedEvent(fact_of(event), self._now)
+        converted = self._convert_dispatcher_call(event)
+        convert = _INPUT_CONVERTERS.get(type(event))
+        if converted is not None:
+            yield converted
+        elif convert is not None:
+            yield events.RecordedEvent(convert(event), self._now)
 
-    def rest(self) -> Iterator[events.Event]:
+    def flush(self) -> Iterator[events.Event]:
         if self._report is not None:
-            yield _reported(self._report)
+            yield _as_report(self._report)
 
-    def _of_asking(self, event: Event) -> events.Event | None:
+    def _convert_dispatcher_call(self, event: Event) -> events.Event | None:
         match event:
             case V1Placed(request, now, answer):
                 self._unplaced = request if answer is None else None
                 return None if answer is None else events.RecordedRequest(request, now, answer)
-            case V1Queued(request, now, number, refusal):
-                return events.RecordedRequest(request, now, number if refusal is None else refusal) if request == self._unplaced else None
+            case V1Queued(request, now, number, rejection):
+                return (
+                    events.RecordedRequest(request, now, number if rejection is None else rejection) if request == self._unplaced else None
+                )
             case V1GaveUp(number):
                 return events.RecordedCancel(number, self._now)
             case V1Bound(now, _, _, answers):
@@ -303,7 +309,7 @@ class _Translation:
                 return None
 
 
-_FACTS: Final[Mapping[type, Callable[..., inputs.Fact]]] = MappingProxyType(
+_INPUT_CONVERTERS: Final[Mapping[type, Callable[..., inputs.SchedulerInput]]] = MappingProxyType(
     {
         V1StreamLost: lambda it: inputs.StreamLost(it.node_id, it.epoch, it.stream),
         V1Left: lambda it: inputs.StreamEnded(it.node_id, it.epoch, it.stream),
@@ -316,9 +322,9 @@ _FACTS: Final[Mapping[type, Callable[..., inputs.Fact]]] = MappingProxyType(
 """Converters to scheduler inputs. V1Settled needs none, because the preceding report carries its outcomes."""
 
 
-def _reported(report: V1Report) -> events.RecordedEvent:
+def _as_report(report: V1Report) -> events.RecordedEvent:
     return events.RecordedEvent(inputs.Reported(report.state, report.is_streamed, report.stream), report.now)
 
 
-def _told(report: V1Report, seen: V1Seen) -> events.RecordedEvent:
+def _as_gossip(report: V1Report, seen: V1Seen) -> events.RecordedEvent:
     return events.RecordedEvent(inputs.Gossiped(report.state, Liveness.LIVE, report.now, seen.made_before), report.now)

@@ -14,7 +14,7 @@ from roost.placement.cost.demand import DemandSnapshot
 from roost.placement.cost.estimates import LearnedSnapshot
 from roost.placement.decider import DeciderSnapshot
 from roost.placement.placer import PlacerSnapshot
-from roost.placement.queueing.fairness import NOTHING_SHARED, SharesSnapshot
+from roost.placement.queueing.fairness import EMPTY_SHARES, SharesSnapshot
 from roost.placement.queueing.model_queue import ModelQueueSnapshot, Ticket
 from roost.placement.recording import events, format1
 from roost.placement.recording.enums import LIVENESS
@@ -33,22 +33,22 @@ from roost.placement.state.failures import ModelBackoff
 from roost.placement.state.reservations import Reservation
 
 
-def terms_of(head: Fields, file_format: int) -> SchedulerConfig:
+def config_of(head: Fields, file_format: int) -> SchedulerConfig:
     """Parse the scheduler's configuration. In format 1, sidecars never deferred requests."""
     given: dict[str, Any] = head
     is_first_format = file_format == format1.FORMAT
-    default = SchedulerConfig(decider=given["decider"])
+    default = SchedulerConfig(scheduler_id=given["decider"])
     return SchedulerConfig(
-        decider=given["decider"],
+        scheduler_id=given["decider"],
         policy=given.get("policy", default.policy),
         is_view_shared=given.get("is_view_shared", default.is_view_shared),
-        can_tell=given.get("can_tell", default.can_tell),
+        can_send_commands=given.get("can_tell", default.can_send_commands),
         reservation_bound_s=given.get("reservation_bound_s", default.reservation_bound_s),
         aging_s=given.get("aging_s", default.aging_s),
         longest_wait_s=given.get("longest_wait_s", default.longest_wait_s),
-        beside=given.get("beside", default.beside),
+        local_worker=given.get("beside", default.local_worker),
         capacity=given.get("capacity", default.capacity),
-        lets_wait=not given["is_view_shared"] if is_first_format else given.get("lets_wait", default.lets_wait),
+        allows_deferral=not given["is_view_shared"] if is_first_format else given.get("lets_wait", default.allows_deferral),
         waiting_per_slot=given.get("waiting_per_slot", 0),  # older files had no per-slot limit
         plans=tuple(given.get("plans", default.plans) if is_first_format else given["plans"]),
     )
@@ -60,10 +60,10 @@ def origin_of(head: Fields) -> events.Origin:
 
 def snapshot_of(fields: Fields) -> DeciderSnapshot:
     """Parse the scheduler's state, in either format."""
-    lines = tuple(_line(line) for line in cast("Sequence[Fields]", fields["lines"]))
-    most = max((ticket.number for line in lines for ticket in line.tickets), default=0)
+    queues = tuple(_queue(queue) for queue in cast("Sequence[Fields]", fields["lines"]))
+    most = max((ticket.number for queue in queues for ticket in queue.tickets), default=0)
     given = cast("int", fields.get("given", most))
-    return DeciderSnapshot(_view(cast("Fields", fields["view"])), _placer(cast("Fields", fields["placer"])), lines, given)
+    return DeciderSnapshot(_view(cast("Fields", fields["view"])), _placer(cast("Fields", fields["placer"])), queues, given)
 
 
 def _view(fields: Fields) -> ViewSnapshot:
@@ -104,11 +104,11 @@ def _entry(fields: Fields, shared: Sequence[SharedCatalogue]) -> WorkerEntry:
     )
 
 
-def _line(fields: Fields) -> ModelQueueSnapshot:
+def _queue(fields: Fields) -> ModelQueueSnapshot:
     rows = cast("Sequence[tuple[int, Fields, float, bool]]", fields["tickets"] if "tickets" in fields else fields["waiters"])
     retry_at = fields["retry_at"]
     return ModelQueueSnapshot(
-        tuple(Ticket(its, request_from_json(request), since, found_ready) for its, request, since, found_ready in rows),
+        tuple(Ticket(ticket_number, request_from_json(request), since, found_ready) for ticket_number, request, since, found_ready in rows),
         math.inf if retry_at is None else number(retry_at),
         bool(fields["is_stuck"]),
         number(fields["served_at"]) if "served_at" in fields else -math.inf,
@@ -117,7 +117,7 @@ def _line(fields: Fields) -> ModelQueueSnapshot:
 
 def _placer(fields: Fields) -> PlacerSnapshot:
     demand = cast("Sequence[tuple[str, float, float]]", fields["demand"])
-    told = cast("Sequence[tuple[str, object]]", fields.get("demand_told", ()))  # absent in older files
+    remote = cast("Sequence[tuple[str, object]]", fields.get("demand_told", ()))  # absent in older files
     since = fields["demand_since"]
     return PlacerSnapshot(
         cast("int", fields["decisions"]),
@@ -131,22 +131,22 @@ def _placer(fields: Fields) -> PlacerSnapshot:
             _pairs(fields["load_time_s"]),
             DemandSnapshot(
                 None if since is None else number(since),
-                tuple((model, faded, as_of) for model, faded, as_of in demand),
-                tuple((who, rates_from_json(rates)) for who, rates in told),
+                tuple((model, decayed, as_of) for model, decayed, as_of in demand),
+                tuple((source, rates_from_json(rates)) for source, rates in remote),
             ),
         ),
         tuple((name, _pairs(rows)) for name, rows in cast("Sequence[tuple[str, object]]", fields["ready_since"])),
-        tuple(map(_bar, cast("Rows", fields.get("bars", ())))),
-        _shares(fields["shares"]) if "shares" in fields else NOTHING_SHARED,
+        tuple(map(_backoff, cast("Rows", fields.get("bars", ())))),
+        _shares(fields["shares"]) if "shares" in fields else EMPTY_SHARES,
     )
 
 
 def _shares(row: object) -> SharesSnapshot:
-    level_s, accounts = cast("tuple[float, Sequence[tuple[str, float, float]]]", row)
-    return SharesSnapshot(level_s, tuple((name, had_s, served_at) for name, had_s, served_at in accounts))
+    virtual_time_s, accounts = cast("tuple[float, Sequence[tuple[str, float, float]]]", row)
+    return SharesSnapshot(virtual_time_s, tuple((name, usage_s, served_at) for name, usage_s, served_at in accounts))
 
 
-def _bar(row: Sequence[Any]) -> tuple[str, str, ModelBackoff]:
+def _backoff(row: Sequence[Any]) -> tuple[str, str, ModelBackoff]:
     model, node_id, *failing, until = row
     return model, node_id, ModelBackoff(failing_from_json(failing), number(until))
 

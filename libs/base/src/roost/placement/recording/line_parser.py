@@ -19,7 +19,7 @@ from roost.placement.recording import events, format1
 from roost.placement.recording.enums import ACTION, LIVENESS
 from roost.placement.recording.state_json import Fields, catalogue_from_json, outcomes_from_json, request_from_json, state_from_json
 
-Kinds = Mapping[str, Callable[[dict[str, Any]], events.Event | format1.Event]]
+ParserTable = Mapping[str, Callable[[dict[str, Any]], events.Event | format1.Event]]
 
 
 class LineParser:
@@ -31,56 +31,60 @@ class LineParser:
         self._reports: dict[str, WorkerState] = {}
         self._outcomes: dict[str, tuple[DecisionOutcome, ...]] = {}
         self._catalogues: list[tuple[CatalogueModel, ...]] = []
-        self.kinds: Kinds = self._earlier_kinds() if file_format == format1.FORMAT else self._kinds()
+        self.parsers: ParserTable = self._format1_parsers() if file_format == format1.FORMAT else self._current_parsers()
 
     def begin(
-        self, entries: Iterable[WorkerEntry], catalogues: Iterable[tuple[CatalogueModel, ...]], lines: Iterable[ModelQueueSnapshot]
+        self, entries: Iterable[WorkerEntry], catalogues: Iterable[tuple[CatalogueModel, ...]], queues: Iterable[ModelQueueSnapshot]
     ) -> None:
         """Initialize the delta state from the recording's header."""
         self._catalogues = list(catalogues)
         self._reports = {entry.node_id: entry.state for entry in entries}
-        self._ids = {ticket.number: ticket.request.request_id for line in lines for ticket in line.tickets}
+        self._ids = {ticket.number: ticket.request.request_id for queue in queues for ticket in queue.tickets}
 
     # --- current format ---
 
-    def _kinds(self) -> Kinds:
+    def _current_parsers(self) -> ParserTable:
         return MappingProxyType(
             {
-                "report": self._heard(
+                "report": self._event_parser(
                     lambda fields: inputs.Reported(self._state(fields), "stream" in fields, cast("int", fields.get("stream", 0)))
                 ),
-                "told": self._heard(self._told),
-                "stream_lost": self._heard(lambda fields: inputs.StreamLost(fields["node_id"], fields["epoch"], fields.get("stream", 0))),
-                "stream_ended": self._heard(lambda fields: inputs.StreamEnded(fields["node_id"], fields["epoch"], fields["stream"])),
-                "judge": self._heard(lambda fields: inputs.LivenessJudged(str(fields["node_id"]), LIVENESS.read(fields["liveness"]))),
-                "forget": self._heard(lambda fields: inputs.Forgotten(fields["node_id"])),
-                "asked_elsewhere": self._heard(
+                "told": self._event_parser(self._parse_gossip),
+                "stream_lost": self._event_parser(
+                    lambda fields: inputs.StreamLost(fields["node_id"], fields["epoch"], fields.get("stream", 0))
+                ),
+                "stream_ended": self._event_parser(lambda fields: inputs.StreamEnded(fields["node_id"], fields["epoch"], fields["stream"])),
+                "judge": self._event_parser(
+                    lambda fields: inputs.LivenessJudged(str(fields["node_id"]), LIVENESS.read(fields["liveness"]))
+                ),
+                "forget": self._event_parser(lambda fields: inputs.Forgotten(fields["node_id"])),
+                "asked_elsewhere": self._event_parser(
                     lambda fields: inputs.RemoteDemand(str(fields["node_id"]), rates_from_json(fields["rates"]))
                 ),
-                "time": self._heard(lambda _fields: inputs.TimePassed()),
-                "silence": self._heard(lambda fields: inputs.SilenceJudged(fields.get("expected_interval_s"))),
-                "catalogue": self._heard(lambda fields: inputs.CatalogueChanged(catalogue_from_json(fields["catalogue"]))),
-                "stop": self._heard(lambda fields: inputs.Stopping(fields["name"])),
-                "ask": self._asked,
-                "preview": self._previewed,
+                "time": self._event_parser(lambda _fields: inputs.TimePassed()),
+                "silence": self._event_parser(lambda fields: inputs.SilenceJudged(fields.get("expected_interval_s"))),
+                "catalogue": self._event_parser(lambda fields: inputs.CatalogueChanged(catalogue_from_json(fields["catalogue"]))),
+                "stop": self._event_parser(lambda fields: inputs.Stopping(fields["name"])),
+                "ask": self._parse_request,
+                "preview": self._parse_dry_run,
                 "give_up": lambda fields: events.RecordedCancel(cast("int", fields["ticket"]), number(fields["now"])),
                 "timer": lambda fields: events.RecordedTimer(number(fields["now"]), self._answers(fields)),
             }
         )
 
-    def _heard(self, fact_of: Callable[[dict[str, Any]], inputs.Fact]) -> Callable[[Fields], events.RecordedEvent]:
-        def heard(fields: Fields) -> events.RecordedEvent:
+    def _event_parser(self, parse_input: Callable[[dict[str, Any]], inputs.SchedulerInput]) -> Callable[[Fields], events.RecordedEvent]:
+        def parse(fields: Fields) -> events.RecordedEvent:
             now, answers = number(fields.pop("now")), self._answers(fields)
             fields.pop("answers", None)
-            return events.RecordedEvent(fact_of(fields), now, answers)
+            return events.RecordedEvent(parse_input(fields), now, answers)
 
-        return heard
+        return parse
 
-    def _told(self, fields: Fields) -> inputs.Gossiped:
+    def _parse_gossip(self, fields: Fields) -> inputs.Gossiped:
         liveness = LIVENESS.read(fields["liveness"])
         return inputs.Gossiped(self._state(fields), liveness, number(fields["written_at"]), number(fields["arrived_before"]))
 
-    def _asked(self, fields: Fields) -> events.RecordedRequest:
+    def _parse_request(self, fields: Fields) -> events.RecordedRequest:
         request = request_from_json(fields["request"])
         if "ticket" in fields:
             ticket = cast("int", fields["ticket"])
@@ -88,20 +92,20 @@ class LineParser:
             return events.RecordedRequest(request, number(fields["now"]), ticket)
         return events.RecordedRequest(request, number(fields["now"]), self._answer(fields["answer"], request.request_id))
 
-    def _previewed(self, fields: Fields) -> events.RecordedDryRun:
+    def _parse_dry_run(self, fields: Fields) -> events.RecordedDryRun:
         request = request_from_json(fields["request"])
         return events.RecordedDryRun(request, number(fields["now"]), self._answer(fields["answer"], request.request_id))
 
     def _answers(self, fields: Fields) -> events.Answers:
-        told = cast("Sequence[tuple[int, Fields]]", fields.get("answers", ()))
-        return tuple((ticket, self._answer(answer, self._ids.pop(ticket, ""))) for ticket, answer in told)
+        stored = cast("Sequence[tuple[int, Fields]]", fields.get("answers", ()))
+        return tuple((ticket, self._answer(answer, self._ids.pop(ticket, ""))) for ticket, answer in stored)
 
     # --- format 1 ---
 
-    def _earlier_kinds(self) -> Kinds:
+    def _format1_parsers(self) -> ParserTable:
         return MappingProxyType(
             {
-                "report": self._reported,
+                "report": self._parse_v1_report,
                 "stream_lost": lambda fields: format1.V1StreamLost(fields["node_id"], fields["epoch"], fields["now"], fields["stream"]),
                 "judge": lambda fields: format1.V1Liveness(
                     str(fields["node_id"]), LIVENESS.read(fields["liveness"]), number(fields["now"])
@@ -109,55 +113,57 @@ class LineParser:
                 "forget": lambda fields: format1.V1Forgotten(fields["node_id"]),
                 "leave": lambda fields: format1.V1Left(fields["node_id"], fields["epoch"], fields["stream"]),
                 "silence": lambda fields: format1.V1SilenceCheck(fields["now"], fields["expected_interval_s"]),
-                "settle": self._settled,
+                "settle": self._parse_v1_settle,
                 "seen": lambda fields: format1.V1Seen(fields["node_id"], fields["made_before"]),
                 "time": lambda fields: format1.V1TimePassed(fields["now"]),
-                "place": self._placed,
-                "wait": self._began_to_wait,
+                "place": self._parse_v1_place,
+                "wait": self._parse_v1_wait,
                 "give_up": lambda fields: format1.V1GaveUp(cast("int", fields["waiter"])),
-                "bind": self._was_bound,
+                "bind": self._parse_v1_bind,
             }
         )
 
-    def _reported(self, fields: Fields) -> format1.V1Report:
+    def _parse_v1_report(self, fields: Fields) -> format1.V1Report:
         now, is_streamed, stream = number(fields["now"]), "stream" in fields, cast("int", fields.get("stream", 0))
         state = self._state(fields)
         self._outcomes[state.node_id] = state.outcomes
         return format1.V1Report(state, now, is_streamed, stream)
 
-    def _settled(self, fields: Fields) -> format1.V1Settled:
+    def _parse_v1_settle(self, fields: Fields) -> format1.V1Settled:
         node_id = str(fields["node_id"])
         outcomes = outcomes_from_json(fields["outcomes"]) if "outcomes" in fields else self._outcomes.get(node_id, ())
         return format1.V1Settled(node_id, outcomes, number(fields["now"]))
 
-    def _placed(self, fields: Fields) -> format1.V1Placed:
-        request, told = request_from_json(fields["request"]), fields["answer"]
-        return format1.V1Placed(request, number(fields["now"]), None if told is None else self._answer(told, request.request_id))
+    def _parse_v1_place(self, fields: Fields) -> format1.V1Placed:
+        request, stored = request_from_json(fields["request"]), fields["answer"]
+        return format1.V1Placed(request, number(fields["now"]), None if stored is None else self._answer(stored, request.request_id))
 
-    def _began_to_wait(self, fields: Fields) -> format1.V1Queued:
-        request, ticket, told = request_from_json(fields["request"]), cast("int", fields["waiter"]), fields.get("answer")
+    def _parse_v1_wait(self, fields: Fields) -> format1.V1Queued:
+        request, ticket, stored = request_from_json(fields["request"]), cast("int", fields["waiter"]), fields.get("answer")
         self._ids[ticket] = request.request_id
-        refusal = None if told is None else self._answer(told, request.request_id)
-        return format1.V1Queued(request, number(fields["now"]), ticket, refusal if isinstance(refusal, events.RecordedRejection) else None)
+        rejection = None if stored is None else self._answer(stored, request.request_id)
+        return format1.V1Queued(
+            request, number(fields["now"]), ticket, rejection if isinstance(rejection, events.RecordedRejection) else None
+        )
 
-    def _was_bound(self, fields: Fields) -> format1.V1Bound:
-        changed, has_opened = str(fields.get("node_id", "")), bool(fields.get("has_opened"))
-        return format1.V1Bound(number(fields["now"]), changed, has_opened, self._answers(fields))
+    def _parse_v1_bind(self, fields: Fields) -> format1.V1Bound:
+        changed, gained_capability = str(fields.get("node_id", "")), bool(fields.get("has_opened"))
+        return format1.V1Bound(number(fields["now"]), changed, gained_capability, self._answers(fields))
 
     # --- both formats ---
 
     def _state(self, fields: Fields) -> WorkerState:
         node_id, catalogue = str(fields["node_id"]), None
         if "catalogue" in fields:
-            told = fields["catalogue"]
-            if not isinstance(told, int):
-                self._catalogues.append(catalogue_from_json(told))
-            catalogue = self._catalogues[told if isinstance(told, int) else -1]
+            stored = fields["catalogue"]
+            if not isinstance(stored, int):
+                self._catalogues.append(catalogue_from_json(stored))
+            catalogue = self._catalogues[stored if isinstance(stored, int) else -1]
         state = self._reports[node_id] = state_from_json(fields, self._reports.get(node_id), catalogue)
         return state
 
-    def _answer(self, told: object, request_id: str) -> events.Answer:
-        fields = cast("Mapping[str, str]", told)
+    def _answer(self, stored: object, request_id: str) -> events.Answer:
+        fields = cast("Mapping[str, str]", stored)
         if "refused" in fields:
             return events.RecordedRejection(fields["refused"], fields["message"])
         moves = cast("Iterable[tuple[str, int, str]]", fields.get("moves", ()))

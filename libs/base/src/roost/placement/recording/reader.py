@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.placement.recording import events, format1
-from roost.placement.recording.header import origin_of, snapshot_of, terms_of
+from roost.placement.recording.header import config_of, origin_of, snapshot_of
 from roost.placement.recording.line_parser import LineParser
 from roost.placement.recording.state_json import Fields
 from roost.placement.recording.writer import FORMAT, MARK
@@ -29,15 +29,15 @@ class RecordingReader:
     def __init__(self) -> None:
         self.note = ""
         self.line = 0  # last line read, counting from 1
-        self._lines = LineParser("", FORMAT)
+        self._parser = LineParser("", FORMAT)
 
     def read(self, lines: Iterable[str]) -> Iterator[events.RecordingHeader | events.Event | format1.Event]:
         """Yield the header, then each event. Raises BadRecording."""
         numbered = iter(lines)
-        yield self._beginning(self._next(numbered), self._next(numbered))
+        yield self._read_header(self._next(numbered), self._next(numbered))
         for text in numbered:
             self.line += 1
-            fields = self._fields(text, is_last_chance=not text.endswith("\n"))
+            fields = self._fields(text, may_be_truncated=not text.endswith("\n"))
             if fields is None:
                 return
             if fields.get("op") == "end":
@@ -49,13 +49,13 @@ class RecordingReader:
         self.line += 1
         return next(lines, "")
 
-    def _beginning(self, head: str, state: str) -> events.RecordingHeader:
+    def _read_header(self, head: str, state: str) -> events.RecordingHeader:
         about = self._head(head)
         if not state.endswith("\n"):
             raise BadRecording("is truncated within the scheduler state on line 2, so nothing can be replayed")
         try:
-            terms, origin, seed = terms_of(about, int(str(about[MARK]))), origin_of(about), int(str(about["seed"]))
-            self._lines = LineParser(terms.policy, int(str(about[MARK])))
+            config, origin, seed = config_of(about, int(str(about[MARK]))), origin_of(about), int(str(about["seed"]))
+            self._parser = LineParser(config.policy, int(str(about[MARK])))
         except (KeyError, TypeError, ValueError, InvalidField) as error:
             self.line = 1
             raise self._bad(error) from error
@@ -63,11 +63,11 @@ class RecordingReader:
         if fields is None or fields.get("op") != "state":
             raise BadRecording("line 2: expected the scheduler state")
         try:
-            known = snapshot_of(fields)
+            snapshot = snapshot_of(fields)
         except (KeyError, TypeError, ValueError, IndexError, InvalidField) as error:
             raise self._bad(error) from error
-        self._lines.begin(known.view.entries, [each.source for each in known.view.shared], known.lines)
-        return events.RecordingHeader(terms, origin, seed, known)
+        self._parser.begin(snapshot.view.entries, [each.source for each in snapshot.view.shared], snapshot.queues)
+        return events.RecordingHeader(config, origin, seed, snapshot)
 
     def _head(self, text: str) -> Fields:
         try:
@@ -81,12 +81,12 @@ class RecordingReader:
             raise BadRecording(f"has format {head[MARK]}, but this Roost reads formats {read}; use the version that wrote it")
         return head
 
-    def _fields(self, text: str, *, is_last_chance: bool = False) -> Fields | None:
+    def _fields(self, text: str, *, may_be_truncated: bool = False) -> Fields | None:
         """Parse a line as a JSON object. Return None for a truncated last line, as left by a killed process."""
         try:
             fields = json.loads(text)
         except ValueError as error:
-            if is_last_chance:
+            if may_be_truncated:
                 self.note = f"line {self.line} is truncated and was skipped"
                 return None
             raise self._bad(error) from error
@@ -95,7 +95,7 @@ class RecordingReader:
         return fields
 
     def _event(self, fields: Fields) -> events.Event | format1.Event:
-        kind = self._lines.kinds.get(str(fields.pop("op", "")))
+        kind = self._parser.parsers.get(str(fields.pop("op", "")))
         if kind is None:
             raise BadRecording(f"line {self.line}: has an unknown op")
         try:

@@ -41,33 +41,33 @@ class Verified(NamedTuple):
 class Replay:
     """Replays one recording and counts matching results. `records` stores the replayed decisions for `roost explain`."""
 
-    def __init__(self, beginning: events.RecordingHeader, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
-        self._retelling = Player(beginning, make_rng, records=records)
-        self._earlier = format1.V1Player(self._retelling.decider, beginning)
+    def __init__(self, header: events.RecordingHeader, make_rng: MakeRng, *, records: DecisionRecords | None = None) -> None:
+        self._player = Player(header, make_rng, records=records)
+        self._v1_player = format1.V1Player(self._player.decider, header)
         self._decisions = 0
         self._identical = 0
         self._difference: Difference | None = None
 
-    def take(self, event: events.Event | format1.Event) -> None:
+    def feed(self, event: events.Event | format1.Event) -> None:
         """Replay the next event and compare its results."""
         if self._difference is not None:
             self._decisions += _answers_in(event)
             return
-        told = self._earlier.tell(event) if isinstance(event, format1.KINDS) else self._retelling.tell(event)
-        for each in told:
+        pairs = self._v1_player.play(event) if isinstance(event, format1.KINDS) else self._player.play(event)
+        for each in pairs:
             self._compare(each)
 
     def result(self) -> Verified:
         return Verified(self._decisions, self._identical, self._difference)
 
-    def _compare(self, told: ReplayedAnswer) -> None:
-        request_id, recorded, again = told
+    def _compare(self, pair: ReplayedAnswer) -> None:
+        request_id, recorded, replayed = pair
         if recorded is not None:
             self._decisions += 1
         if self._difference is not None:
             return
-        if _without_prose(recorded) != _without_prose(again):
-            self._difference = Difference(max(1, self._decisions), request_id, recorded, again)
+        if _without_prose(recorded) != _without_prose(replayed):
+            self._difference = Difference(max(1, self._decisions), request_id, recorded, replayed)
         elif recorded is not None:
             self._identical += 1
 
@@ -89,20 +89,20 @@ def _answers_in(event: events.Event | format1.Event) -> int:
             return 1
         case format1.V1Placed(answer=answer):
             return answer is not None
-        case format1.V1Queued(refusal=refusal):
-            return refusal is not None
+        case format1.V1Queued(rejection=rejection):
+            return rejection is not None
         case _:
             return 0
 
 
 def verify(
-    happened: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, *, records: DecisionRecords | None = None
+    recording: Iterable[events.RecordingHeader | events.Event | format1.Event], make_rng: MakeRng, *, records: DecisionRecords | None = None
 ) -> Verified:
     """Replay a whole recording. Raises InvalidField if its policy is unknown, or BadRecording."""
     replay: Replay | None = None
-    for each in happened:
+    for each in recording:
         if isinstance(each, events.RecordingHeader):
             replay = Replay(each, make_rng, records=records)
         elif replay is not None:
-            replay.take(each)
+            replay.feed(each)
     return Verified() if replay is None else replay.result()

@@ -143,12 +143,12 @@ def _failing(rows: Json) -> Mapping[str, ModelFailure]:
 
 
 def failing_to_json(failing: ModelFailure) -> Sequence[Json]:
-    return (failing.failed_loads, failing.lost_calls, failing.why, failing.may_be_well)
+    return (failing.failed_loads, failing.lost_calls, failing.why, failing.may_be_healthy)
 
 
 def failing_from_json(row: object) -> ModelFailure:
     failed_loads, lost_calls, why, may_be_well = columns(row, 0, 0, "", False)
-    return ModelFailure(failed_loads=failed_loads, lost_calls=lost_calls, why=why, may_be_well=may_be_well)
+    return ModelFailure(failed_loads=failed_loads, lost_calls=lost_calls, why=why, may_be_healthy=may_be_well)
 
 
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
@@ -189,15 +189,24 @@ def counters_from_json(row: Json) -> CacheCounters:
 
 def catalogue_to_json(catalogue: Sequence[CatalogueModel]) -> Json:
     return [
-        (each.name, each.engine, each.size_bytes, each.is_simulated, each.context_tokens, each.load_time_s, *each.aliases, *_copies(each))
+        (
+            each.name,
+            each.engine,
+            each.size_bytes,
+            each.is_simulated,
+            each.context_tokens,
+            each.load_time_s,
+            *each.aliases,
+            *_replica_bounds(each),
+        )
         for each in catalogue
     ]
 
 
-def _copies(model: CatalogueModel) -> Sequence[tuple[float, ...]]:
+def _replica_bounds(model: CatalogueModel) -> Sequence[tuple[float, ...]]:
     """Return the optional last column of a catalogue row: (min_copies, max_copies[, cold_start_worth_s])."""
-    said = (model.min_copies, model.max_copies, model.cold_start_worth_s)
-    return [said if said[2] else said[:2]] if any(said) else []
+    bounds = (model.min_copies, model.max_copies, model.cold_start_worth_s)
+    return [bounds if bounds[2] else bounds[:2]] if any(bounds) else []
 
 
 def catalogue_from_json(rows: Json) -> tuple[CatalogueModel, ...]:
@@ -230,10 +239,10 @@ def request_to_json(request: PlacementRequest) -> Fields:
         "max_tokens": request.max_tokens,
         "deadline_s": request.deadline_s,
         "may_queue": request.may_queue,
-        "asked_priority": request.asked_priority,
+        "asked_priority": request.requested_priority,
         "excluded": sorted(request.excluded),
         "prefix": request.prefix,
-        "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.most_waiting),
+        "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.max_queued),
     }
     return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
 
@@ -248,7 +257,7 @@ def request_from_json(value: Json) -> PlacementRequest:
         max_tokens=fields.get("max_tokens", 0),
         deadline_s=fields.get("deadline_s", 0.0),
         may_queue=fields.get("may_queue", False),
-        asked_priority=fields.get("asked_priority", 0),
+        requested_priority=fields.get("asked_priority", 0),
         excluded=frozenset(fields.get("excluded", ())),
         prefix=tuple(fields.get("prefix", ())),
         tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
@@ -256,5 +265,5 @@ def request_from_json(value: Json) -> PlacementRequest:
 
 
 def _tenant(row: object) -> Tenant:
-    name, weight, most_waiting = columns(row, "", 1.0, 0)
-    return Tenant(name=name, weight=weight, most_waiting=most_waiting)
+    name, weight, max_queued = columns(row, "", 1.0, 0)
+    return Tenant(name=name, weight=weight, max_queued=max_queued)

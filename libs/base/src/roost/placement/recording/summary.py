@@ -28,40 +28,40 @@ class PolicySummary:
 class Compared:
     """Both policies' summaries. `different` of the `requests` went to different workers, or were placed by only one policy."""
 
-    asked: int
-    elsewhere: int
+    requests: int
+    different: int
     recorded: PolicySummary
     other: PolicySummary
 
 
-def summary(asked: Sequence[ResultPair]) -> Compared:
+def summary(pairs: Sequence[ResultPair]) -> Compared:
     """Summarize the comparison over all given requests."""
-    elsewhere = sum(_worker(each.recorded) != _worker(each.other) for each in asked)
-    return Compared(len(asked), elsewhere, _summary([each.recorded for each in asked]), _summary([each.other for each in asked]))
+    different = sum(_worker(each.recorded) != _worker(each.other) for each in pairs)
+    return Compared(len(pairs), different, _summary([each.recorded for each in pairs]), _summary([each.other for each in pairs]))
 
 
-def by_model(asked: Iterable[ResultPair]) -> dict[str, Compared]:
+def by_model(pairs: Iterable[ResultPair]) -> dict[str, Compared]:
     """Summarize the comparison per model, most differences first."""
     found: dict[str, list[ResultPair]] = {}
-    for each in asked:
+    for each in pairs:
         found.setdefault(each.request.model, []).append(each)
-    compared = {model: summary(some) for model, some in found.items()}
-    return dict(sorted(compared.items(), key=lambda item: (-item[1].elsewhere, -item[1].asked, item[0])))
+    compared = {model: summary(model_pairs) for model, model_pairs in found.items()}
+    return dict(sorted(compared.items(), key=lambda item: (-item[1].different, -item[1].requests, item[0])))
 
 
-def _worker(fate: PolicyResult) -> str:
-    return fate.answer.worker_id if isinstance(fate.answer, Decision) else ""
+def _worker(result: PolicyResult) -> str:
+    return result.answer.worker_id if isinstance(result.answer, Decision) else ""
 
 
-def _summary(fates: Sequence[PolicyResult]) -> PolicySummary:
-    actions = Counter(fate.answer.action for fate in fates if isinstance(fate.answer, Decision))
-    waits = sorted(wait_s for fate in fates if (wait_s := fate.expected_wait_s) is not None)
-    unanswered = [fate for fate in fates if fate.answer is None]
-    gave_up = sum(fate.gave_up for fate in unanswered)
+def _summary(results: Sequence[PolicyResult]) -> PolicySummary:
+    actions = Counter(result.answer.action for result in results if isinstance(result.answer, Decision))
+    waits = sorted(wait_s for result in results if (wait_s := result.expected_wait_s) is not None)
+    unanswered = [result for result in results if result.answer is None]
+    gave_up = sum(result.gave_up for result in unanswered)
     return PolicySummary(
         served=actions[Action.SERVE],
         cold_starts=len(waits) - actions[Action.SERVE],
-        refused=sum(isinstance(fate.answer, RecordedRejection) for fate in fates),
+        refused=sum(isinstance(result.answer, RecordedRejection) for result in results),
         gave_up=gave_up,
         still_waiting=len(unanswered) - gave_up,
         median_s=_quantile(waits, 0.5),

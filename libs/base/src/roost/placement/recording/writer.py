@@ -42,10 +42,10 @@ class RecordingWriter:
     def __init__(self) -> None:
         self._reports: dict[str, WorkerState] = {}
         self._catalogues: dict[tuple[CatalogueModel, ...], int] = {}
-        self._kinds: Mapping[type, Callable[..., Fields]] = MappingProxyType(
+        self._encoders: Mapping[type, Callable[..., Fields]] = MappingProxyType(
             {
-                inputs.Reported: self._reported,
-                inputs.Gossiped: self._told,
+                inputs.Reported: self._encode_report,
+                inputs.Gossiped: self._encode_gossip,
                 inputs.StreamLost: lambda fact: {"op": "stream_lost", "node_id": fact.node_id, "epoch": fact.epoch, "stream": fact.stream},
                 inputs.StreamEnded: lambda fact: {
                     "op": "stream_ended",
@@ -67,30 +67,30 @@ class RecordingWriter:
         """Encode an event as one line, including the newline."""
         match event:
             case events.RecordedEvent(fact, now, answers):
-                fields = {**self._kinds[type(fact)](fact), "now": now, **_answers(answers)}
+                fields = {**self._encoders[type(fact)](fact), "now": now, **_answers(answers)}
             case events.RecordedRequest(request, now, answer):
-                fields = {"op": "ask", "request": request_to_json(request), "now": now, **_asked(answer)}
+                fields = {"op": "ask", "request": request_to_json(request), "now": now, **_result_or_ticket(answer)}
             case events.RecordedDryRun(request, now, answer):
-                fields = {"op": "preview", "request": request_to_json(request), "now": now, **_asked(answer)}
+                fields = {"op": "preview", "request": request_to_json(request), "now": now, **_result_or_ticket(answer)}
             case events.RecordedCancel(number, now):
                 fields = {"op": "give_up", "ticket": number, "now": now}
             case events.RecordedTimer(now, answers):
                 fields = {"op": "timer", "now": now, **_answers(answers)}
         return _to_text(fields) + "\n"
 
-    def first_lines(self, beginning: events.RecordingHeader) -> str:
+    def first_lines(self, header: events.RecordingHeader) -> str:
         """Encode the 2 header lines (configuration and state), and reset the delta encoding."""
-        known = beginning.state
+        known = header.state
         self._reports = {entry.node_id: entry.state for entry in known.view.entries}
         self._catalogues = {catalogue.source: number for number, catalogue in enumerate(known.view.shared)}
         state: Fields = {
             "op": "state",
             "view": self._view(known.view),
             "placer": _placer(known.placer),
-            "lines": [_line(line) for line in known.lines],
-            "given": known.given,
+            "lines": [_queue(queue) for queue in known.queues],
+            "given": known.last_ticket,
         }
-        return f"{_to_text(_head(beginning))}\n{_to_text(state)}\n"
+        return f"{_to_text(_head(header))}\n{_to_text(state)}\n"
 
     def _view(self, view: ViewSnapshot) -> Fields:
         return {
@@ -122,13 +122,13 @@ class RecordingWriter:
             "earlier_epochs": counters_to_json(entry.earlier_epochs),
         }
 
-    def _reported(self, fact: inputs.Reported) -> Fields:
+    def _encode_report(self, fact: inputs.Reported) -> Fields:
         fields: Fields = {"op": "report", **self._state(fact.state)}
         if fact.is_streamed:
             fields["stream"] = fact.stream
         return fields
 
-    def _told(self, fact: inputs.Gossiped) -> Fields:
+    def _encode_gossip(self, fact: inputs.Gossiped) -> Fields:
         times: Fields = {"written_at": fact.written_at, "arrived_before": fact.arrived_before}
         return {"op": "told", **self._state(fact.state), "liveness": LIVENESS.write(fact.liveness), **times}
 
@@ -145,30 +145,30 @@ class RecordingWriter:
         return fields
 
 
-def _head(beginning: events.RecordingHeader) -> Fields:
-    terms, origin = beginning.terms, beginning.origin
+def _head(header: events.RecordingHeader) -> Fields:
+    config, origin = header.config, header.origin
     return {
         MARK: FORMAT,
-        "decider": terms.decider,
-        "policy": terms.policy,
-        "is_view_shared": terms.is_view_shared,
-        "can_tell": terms.can_tell,
-        "lets_wait": terms.lets_wait,
-        "reservation_bound_s": terms.reservation_bound_s,
-        "aging_s": terms.aging_s,
-        "longest_wait_s": terms.longest_wait_s,
-        "beside": terms.beside,
-        "capacity": terms.capacity,
-        "waiting_per_slot": terms.waiting_per_slot,
-        "plans": terms.plans,
+        "decider": config.scheduler_id,
+        "policy": config.policy,
+        "is_view_shared": config.is_view_shared,
+        "can_tell": config.can_send_commands,
+        "lets_wait": config.allows_deferral,
+        "reservation_bound_s": config.reservation_bound_s,
+        "aging_s": config.aging_s,
+        "longest_wait_s": config.longest_wait_s,
+        "beside": config.local_worker,
+        "capacity": config.capacity,
+        "waiting_per_slot": config.waiting_per_slot,
+        "plans": config.plans,
         "plane": origin.plane,
         "remember": origin.remember,
         "wall_offset_s": origin.wall_offset_s,
-        "seed": beginning.seed,
+        "seed": header.seed,
     }
 
 
-def _asked(answer: events.Answer | int) -> Fields:
+def _result_or_ticket(answer: events.Answer | int) -> Fields:
     return {"ticket": answer} if isinstance(answer, int) else {"answer": _answer(answer)}
 
 
@@ -198,12 +198,12 @@ def _answer(answer: events.Answer) -> Json:
     return {"refused": answer.reason, "message": answer.message}
 
 
-def _line(line: ModelQueueSnapshot) -> Fields:
-    served: Fields = {"served_at": line.served_at} if math.isfinite(line.served_at) else {}
+def _queue(queue: ModelQueueSnapshot) -> Fields:
+    served: Fields = {"served_at": queue.served_at} if math.isfinite(queue.served_at) else {}
     return {
-        "tickets": [(each.number, request_to_json(each.request), each.since, each.found_ready) for each in line.tickets],
-        "retry_at": line.retry_at if math.isfinite(line.retry_at) else None,
-        "is_stuck": line.is_stuck,
+        "tickets": [(each.number, request_to_json(each.request), each.since, each.found_ready) for each in queue.tickets],
+        "retry_at": queue.retry_at if math.isfinite(queue.retry_at) else None,
+        "is_stuck": queue.is_stuck,
         **served,
     }
 
@@ -218,8 +218,8 @@ def _placer(placer: PlacerSnapshot) -> Fields:
         "load_time_s": cast("Sequence[Json]", learned.load_time_s),
         "demand_since": learned.demand.since,
         "demand": cast("Sequence[Json]", learned.demand.recent),
-        "demand_told": cast("Sequence[Json]", learned.demand.told),
+        "demand_told": cast("Sequence[Json]", learned.demand.remote),
         "ready_since": cast("Sequence[Json]", placer.ready_since),
-        **({"shares": (placer.shares.level_s, placer.shares.accounts)} if placer.shares.accounts else {}),
-        "bars": [(model, name, *failing_to_json(bar.failing), bar.until) for model, name, bar in placer.bars],
+        **({"shares": (placer.shares.virtual_time_s, placer.shares.accounts)} if placer.shares.accounts else {}),
+        "bars": [(model, name, *failing_to_json(backoff.failing), backoff.until) for model, name, backoff in placer.backoffs],
     }

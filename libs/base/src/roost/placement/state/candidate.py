@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from roost.cluster.tracking.worker_entry import room_bytes
+from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.values import value
 from roost.cluster.view import WorkerEntry
 from roost.cluster.worker_state import ReportDelta
-from roost.placement.cost.memory import EvictionCandidate, HeldMemory, Residents
+from roost.placement.cost.memory import EvictionCache, HeldMemory, Residents
 from roost.placement.state.reservations import ReservationTotals
 
 
@@ -28,7 +28,7 @@ class Estimate:
     memory_s: float = 0.0
 
 
-A_SLOT_IS_LEFT = Estimate(0.0, 0, None, False)
+FREE_SLOT = Estimate(0.0, 0, None, False)
 DEPENDS_ON_MODEL = Estimate(-1.0, 0, None, False)  # sentinel: the wait differs between the worker's ready models
 
 
@@ -80,19 +80,20 @@ class Candidate:
     """
 
     __slots__ = (
+        "base_estimate",
         "base_s",
+        "blocked_requests",
         "entry",
-        "filed_at",
-        "filed_below",
+        "eviction_cache",
         "group",
         "has_limits",
         "has_unsized",
         "held_memory",
-        "held_up",
+        "indexed_keys",
         "loading",
+        "max_indexed_key",
         "node_id",
         "outstanding",
-        "plain",
         "position",
         "queue_depth",
         "ready",
@@ -100,10 +101,9 @@ class Candidate:
         "remeasured",
         "reserved",
         "residents",
-        "room_bytes",
         "service_time_s",
         "state",
-        "weighed",
+        "unpinned_bytes",
     )
 
     group: Group
@@ -117,40 +117,40 @@ class Candidate:
         self.ready_since: dict[str, float] = {}  # scheduler time at which each model was seen to become ready
         self.position = 0
         # For the per-model indexes: the `base_s` last used as each model's key (the stored key is at most this), and their maximum.
-        self.filed_at: dict[str, float] = {}
-        self.filed_below = 0.0
+        self.indexed_keys: dict[str, float] = {}
+        self.max_indexed_key = 0.0
         self.remeasured: tuple[str, ...] | None = None  # models whose timings changed in the last report; None means all
         self.has_limits = False  # some model's concurrency limit is below the slot count
         self.has_unsized = False  # some model has no size yet, because it waits for memory
-        self._take(entry, room_bytes(entry.state), None)
+        self._apply_report(entry, unpinned_memory(entry.state), None)
 
-    def renew(self, entry: WorkerEntry, room: int, said: ReportDelta | None) -> None:
+    def update(self, entry: WorkerEntry, unpinned: int, delta: ReportDelta | None) -> None:
         """Apply a newer report. `delta` lists what changed in it, if known."""
         before = self.outstanding
-        self._take(entry, room, said)
+        self._apply_report(entry, unpinned, delta)
         self.group.outstanding += self.outstanding - before
 
-    def _take(self, entry: WorkerEntry, room: int, said: ReportDelta | None) -> None:
+    def _apply_report(self, entry: WorkerEntry, unpinned: int, delta: ReportDelta | None) -> None:
         state, models = entry.state, entry.state.models
         slots = state.slots
-        looked_at = (
-            tuple(models) if said is None or self.has_limits or self.has_unsized or slots != self.state.slots else said.changed_models
+        to_check = (
+            tuple(models) if delta is None or self.has_limits or self.has_unsized or slots != self.state.slots else delta.changed_models
         )
         self.has_limits = self.has_unsized = False
-        for name in looked_at:
+        for name in to_check:
             status = models.get(name)
             if status is not None:
                 if 0 < status.max_parallel < slots:
                     self.has_limits = True
                 if not status.size_bytes:
                     self.has_unsized = True
-        self.remeasured = None if said is None else said.changed_timings
+        self.remeasured = None if delta is None else delta.changed_timings
         self.entry = entry
-        self.room_bytes = room
+        self.unpinned_bytes = unpinned
         self.state = state
         # Computed lazily by `WaitEstimator`, once per report.
         self.service_time_s: float | None = None
-        self.held_up: int | None = None
+        self.blocked_requests: int | None = None
         self.held_memory: HeldMemory | None = None
         self.residents: Residents | None = None  # computed lazily by `EvictionCosts`
         self._count_load()
@@ -167,8 +167,8 @@ class Candidate:
         self.queue_depth = self.state.queue_depth + self.reserved.count
         self.outstanding = self.queue_depth + self.state.busy_slots
         # Invalidate the cached values that depend on the load.
-        self.plain: Estimate | None = None  # the wait at priority 0 for any ready model
-        self.weighed: EvictionCandidate | None = None
+        self.base_estimate: Estimate | None = None  # the wait at priority 0 for any ready model
+        self.eviction_cache: EvictionCache | None = None
         self.base_s: float | None = None  # the part of an index's key that is the same for all models
 
     def reserve(self) -> None:
@@ -176,7 +176,7 @@ class Candidate:
         self.queue_depth += 1
         self.outstanding += 1
         self.group.outstanding += 1
-        self.plain = self.weighed = self.base_s = None
+        self.base_estimate = self.eviction_cache = self.base_s = None
 
     def set_ready(self, ready: AbstractSet[str], *, is_new: bool) -> tuple[AbstractSet[str], AbstractSet[str]]:
         """Set the ready models and return (lost, gained). `is_new` means the worker just joined, so their load times are unknown."""
@@ -193,7 +193,7 @@ class Candidate:
         before, self.loading = self.loading, loading
         return before
 
-    def go_on(self, ready_since: Mapping[str, float]) -> None:
+    def restore(self, ready_since: Mapping[str, float]) -> None:
         """Restore the times at which the worker's models became ready."""
         self.ready_since = dict(ready_since)
 
@@ -201,7 +201,7 @@ class Candidate:
         """Return whether the model is resident, loading, or about to be loaded for a reservation."""
         return model in self.state.models or model in self.reserved.by_model
 
-    def aside(self) -> Candidate:
+    def detached_copy(self) -> Candidate:
         """Return a copy outside any group, so that values cached while pricing it cannot affect real decisions."""
         other = Candidate(self.entry, self.reserved)
         other.ready, other.loading, other.ready_since = self.ready, self.loading, self.ready_since
@@ -209,35 +209,35 @@ class Candidate:
 
     # --- cached derived values ---
 
-    def keep_service_time(self, seconds: float) -> float:
+    def cache_service_time(self, seconds: float) -> float:
         self.service_time_s = seconds
         return seconds
 
-    def keep_held_up(self, requests: int) -> int:
-        self.held_up = requests
+    def cache_blocked_requests(self, requests: int) -> int:
+        self.blocked_requests = requests
         return requests
 
-    def keep_held_memory(self, held: HeldMemory) -> HeldMemory:
+    def cache_held_memory(self, held: HeldMemory) -> HeldMemory:
         self.held_memory = held
         return held
 
-    def keep_residents(self, residents: Residents) -> Residents:
+    def cache_residents(self, residents: Residents) -> Residents:
         self.residents = residents
         return residents
 
-    def keep_plain(self, estimate: Estimate) -> Estimate:
-        self.plain = estimate
+    def cache_base_estimate(self, estimate: Estimate) -> Estimate:
+        self.base_estimate = estimate
         return estimate
 
-    def keep_weighed(self, weighed: EvictionCandidate) -> EvictionCandidate:
-        self.weighed = weighed
-        return weighed
+    def cache_eviction(self, eviction_cache: EvictionCache) -> EvictionCache:
+        self.eviction_cache = eviction_cache
+        return eviction_cache
 
-    def keep_base(self, seconds: float) -> None:
+    def cache_base_key(self, seconds: float) -> None:
         self.base_s = seconds
 
-    def keep_filed_below(self, seconds: float) -> None:
-        self.filed_below = seconds
+    def cache_max_indexed_key(self, seconds: float) -> None:
+        self.max_indexed_key = seconds
 
     def __repr__(self) -> str:
         return f"<Candidate {self.state!r} reserved={self.reserved.count}>"

@@ -20,9 +20,9 @@ FIRST_BACKOFF_S: Final = 1.0
 LONGEST_BACKOFF_S: Final = 300.0
 JITTER: Final = 0.25  # share of a backoff; keeps schedulers, and workers that failed together, from retrying in step
 HALF_OPEN_AFTER: Final = 2  # consecutive failed calls; a single failure may be the request's fault
-MAX_TOLD: Final = 64  # skipped workers kept per decision record
+MAX_SKIPPED_RECORDED: Final = 64  # skipped workers kept per decision record
 
-_MOST_DOUBLINGS: Final = 9  # 2**9 s exceeds LONGEST_BACKOFF_S
+_MAX_DOUBLINGS: Final = 9  # 2**9 s exceeds LONGEST_BACKOFF_S
 
 
 class ModelBackoff(NamedTuple):
@@ -40,7 +40,7 @@ class SkippedWorker(NamedTuple):
     until: float
 
 
-Bars = tuple[tuple[str, str, ModelBackoff], ...]
+Backoffs = tuple[tuple[str, str, ModelBackoff], ...]
 """Snapshot of all backoffs, as (model, worker, backoff)."""
 
 
@@ -48,7 +48,7 @@ def backoff_s(strikes_in_a_row: int) -> float:
     """Return the backoff before jitter after this many consecutive strikes; 0.0 for none."""
     if strikes_in_a_row <= 0:
         return 0.0
-    return min(LONGEST_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(strikes_in_a_row - 1, _MOST_DOUBLINGS))
+    return min(LONGEST_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(strikes_in_a_row - 1, _MAX_DOUBLINGS))
 
 
 def strikes(failing: ModelFailure) -> int:
@@ -63,84 +63,91 @@ class FailureTracker:
         self.by_model: dict[str, dict[str, ModelBackoff]] = {}
         self._models_of: dict[str, list[str]] = {}
 
-    def heard(self, state: WorkerState, now: float, rng: Rng) -> None:
+    def apply_report(self, state: WorkerState, now: float, rng: Rng) -> None:
         """Replace the worker's backoffs from the failures in its report."""
         node_id = state.node_id
         known = {model: self.by_model[model][node_id] for model in self._models_of.get(node_id, ())}
         self.forget(node_id)
         for model, failing in state.failing.items():
             if strikes(failing):
-                self._keep(model, node_id, _bar(known.get(model), failing, now, rng))
+                self._keep(model, node_id, _next_backoff(known.get(model), failing, now, rng))
 
     def forget(self, node_id: str) -> None:
         """Drop all of the worker's backoffs."""
         for model in self._models_of.pop(node_id, ()):
-            bars = self.by_model[model]
-            del bars[node_id]
-            if not bars:
+            backoffs = self.by_model[model]
+            del backoffs[node_id]
+            if not backoffs:
                 del self.by_model[model]
 
-    def passed_over(self, request: PlacementRequest, fleet: Fleet, now: float) -> tuple[SkippedWorker, ...]:
+    def skipped_workers(self, request: PlacementRequest, fleet: Fleet, now: float) -> tuple[SkippedWorker, ...]:
         """Return the eligible workers that the request must skip because of backoff, sorted by name.
 
         If no other worker is left, workers that may be healthy are not skipped. One client's bad requests then cannot block the model for
         everyone.
         """
         model = request.model
-        bars = self.by_model.get(model)
-        if bars is None:
+        backoffs = self.by_model.get(model)
+        if backoffs is None:
             return ()
         groups, excluded = fleet.groups_for(model), request.excluded
-        found = ((fleet.get(node_id), bar) for node_id, bar in bars.items() if node_id not in excluded)
-        barred = {
-            each.node_id: bar
-            for each, bar in found
-            if each is not None and each.group in groups and (now < bar.until or _is_tried(each, model))
+        found = ((fleet.get(node_id), backoff) for node_id, backoff in backoffs.items() if node_id not in excluded)
+        in_backoff = {
+            each.node_id: backoff
+            for each, backoff in found
+            if each is not None and each.group in groups and (now < backoff.until or _is_probing(each, model))
         }
-        if any(bar.failing.may_be_well for bar in barred.values()) and not any(
-            each.node_id not in barred and each.node_id not in excluded for group in groups for each in group.members
+        if any(backoff.failing.may_be_healthy for backoff in in_backoff.values()) and not any(
+            each.node_id not in in_backoff and each.node_id not in excluded for group in groups for each in group.members
         ):
-            barred = {node_id: bar for node_id, bar in barred.items() if not bar.failing.may_be_well}
-        return tuple(sorted(SkippedWorker(node_id, _why(bar.failing), bar.until) for node_id, bar in barred.items()))
+            in_backoff = {node_id: backoff for node_id, backoff in in_backoff.items() if not backoff.failing.may_be_healthy}
+        return tuple(
+            sorted(SkippedWorker(node_id, _describe_failure(backoff.failing), backoff.until) for node_id, backoff in in_backoff.items())
+        )
 
-    def barred_for_s(self, request: PlacementRequest, fleet: Fleet, now: float) -> float:
+    def backoff_remaining_s(self, request: PlacementRequest, fleet: Fleet, now: float) -> float:
         """Return the time until an eligible worker leaves backoff: 0.0 if one is usable or being probed, infinite if none exists."""
-        passed_over = self.passed_over(request, fleet, now)
-        names = without(request, passed_over).excluded
+        skipped_workers = self.skipped_workers(request, fleet, now)
+        names = exclude_skipped(request, skipped_workers).excluded
         if any(each.node_id not in names for group in fleet.groups_for(request.model) for each in group.members):
             return 0.0
-        return soonest_s(passed_over, now)
+        return earliest_retry_s(skipped_workers, now)
 
-    def told(self, model: str) -> tuple[SkippedWorker, ...]:
+    def failing_workers(self, model: str) -> tuple[SkippedWorker, ...]:
         """Return every worker that reports failures for the model, sorted by name, even if its backoff has ended."""
-        return tuple(sorted(SkippedWorker(node_id, _why(bar.failing), bar.until) for node_id, bar in self.by_model.get(model, {}).items()))
+        return tuple(
+            sorted(
+                SkippedWorker(node_id, _describe_failure(backoff.failing), backoff.until)
+                for node_id, backoff in self.by_model.get(model, {}).items()
+            )
+        )
 
-    def snapshot(self) -> Bars:
-        return tuple((model, node_id, bar) for model, bars in self.by_model.items() for node_id, bar in bars.items())
+    def snapshot(self) -> Backoffs:
+        return tuple((model, node_id, backoff) for model, backoffs in self.by_model.items() for node_id, backoff in backoffs.items())
 
-    def go_on(self, bars: Bars) -> None:
+    def restore(self, backoffs: Backoffs) -> None:
         """Replace all backoffs with those of a snapshot."""
         self.by_model.clear()  # clear in place: the placer holds a reference
         self._models_of.clear()
-        for model, node_id, bar in bars:
-            self._keep(model, node_id, bar)
+        for model, node_id, backoff in backoffs:
+            self._keep(model, node_id, backoff)
 
-    def _keep(self, model: str, node_id: str, bar: ModelBackoff) -> None:
-        self.by_model.setdefault(model, {})[node_id] = bar
+    def _keep(self, model: str, node_id: str, backoff: ModelBackoff) -> None:
+        self.by_model.setdefault(model, {})[node_id] = backoff
         self._models_of.setdefault(node_id, []).append(model)
 
     def __repr__(self) -> str:
         return f"<FailureTracker {sum(map(len, self.by_model.values()))} of {len(self.by_model)} models on {len(self._models_of)} workers>"
 
 
-def _bar(before: ModelBackoff | None, failing: ModelFailure, now: float, rng: Rng) -> ModelBackoff:
+def _next_backoff(before: ModelBackoff | None, failing: ModelFailure, now: float, rng: Rng) -> ModelBackoff:
     """Start a new backoff if the strike count grew; otherwise keep the current end time."""
     if before is not None and strikes(failing) <= strikes(before.failing):
         return ModelBackoff(failing, before.until)
     return ModelBackoff(failing, now + backoff_s(strikes(failing)) * (1.0 - JITTER * rng.random()))
 
 
-def _is_tried(candidate: Candidate, model: str) -> bool:
+def _is_probing(candidate: Candidate, model: str) -> bool:
     """Return whether a request for the model is already on the worker or reserved for it."""
     if candidate.reserved.by_model.get(model):
         return True
@@ -148,17 +155,17 @@ def _is_tried(candidate: Candidate, model: str) -> bool:
     return status is not None and (not status.is_ready or status.in_flight > 0 or status.queued > 0)
 
 
-def _why(failing: ModelFailure) -> str:
+def _describe_failure(failing: ModelFailure) -> str:
     loads, calls = failing.failed_loads, failing.lost_calls
     what = f"{loads} consecutive load{'s' * (loads != 1)} failed" if loads else f"{calls} consecutive requests failed"
     return f"{what} ({failing.why})" if failing.why else what
 
 
-def soonest_s(passed_over: Iterable[SkippedWorker], now: float) -> float:
+def earliest_retry_s(skipped: Iterable[SkippedWorker], now: float) -> float:
     """Return the time until the first backoff ends: 0.0 if a worker is being probed, infinite if the list is empty."""
-    return min((max(0.0, each.until - now) for each in passed_over), default=float("inf"))
+    return min((max(0.0, each.until - now) for each in skipped), default=float("inf"))
 
 
-def without(request: PlacementRequest, passed_over: Iterable[SkippedWorker]) -> PlacementRequest:
+def exclude_skipped(request: PlacementRequest, skipped: Iterable[SkippedWorker]) -> PlacementRequest:
     """Return the request with the skipped workers excluded."""
-    return request.excluding([each.node_id for each in passed_over])
+    return request.excluding([each.node_id for each in skipped])

@@ -13,32 +13,32 @@ from operator import attrgetter
 from typing import Protocol
 
 from roost.cluster.models.known_models import SharedCatalogue
-from roost.cluster.tracking.worker_entry import room_bytes
+from roost.cluster.tracking.worker_entry import unpinned_memory
 from roost.cluster.view import ClusterView, WorkerEntry, fits
 from roost.cluster.worker_state import CatalogueModel, Liveness, ModelPhase, ReportDelta, WorkerState
 from roost.placement.state.candidate import Candidate, Group, GroupKey
 from roost.placement.state.reservations import Reservations
 
-_NOBODY: Mapping[str, Candidate] = {}
+_NO_CANDIDATES: Mapping[str, Candidate] = {}
 _READY = ModelPhase.READY  # cached: enum member lookup is too slow for every model of every report
 
 
-class FleetFollower(Protocol):
+class FleetListener(Protocol):
     """Receives fleet changes, to keep a policy's index up to date."""
 
-    def joined(self, candidate: Candidate) -> None:
+    def on_joined(self, candidate: Candidate) -> None:
         """Handle a new candidate. `on_model_ready` follows for each of its ready models."""
 
-    def left(self, candidate: Candidate) -> None:
+    def on_left(self, candidate: Candidate) -> None:
         """Handle a removed candidate. `on_model_lost` was already called for each of its ready models."""
 
-    def lighter(self, candidate: Candidate) -> None:
+    def on_load_decreased(self, candidate: Candidate) -> None:
         """Handle a change that may have decreased the candidate's load."""
 
-    def gained(self, candidate: Candidate, model: str) -> None:
+    def on_model_ready(self, candidate: Candidate, model: str) -> None:
         """Handle a model that became ready on the candidate."""
 
-    def lost(self, candidate: Candidate, model: str) -> None:
+    def on_model_lost(self, candidate: Candidate, model: str) -> None:
         """Handle a model that is no longer ready on the candidate."""
 
 
@@ -55,17 +55,17 @@ class Fleet:
         self._open_groups: list[Group] = []
         self._ready_on: dict[str, dict[str, Candidate]] = {}
         self._loading_on: dict[str, dict[str, Candidate]] = {}
-        self._followers: list[FleetFollower] = []
+        self._listeners: list[FleetListener] = []
 
     # --- queries ---
 
-    def follow(self, follower: FleetFollower) -> None:
+    def subscribe(self, listener: FleetListener) -> None:
         """Register a listener and replay the current candidates to it."""
-        self._followers.append(follower)
+        self._listeners.append(listener)
         for candidate in self._candidates.values():
-            follower.joined(candidate)
+            listener.on_joined(candidate)
             for model in sorted(candidate.ready):
-                follower.gained(candidate, model)
+                listener.on_model_ready(candidate, model)
 
     def get(self, node_id: str) -> Candidate | None:
         return self._candidates.get(node_id)
@@ -96,14 +96,14 @@ class Fleet:
         first = sum(name < model for name in self._view.catalogue()) % max(1, len(members))
         return members[first:] + members[:first]
 
-    def has_room_for_all(self) -> bool:
+    def all_models_fit(self) -> bool:
         """Return whether the cluster's memory could hold one replica of every known model."""
         wanted = sum(known.size_bytes for known in self._view.catalogue().values())
-        return wanted <= sum(room_bytes(candidate.state) for candidate in self.candidates())
+        return wanted <= sum(unpinned_memory(candidate.state) for candidate in self.candidates())
 
     def ready_on(self, model: str) -> Mapping[str, Candidate]:
         """Return the candidates that have the model ready, by node_id."""
-        return self._ready_on.get(model, _NOBODY)
+        return self._ready_on.get(model, _NO_CANDIDATES)
 
     def has_ready(self, model: str) -> bool:
         """Return whether any candidate has the model ready."""
@@ -111,30 +111,30 @@ class Fleet:
 
     def loading_on(self, model: str) -> Mapping[str, Candidate]:
         """Return the candidates that are loading the model, by node_id."""
-        return self._loading_on.get(model, _NOBODY)
+        return self._loading_on.get(model, _NO_CANDIDATES)
 
     def about_to_load(self, model: str) -> Sequence[Candidate]:
         """Return the candidates that were ordered to load the model but have not reported the load yet."""
-        told = self._reservations.about_to_load(model)
-        return [candidate for node_id in told if (candidate := self._candidates.get(node_id)) is not None] if told else ()
+        node_ids = self._reservations.about_to_load(model)
+        return [candidate for node_id in node_ids if (candidate := self._candidates.get(node_id)) is not None] if node_ids else ()
 
-    def copies(self, model: str) -> int:
+    def replica_count(self, model: str) -> int:
         """Count the candidates that have the model ready or loading."""
         return len(self.ready_on(model)) + len(self.loading_on(model))
 
-    def bounded(self) -> Sequence[CatalogueModel]:
+    def bounded_models(self) -> Sequence[CatalogueModel]:
         """Return the models that set `min_copies` or `max_copies`."""
-        return self._view.bounded
+        return self._view.bounded_models
 
-    def must_keep(self, model: str) -> bool:
+    def is_at_min_replicas(self, model: str) -> bool:
         """Return whether evicting a replica would leave the model below `min_copies`."""
-        known = self._view.model(model) if self._view.bounded else None
-        return known is not None and self.copies(model) <= known.min_copies
+        known = self._view.model(model) if self._view.bounded_models else None
+        return known is not None and self.replica_count(model) <= known.min_copies
 
-    def may_copy(self, model: str) -> bool:
+    def can_add_replica(self, model: str) -> bool:
         """Return whether `max_copies` allows another replica of the model."""
-        known = self._view.model(model) if self._view.bounded else None
-        return known is None or not known.max_copies or self.copies(model) < known.max_copies
+        known = self._view.model(model) if self._view.bounded_models else None
+        return known is None or not known.max_copies or self.replica_count(model) < known.max_copies
 
     def cold_start_worth_s(self, model: str) -> float:
         """Return the catalogue's value of avoiding one cold start, in seconds of keeping an idle replica; 0.0 if unset."""
@@ -145,7 +145,7 @@ class Fleet:
         """Return every model that is ready on some candidate."""
         return self._ready_on.keys()
 
-    def ready_there(self, node_id: str) -> AbstractSet[str]:
+    def ready_models_on(self, node_id: str) -> AbstractSet[str]:
         """Return the models that are ready on a worker; empty if it is not a candidate."""
         candidate = self.get(node_id)
         return frozenset() if candidate is None else candidate.ready
@@ -169,7 +169,7 @@ class Fleet:
 
     # --- updates ---
 
-    def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None) -> None:
+    def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None) -> None:
         """Apply a change to one worker's entry in the view (a `ViewListener`)."""
         entry = after or before
         if entry is None:
@@ -180,9 +180,9 @@ class Fleet:
             self._draining.pop(node_id, None)
         if after is not None and after.is_available:
             if candidate is None:
-                self._join(Candidate(after, self._reservations.tally(node_id)))
+                self._join(Candidate(after, self._reservations.totals(node_id)))
             else:
-                self._update(candidate, after, said)
+                self._update(candidate, after, delta)
             return
         if candidate is not None:
             self._leave(candidate)
@@ -195,44 +195,44 @@ class Fleet:
         if candidate is None:
             return
         if candidate.recount():
-            for follower in self._followers:
-                follower.lighter(candidate)
+            for listener in self._listeners:
+                listener.on_load_decreased(candidate)
 
     def _join(self, candidate: Candidate) -> None:
         self._candidates[candidate.node_id] = candidate
         self._group_of(candidate).add(candidate)
-        for follower in self._followers:
-            follower.joined(candidate)
+        for listener in self._listeners:
+            listener.on_joined(candidate)
         self._set_ready(candidate, is_new=True)
 
     def _leave(self, candidate: Candidate) -> None:
         for model in sorted(candidate.ready):
-            self._lose(candidate, model)
+            self._remove_ready(candidate, model)
         for model in candidate.loading:
             _unlist(self._loading_on, model, candidate)
-        for follower in self._followers:
-            follower.left(candidate)
+        for listener in self._listeners:
+            listener.on_left(candidate)
         del self._candidates[candidate.node_id]
         group = candidate.group
         group.remove(candidate)
         if not group.members:
             self._drop_group(group)
 
-    def _update(self, candidate: Candidate, entry: WorkerEntry, said: ReportDelta | None) -> None:
+    def _update(self, candidate: Candidate, entry: WorkerEntry, delta: ReportDelta | None) -> None:
         """Apply a newer report from a worker that remains a candidate."""
-        room = room_bytes(entry.state)
-        holds_the_same = said is not None and _holds_the_same(candidate, entry.state, said)
-        if self._changes_group(candidate, entry, room, holds_the_same=holds_the_same):
+        unpinned = unpinned_memory(entry.state)
+        same_models = delta is not None and _has_same_models(candidate, entry.state, delta)
+        if self._changes_group(candidate, entry, unpinned, same_models=same_models):
             self._leave(candidate)
             moved = Candidate(entry, candidate.reserved)
-            moved.go_on(candidate.ready_since)
+            moved.restore(candidate.ready_since)
             self._join(moved)
             return
-        candidate.renew(entry, room, said)
-        if not holds_the_same:
+        candidate.update(entry, unpinned, delta)
+        if not same_models:
             self._set_ready(candidate, is_new=False)
-        for follower in self._followers:
-            follower.lighter(candidate)
+        for listener in self._listeners:
+            listener.on_load_decreased(candidate)
 
     def _set_ready(self, candidate: Candidate, *, is_new: bool) -> None:
         """Update the ready and loading indexes. `is_new` means the worker just joined, so its load times are unknown."""
@@ -244,11 +244,11 @@ class Fleet:
             return
         lost, gained = candidate.set_ready(ready, is_new=is_new)
         for model in sorted(lost):  # sorted for reproducibility: set order differs between processes
-            self._lose(candidate, model)
+            self._remove_ready(candidate, model)
         for model in sorted(gained):
             self._ready_on.setdefault(model, {})[candidate.node_id] = candidate
-            for follower in self._followers:
-                follower.gained(candidate, model)
+            for listener in self._listeners:
+                listener.on_model_ready(candidate, model)
 
     def _set_loading(self, candidate: Candidate, loading: AbstractSet[str]) -> None:
         before = candidate.set_loading(loading)
@@ -257,18 +257,18 @@ class Fleet:
         for model in loading - before:
             self._loading_on.setdefault(model, {})[candidate.node_id] = candidate
 
-    def _lose(self, candidate: Candidate, model: str) -> None:
-        for follower in self._followers:
-            follower.lost(candidate, model)
+    def _remove_ready(self, candidate: Candidate, model: str) -> None:
+        for listener in self._listeners:
+            listener.on_model_lost(candidate, model)
         _unlist(self._ready_on, model, candidate)
 
     # --- groups -----------------------------------------------------------------------------------
 
-    def _changes_group(self, candidate: Candidate, entry: WorkerEntry, room: int, *, holds_the_same: bool) -> bool:
+    def _changes_group(self, candidate: Candidate, entry: WorkerEntry, unpinned: int, *, same_models: bool) -> bool:
         before, state = candidate.entry, entry.state
         if entry.catalogue is not before.catalogue:
             return True
-        if room == candidate.room_bytes and (holds_the_same or state.models.keys() == before.state.models.keys()):
+        if unpinned == candidate.unpinned_bytes and (same_models or state.models.keys() == before.state.models.keys()):
             return False
         return self._key_of(entry) != candidate.group.key
 
@@ -285,12 +285,12 @@ class Fleet:
 
     def _key_of(self, entry: WorkerEntry) -> GroupKey:
         """Return the group key: the resident models, plus those that fit in unpinned memory (from its catalogue, if it has one)."""
-        state, room = entry.state, room_bytes(entry.state)
+        state, unpinned = entry.state, unpinned_memory(entry.state)
         if entry.catalogue is not None:
-            loadable = _fitting(entry.catalogue, room)
+            loadable = _fitting(entry.catalogue, unpinned)
             return GroupKey(loadable if state.models.keys() <= loadable else loadable.union(state.models))
-        unfitting = {name for name in state.models if not fits(self._size_of(name), room)}
-        return GroupKey(frozenset(unfitting), is_open=True, room_bytes=room)
+        unfitting = {name for name in state.models if not fits(self._size_of(name), unpinned)}
+        return GroupKey(frozenset(unfitting), is_open=True, room_bytes=unpinned)
 
     def _size_of(self, model: str) -> int:
         known = self._view.model(model)
@@ -309,10 +309,10 @@ class Fleet:
         return f"<Fleet {len(self._candidates)} candidates in {len(self._groups)} groups, {len(self._draining)} draining>"
 
 
-def _holds_the_same(candidate: Candidate, state: WorkerState, said: ReportDelta) -> bool:
+def _has_same_models(candidate: Candidate, state: WorkerState, delta: ReportDelta) -> bool:
     """Return whether a report's delta leaves the sets of ready and loading models unchanged."""
     models, ready, loading = state.models, candidate.ready, candidate.loading
-    for name in said.changed_models:
+    for name in delta.changed_models:
         status = models.get(name)
         if status is None:
             if name in ready or name in loading:
@@ -329,8 +329,8 @@ def _unlist(table: dict[str, dict[str, Candidate]], model: str, candidate: Candi
         del table[model]
 
 
-def _fitting(catalogue: SharedCatalogue, room: int) -> frozenset[str]:
+def _fitting(catalogue: SharedCatalogue, unpinned: int) -> frozenset[str]:
     """Return the catalogue's models that fit in `unpinned` bytes. If all fit, the catalogue's shared set is reused."""
-    if fits(catalogue.largest_bytes, room):
+    if fits(catalogue.largest_bytes, unpinned):
         return catalogue.names
-    return frozenset(name for name, model in catalogue.models.items() if fits(model.size_bytes, room))
+    return frozenset(name for name, model in catalogue.models.items() if fits(model.size_bytes, unpinned))

@@ -5,46 +5,46 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from roost.placement.state.candidate import Candidate, Group
-from roost.placement.state.fleet import Fleet, FleetFollower
+from roost.placement.state.fleet import Fleet, FleetListener
 from roost.placement.state.load_index import LoadIndex
 
 
-class IndexByGroup(FleetFollower):
+class IndexByGroup(FleetListener):
     """Keeps one `LoadIndex` per non-empty group, holding exactly that group's members."""
 
     def __init__(self, fleet: Fleet, key_of: Callable[[Candidate], float]) -> None:
         self._fleet = fleet
         self._key_of = key_of
         self._indexes: dict[Group, LoadIndex] = {}
-        fleet.follow(self)
+        fleet.subscribe(self)
 
     def for_model(self, model: str) -> list[LoadIndex]:
         """Return the indexes of the groups that can take a request for the model."""
         return [self._indexes[group] for group in self._fleet.groups_for(model)]
 
-    def joined(self, candidate: Candidate) -> None:
+    def on_joined(self, candidate: Candidate) -> None:
         index = self._indexes.get(candidate.group)
         if index is None:
             index = self._indexes[candidate.group] = LoadIndex(self._key_of)
         index.add(candidate)
 
-    def left(self, candidate: Candidate) -> None:
+    def on_left(self, candidate: Candidate) -> None:
         index = self._indexes[candidate.group]
         index.remove(candidate)
         if len(index) == 0:
             del self._indexes[candidate.group]
 
-    def lighter(self, candidate: Candidate) -> None:
-        self._indexes[candidate.group].lighter(candidate)
+    def on_load_decreased(self, candidate: Candidate) -> None:
+        self._indexes[candidate.group].decrease_key(candidate)
 
-    def gained(self, candidate: Candidate, model: str) -> None:
+    def on_model_ready(self, candidate: Candidate, model: str) -> None:
         pass
 
-    def lost(self, candidate: Candidate, model: str) -> None:
+    def on_model_lost(self, candidate: Candidate, model: str) -> None:
         pass
 
 
-class IndexByModel(FleetFollower):
+class IndexByModel(FleetListener):
     """Keeps one `LoadIndex` per model, holding exactly the candidates in `Fleet.ready_on(model)`.
 
     `key_for(model)` returns that index's key function. `lowered(candidate)` returns the models whose key may have dropped below the stored
@@ -62,25 +62,25 @@ class IndexByModel(FleetFollower):
         self._indexes: dict[str, LoadIndex] = {}
         self.get: Callable[[str], LoadIndex | None] = self._indexes.get
         """Return a model's index, or None if the model is not ready anywhere."""
-        fleet.follow(self)
+        fleet.subscribe(self)
 
-    def joined(self, candidate: Candidate) -> None:
+    def on_joined(self, candidate: Candidate) -> None:
         pass
 
-    def left(self, candidate: Candidate) -> None:
+    def on_left(self, candidate: Candidate) -> None:
         pass
 
-    def lighter(self, candidate: Candidate) -> None:
+    def on_load_decreased(self, candidate: Candidate) -> None:
         for model in self._lowered(candidate):
-            self._indexes[model].lighter(candidate)
+            self._indexes[model].decrease_key(candidate)
 
-    def gained(self, candidate: Candidate, model: str) -> None:
+    def on_model_ready(self, candidate: Candidate, model: str) -> None:
         index = self._indexes.get(model)
         if index is None:
             index = self._indexes[model] = LoadIndex(self._key_for(model))
         index.add(candidate)
 
-    def lost(self, candidate: Candidate, model: str) -> None:
+    def on_model_lost(self, candidate: Candidate, model: str) -> None:
         index = self._indexes[model]
         index.remove(candidate)
         if len(index) == 0:

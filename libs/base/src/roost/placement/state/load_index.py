@@ -19,12 +19,12 @@ _SLACK = 64  # empty buckets tolerated before a rebuild
 
 
 @dataclass(eq=False, slots=True)
-class _Place:
+class _IndexEntry:
     """A candidate's stored key, its bucket, and its position `at` in that bucket."""
 
     candidate: Candidate
     key: float
-    bucket: list[_Place]
+    bucket: list[_IndexEntry]
     at: int
 
 
@@ -35,34 +35,34 @@ class LoadIndex:
     2 buckets per candidate, plus _SLACK.
     """
 
-    __slots__ = ("_buckets", "_heap", "_key_of", "_places")
+    __slots__ = ("_buckets", "_entries", "_heap", "_key_of")
 
     def __init__(self, key_of: Callable[[Candidate], float]) -> None:
         self._key_of = key_of
-        self._buckets: dict[float, list[_Place]] = {}
+        self._buckets: dict[float, list[_IndexEntry]] = {}
         self._heap: list[float] = []
-        self._places: dict[Candidate, _Place] = {}
+        self._entries: dict[Candidate, _IndexEntry] = {}
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._entries)
 
     def add(self, candidate: Candidate) -> None:
-        place = _Place(candidate, 0.0, [], 0)
-        self._file(place, self._key_of(candidate))
-        self._places[candidate] = place
+        entry = _IndexEntry(candidate, 0.0, [], 0)
+        self._insert(entry, self._key_of(candidate))
+        self._entries[candidate] = entry
 
     def remove(self, candidate: Candidate) -> None:
-        _take(self._places.pop(candidate))
+        _unlink(self._entries.pop(candidate))
 
-    def lighter(self, candidate: Candidate) -> None:
+    def decrease_key(self, candidate: Candidate) -> None:
         """Move the candidate if its true key has dropped below its stored key."""
         true_key = self._key_of(candidate)
-        place = self._places[candidate]
-        if true_key < place.key:
-            _take(place)
-            self._file(place, true_key)
+        entry = self._entries[candidate]
+        if true_key < entry.key:
+            _unlink(entry)
+            self._insert(entry, true_key)
 
-    def lightest_key(self) -> float | None:
+    def min_key(self) -> float | None:
         """Return the smallest stored key, a lower bound on all true keys; None if the index is empty."""
         while self._heap:
             key = self._heap[0]
@@ -72,65 +72,65 @@ class LoadIndex:
             del self._buckets[key]
         return None
 
-    def filed_under(self, key: float) -> int:
+    def bucket_size(self, key: float) -> int:
         """Count the candidates stored under the key."""
         return len(self._buckets[key])
 
-    def lightest(self, rng: Rng) -> Candidate | None:
+    def pick_min(self, rng: Rng) -> Candidate | None:
         """Return the candidate with the smallest true key, breaking ties at random. A fast path of `pick_min` for one index."""
         key_of, heap, buckets = self._key_of, self._heap, self._buckets
         while heap:
             key = heap[0]
             bucket = buckets[key]
-            filed = len(bucket)
-            if not filed:
+            size = len(bucket)
+            if not size:
                 heappop(heap)
                 del buckets[key]
                 continue
-            place = bucket[int(rng.random() * filed) if filed > 1 else 0]
-            true_key = key_of(place.candidate)
+            entry = bucket[int(rng.random() * size) if size > 1 else 0]
+            true_key = key_of(entry.candidate)
             if true_key == key:
-                return place.candidate
-            if filed == 1 and true_key not in buckets:  # common case, a bucket of one: re-key the bucket itself
+                return entry.candidate
+            if size == 1 and true_key not in buckets:  # common case, a bucket of one: re-key the bucket itself
                 heapreplace(heap, true_key)
                 del buckets[key]
                 buckets[true_key] = bucket
-                place.key = true_key
+                entry.key = true_key
                 continue
-            _take(place)
-            self._file(place, true_key)
+            _unlink(entry)
+            self._insert(entry, true_key)
             heap, buckets = self._heap, self._buckets  # `_insert` may have rebuilt them
         return None
 
-    def near(self, count: int) -> list[Candidate]:
+    def near_min(self, count: int) -> list[Candidate]:
         """Return up to `count` candidates from the top of the heap, without correcting their keys."""
         found: list[Candidate] = []
         for key in self._heap[:count]:
-            for place in self._buckets[key]:
-                found.append(place.candidate)
+            for entry in self._buckets[key]:
+                found.append(entry.candidate)
                 if len(found) == count:
                     return found
         return found
 
     def draw(self, key: float, position: int) -> Candidate | None:
         """Return the candidate at this bucket position. If its stored key is stale, re-insert it and return None."""
-        place = self._buckets[key][position]
-        true_key = self._key_of(place.candidate)
+        entry = self._buckets[key][position]
+        true_key = self._key_of(entry.candidate)
         if true_key == key:
-            return place.candidate
-        _take(place)
-        self._file(place, true_key)
+            return entry.candidate
+        _unlink(entry)
+        self._insert(entry, true_key)
         return None
 
-    def _file(self, place: _Place, key: float) -> None:
+    def _insert(self, entry: _IndexEntry, key: float) -> None:
         bucket = self._buckets.get(key)
         if bucket is None:
-            if len(self._heap) > 2 * len(self._places) + _SLACK:
+            if len(self._heap) > 2 * len(self._entries) + _SLACK:
                 self._rebuild()
             bucket = self._buckets[key] = []
             heappush(self._heap, key)
-        place.key, place.bucket, place.at = key, bucket, len(bucket)
-        bucket.append(place)
+        entry.key, entry.bucket, entry.at = key, bucket, len(bucket)
+        bucket.append(entry)
 
     def _rebuild(self) -> None:
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket}
@@ -138,54 +138,54 @@ class LoadIndex:
         heapify(self._heap)
 
     def __repr__(self) -> str:
-        return f"<LoadIndex {len(self)} candidates under {len(self._buckets)} keys, lightest {self.lightest_key()}>"
+        return f"<LoadIndex {len(self)} candidates under {len(self._buckets)} keys, lightest {self.min_key()}>"
 
 
-def _take(place: _Place) -> None:
+def _unlink(entry: _IndexEntry) -> None:
     """Remove an entry from its bucket by moving the last entry into its position."""
-    last = place.bucket.pop()
-    if last is not place:
-        place.bucket[place.at] = last
-        last.at = place.at
+    last = entry.bucket.pop()
+    if last is not entry:
+        entry.bucket[entry.at] = last
+        last.at = entry.at
 
 
-def lightest(indexes: Sequence[LoadIndex], rng: Rng, excluded: AbstractSet[str] = frozenset()) -> Candidate | None:
+def pick_min(indexes: Sequence[LoadIndex], rng: Rng, excluded: AbstractSet[str] = frozenset()) -> Candidate | None:
     """Return the candidate with the smallest true key in any of `indexes`, or None. Ties are broken uniformly at random.
 
     Each draw is uniform over the entries under the smallest key. A stale or excluded entry is taken out and the draw is repeated. Excluded
     entries are put back at the end.
     """
     if len(indexes) == 1 and not excluded:
-        return indexes[0].lightest(rng)
-    aside: list[tuple[LoadIndex, Candidate]] = []
+        return indexes[0].pick_min(rng)
+    removed: list[tuple[LoadIndex, Candidate]] = []
     found: Candidate | None = None
     while found is None:
-        key, first = _first(indexes)
+        key, first = _min_key_indexes(indexes)
         if key is None:
             break
-        index, position = _position(first, key, rng)
+        index, position = _random_position(first, key, rng)
         found = index.draw(key, position)
         if found is not None and found.node_id in excluded:
             index.remove(found)
-            aside.append((index, found))
+            removed.append((index, found))
             found = None
-    for index, candidate in aside:
+    for index, candidate in removed:
         index.add(candidate)
     return found
 
 
-def _first(indexes: Sequence[LoadIndex]) -> tuple[float | None, list[LoadIndex]]:
+def _min_key_indexes(indexes: Sequence[LoadIndex]) -> tuple[float | None, list[LoadIndex]]:
     """Return the smallest stored key and the indexes that contain it."""
-    keys = [index.lightest_key() for index in indexes]
+    keys = [index.min_key() for index in indexes]
     smallest = min((key for key in keys if key is not None), default=None)
     return smallest, [index for index, key in zip(indexes, keys, strict=True) if key == smallest]
 
 
-def _position(indexes: Sequence[LoadIndex], key: float, rng: Rng) -> tuple[LoadIndex, int]:
+def _random_position(indexes: Sequence[LoadIndex], key: float, rng: Rng) -> tuple[LoadIndex, int]:
     """Pick one entry under `key` uniformly at random, and return its index and position."""
-    position = int(rng.random() * sum(index.filed_under(key) for index in indexes))
+    position = int(rng.random() * sum(index.bucket_size(key) for index in indexes))
     for index in indexes:
-        if position < index.filed_under(key):
+        if position < index.bucket_size(key):
             return index, position
-        position -= index.filed_under(key)
+        position -= index.bucket_size(key)
     raise AssertionError("position exceeds the total bucket size")

@@ -22,20 +22,20 @@ def ahead_and_free(candidate: Candidate, priority: int) -> tuple[int, int]:
     return waiting + at_or_above, free
 
 
-def held_up_requests(candidate: Candidate) -> int:
+def count_blocked(candidate: Candidate) -> int:
     """Count the queued requests that cannot use a free slot, because their model is loading or at its concurrency limit."""
-    held_up = candidate.held_up
-    if held_up is None:
-        held_up = 0
+    blocked = candidate.blocked_requests
+    if blocked is None:
+        blocked = 0
         if candidate.state.queue_depth:
             for status in candidate.state.models.values():
                 if status.queued and (not status.is_ready or 0 < status.max_parallel <= status.in_flight):
-                    held_up += status.queued
-        candidate.keep_held_up(held_up)
-    return held_up
+                    blocked += status.queued
+        candidate.cache_blocked_requests(blocked)
+    return blocked
 
 
-def untold_queue(candidate: Candidate) -> int:
+def unattributed_queue(candidate: Candidate) -> int:
     """Count the queued requests whose model is unknown. Gossip carries only the total queue depth."""
     state = candidate.state
     return state.queue_depth and max(0, state.queue_depth - sum([status.queued for status in state.models.values()]))

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-MAX_KNOWN: Final = 65_536  # about 350 bytes each: 23 MB, or thousands of long conversations
+MAX_BLOCKS_TRACKED: Final = 65_536  # about 350 bytes each: 23 MB, or thousands of long conversations
 MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
 
 
@@ -27,21 +27,21 @@ class PrefixIndex:
     def __init__(self) -> None:
         self._sent: OrderedDict[tuple[str, int], dict[str, float]] = OrderedDict()
 
-    def sent(self, model: str, prefix: Sequence[int], node_id: str, now: float) -> None:
+    def record(self, model: str, prefix: Sequence[int], node_id: str, now: float) -> None:
         """Record that a prompt with this prefix was sent to the worker."""
-        known = self._sent
+        table = self._sent
         for block in reversed(prefix):  # reversed so that the most shared (first) blocks are evicted last
             key = (model, block)
-            holders = known.setdefault(key, {})
-            known.move_to_end(key)
+            holders = table.setdefault(key, {})
+            table.move_to_end(key)
             holders.pop(node_id, None)
             holders[node_id] = now
             if len(holders) > MAX_HOLDERS:
                 del holders[next(iter(holders))]
-        while len(known) > MAX_KNOWN:
-            known.popitem(last=False)
+        while len(table) > MAX_BLOCKS_TRACKED:
+            table.popitem(last=False)
 
-    def known(self, model: str, prefix: Sequence[int]) -> Mapping[str, CachedPrefix]:
+    def lookup(self, model: str, prefix: Sequence[int]) -> Mapping[str, CachedPrefix]:
         """Return the longest cached part of the prefix for each worker."""
         found: dict[str, CachedPrefix] = {}
         for blocks, block in enumerate(prefix, 1):

@@ -14,12 +14,12 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 
 from roost.cluster.names import PRIORITIES
-from roost.cluster.tracking.worker_entry import WorkerEntry, is_later_life
+from roost.cluster.tracking.worker_entry import WorkerEntry, has_restarted
 from roost.cluster.values import value
 from roost.cluster.worker_state import DecisionOutcome
 
 SIMPLE_REPORTER_BOUND_S = 1.0  # a worker that reports no outcomes is assumed to include a request in its reports after this
-TOLD_FOR_S = 1.0  # a load command that is not reported within this time is assumed lost
+LOAD_COMMAND_TIMEOUT_S = 1.0  # a load command that is not reported within this time is assumed lost
 
 
 @dataclass(slots=True)
@@ -61,7 +61,7 @@ class Reservations:
     def __init__(self, *, bound_s: float) -> None:
         self._bound_s = bound_s
         self._open: dict[str, Reservation] = {}
-        self._tallies: dict[str, ReservationTotals] = {}
+        self._totals: dict[str, ReservationTotals] = {}
         self._about_to_load: dict[str, dict[str, None]] = {}  # model -> workers, in command order
         self.next_expiry = math.inf  # lower bound on the next expiry; a cheap check for every decision
 
@@ -69,48 +69,48 @@ class Reservations:
         """Return all open reservations as (decision id, reservation), oldest first."""
         return tuple(self._open.items())
 
-    def tally(self, node_id: str) -> ReservationTotals:
+    def totals(self, node_id: str) -> ReservationTotals:
         """Return the worker's totals. The object stays the same until the worker is forgotten."""
-        tally = self._tallies.get(node_id)
-        if tally is None:
-            tally = self._tallies[node_id] = ReservationTotals()
-        return tally
+        totals = self._totals.get(node_id)
+        if totals is None:
+            totals = self._totals[node_id] = ReservationTotals()
+        return totals
 
     def count(self, node_id: str) -> int:
-        tally = self._tallies.get(node_id)
-        return 0 if tally is None else tally.count
+        totals = self._totals.get(node_id)
+        return 0 if totals is None else totals.count
 
-    def make(self, decision_id: str, reservation: Reservation, tally: ReservationTotals | None = None) -> None:
+    def make(self, decision_id: str, reservation: Reservation, totals: ReservationTotals | None = None) -> None:
         """Add a reservation. Pass the worker's `totals` if they are at hand, to skip a lookup."""
         model, priority = reservation.model, reservation.priority
         if not self._open:
             self.next_expiry = reservation.made_at + self._bound_s
         self._open[decision_id] = reservation
-        if tally is None:
-            tally = self.tally(reservation.node_id)
-        tally.open[decision_id] = reservation
-        tally.count += 1
+        if totals is None:
+            totals = self.totals(reservation.node_id)
+        totals.open[decision_id] = reservation
+        totals.count += 1
         if priority:
-            tally.by_priority[priority] += 1
-        by_model = tally.by_model
+            totals.by_priority[priority] += 1
+        by_model = totals.by_model
         by_model[model] = by_model[model] + 1 if model in by_model else 1
 
     def make_for_load(self, node_id: str, model: str, now: float) -> None:
         """Add a reservation for a load command, unless one is already open."""
-        name = _name_of_load(node_id, model)
+        name = _load_reservation_id(node_id, model)
         if name not in self._open:
             self.make(name, Reservation(node_id, model, 0, now))
-            self.tally(node_id).loads[name] = model
+            self.totals(node_id).loads[name] = model
             self._about_to_load.setdefault(model, {})[node_id] = None
 
     def about_to_load(self, model: str) -> Collection[str]:
         """Return the workers that were ordered to load the model but have not reported the load yet."""
         return self._about_to_load.get(model, ())
 
-    def go_on(self, reservations: Iterable[tuple[str, Reservation]]) -> None:
+    def restore(self, reservations: Iterable[tuple[str, Reservation]]) -> None:
         """Add the reservations from a snapshot taken with `open`."""
         for name, reservation in reservations:
-            if name == _name_of_load(reservation.node_id, reservation.model):
+            if name == _load_reservation_id(reservation.node_id, reservation.model):
                 self.make_for_load(reservation.node_id, reservation.model, reservation.made_at)
             else:
                 self.make(name, reservation)
@@ -121,24 +121,24 @@ class Reservations:
         if reservation is None:
             return None
         node_id, model, priority = reservation.node_id, reservation.model, reservation.priority
-        tally = self._tallies[node_id]
-        del tally.open[decision_id]
-        tally.count -= 1
-        if tally.loads and tally.loads.pop(decision_id, None) is not None:
-            told = self._about_to_load[model]
-            del told[node_id]
-            if not told:
+        totals = self._totals[node_id]
+        del totals.open[decision_id]
+        totals.count -= 1
+        if totals.loads and totals.loads.pop(decision_id, None) is not None:
+            workers = self._about_to_load[model]
+            del workers[node_id]
+            if not workers:
                 del self._about_to_load[model]
         if priority:
-            tally.by_priority[priority] -= 1
-        by_model = tally.by_model
+            totals.by_priority[priority] -= 1
+        by_model = totals.by_model
         if by_model[model] == 1:
             del by_model[model]
         else:
             by_model[model] -= 1
         return node_id
 
-    def reported(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:
+    def apply_report(self, before: WorkerEntry | None, after: WorkerEntry, *, is_whole: bool) -> None:
         """Drop the reservations that a report confirms or makes obsolete.
 
         These are the loads and decisions it lists, all of them after a restart, and old ones of a worker that reports no outcomes.
@@ -147,36 +147,36 @@ class Reservations:
         state = after.state
         if self._about_to_load:
             self.drop_loads(state.node_id, state.models, after.received_at)
-        if is_whole and before is not None and is_later_life(before.state, state):
+        if is_whole and before is not None and has_restarted(before.state, state):
             self.drop_made_before(state.node_id, math.inf)
         elif state.outcomes:  # drop them before `settle` would, so that fleet listeners are notified only once
-            self.drop_reached(state.node_id, state.outcomes)
+            self.drop_confirmed(state.node_id, state.outcomes)
         elif state.epoch == 0:
             self.drop_made_before(state.node_id, after.received_at - SIMPLE_REPORTER_BOUND_S)
 
-    def drop_reached(self, node_id: str, outcomes: tuple[DecisionOutcome, ...]) -> None:
+    def drop_confirmed(self, node_id: str, outcomes: tuple[DecisionOutcome, ...]) -> None:
         """Drop the worker's reservations for the decisions listed in `outcomes`."""
-        tally = self._tallies.get(node_id)
-        if tally is None:
+        totals = self._totals.get(node_id)
+        if totals is None:
             return
         for outcome in outcomes:
-            if outcome.decision_id in tally.open:
+            if outcome.decision_id in totals.open:
                 self.drop(outcome.decision_id)
 
-    def drop_loads(self, node_id: str, shown: Container[str], now: float) -> None:
+    def drop_loads(self, node_id: str, reported: Container[str], now: float) -> None:
         """Drop the worker's load reservations whose model is in `reported` or that are older than LOAD_COMMAND_TIMEOUT_S."""
-        tally = self._tallies.get(node_id)
-        if tally is not None and tally.loads:
-            for name, model in tuple(tally.loads.items()):
-                if model in shown or tally.open[name].made_at + TOLD_FOR_S <= now:
+        totals = self._totals.get(node_id)
+        if totals is not None and totals.loads:
+            for name, model in tuple(totals.loads.items()):
+                if model in reported or totals.open[name].made_at + LOAD_COMMAND_TIMEOUT_S <= now:
                     self.drop(name)
 
     def drop_made_before(self, node_id: str, before: float) -> bool:
         """Drop the worker's reservations made before the given time. Return whether there were any."""
-        tally = self._tallies.get(node_id)
-        if tally is None or tally.count == 0:
+        totals = self._totals.get(node_id)
+        if totals is None or totals.count == 0:
             return False
-        old = [decision_id for decision_id, reservation in tally.open.items() if reservation.made_at < before]
+        old = [decision_id for decision_id, reservation in totals.open.items() if reservation.made_at < before]
         for decision_id in old:
             self.drop(decision_id)
         return bool(old)
@@ -198,16 +198,16 @@ class Reservations:
     def forget(self, node_id: str) -> None:
         """Drop all state of a removed worker."""
         self.drop_made_before(node_id, float("inf"))
-        self._tallies.pop(node_id, None)
+        self._totals.pop(node_id, None)
 
     def __len__(self) -> int:
         return len(self._open)
 
     def __repr__(self) -> str:
-        workers = sum(tally.count > 0 for tally in self._tallies.values())
+        workers = sum(totals.count > 0 for totals in self._totals.values())
         return f"<Reservations {len(self)} open on {workers} workers, bound {self._bound_s:g} s>"
 
 
-def _name_of_load(node_id: str, model: str) -> str:
+def _load_reservation_id(node_id: str, model: str) -> str:
     """Return the id of a load reservation. It cannot collide with a decision id."""
     return f"load of {model} on {node_id}"

@@ -11,7 +11,7 @@ from roost.cluster.view import ClusterView, WorkerEntry
 from roost.cluster.worker_state import NOTHING_FAILS, DecisionOutcome, ReportDelta
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
 from roost.placement.rng import Rng
-from roost.placement.state.failures import Bars, FailureTracker
+from roost.placement.state.failures import Backoffs, FailureTracker
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.reservations import Reservation, Reservations
 
@@ -31,7 +31,7 @@ class StateTracker:
         self.fleet = Fleet(view, self.reservations)
         self.failures = FailureTracker()
 
-    def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, said: ReportDelta | None) -> None:
+    def entry_changed(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None) -> None:
         """Apply a change to one worker's entry in the view (a `ViewListener`)."""
         if after is None:
             if before is not None:
@@ -41,11 +41,11 @@ class StateTracker:
                 self.failures.forget(before.node_id)
             return
         if before is None or before.state is not after.state:
-            self.reservations.reported(before, after, is_whole=said is None)
-            self.estimates.learn(before, after, said)
+            self.reservations.apply_report(before, after, is_whole=delta is None)
+            self.estimates.learn(before, after, delta)
             if after.state.failing is not (NOTHING_FAILS if before is None else before.state.failing):
-                self.failures.heard(after.state, after.received_at, self._rng)
-        self.fleet.entry_changed(before, after, said)
+                self.failures.apply_report(after.state, after.received_at, self._rng)
+        self.fleet.entry_changed(before, after, delta)
 
     def settle(self, node_id: str, outcomes: Iterable[DecisionOutcome]) -> None:
         """Drop the reservations of the decisions that a worker reports as received."""
@@ -58,7 +58,7 @@ class StateTracker:
         if is_lighter:
             self.fleet.recount(node_id)
 
-    def seen(self, node_id: str, made_before: float) -> None:
+    def confirm_before(self, node_id: str, made_before: float) -> None:
         """Drop the worker's reservations made before `made_before`, for a report that includes them without listing outcomes."""
         if self.reservations.drop_made_before(node_id, made_before):
             self.fleet.recount(node_id)
@@ -72,26 +72,31 @@ class StateTracker:
         """Return the times at which models became ready, in snapshot form."""
         return tuple((name, tuple(since.items())) for name, since in self.fleet.ready_since())
 
-    def go_on(
-        self, rng: Rng, reservations: Iterable[tuple[str, Reservation]], learned: LearnedSnapshot, ready_since: ReadySince, bars: Bars
+    def restore(
+        self,
+        rng: Rng,
+        reservations: Iterable[tuple[str, Reservation]],
+        learned: LearnedSnapshot,
+        ready_since: ReadySince,
+        backoffs: Backoffs,
     ) -> None:
         """Restore from a snapshot and the current view. `reservations`, `estimates` and `fleet` become new objects."""
         self._rng = rng
         entries: Mapping[str, WorkerEntry] = self._view.entries
         self.reservations = Reservations(bound_s=self._bound_s)
-        self.reservations.go_on(reservations)
+        self.reservations.restore(reservations)
         self.estimates = WaitEstimator(self._view)
         for entry in entries.values():
             self.estimates.learn(None, entry)
         self.estimates.restore(learned)
-        self.failures.go_on(bars)
+        self.failures.restore(backoffs)
         self.fleet = Fleet(self._view, self.reservations)
         for entry in entries.values():
             self.fleet.entry_changed(None, entry, None)
         for node_id, since in ready_since:
             candidate = self.fleet.get(node_id)
             if candidate is not None:
-                candidate.go_on(dict(since))
+                candidate.restore(dict(since))
 
     def __repr__(self) -> str:
         return f"<StateTracker {self.fleet!r}, {self.reservations!r}, {self.failures!r}>"

@@ -59,8 +59,8 @@ def command_to_wire(command: Command) -> coordinator_pb2.Command:
     wire = coordinator_pb2.Command(command_id=command.command_id, term=command.term)
     action = command.action
     match action:
-        case LoadModel(model, is_pinned, leaving):
-            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, **leaving._asdict()))
+        case LoadModel(model, is_pinned, victims):
+            wire.load_model.CopyFrom(coordinator_pb2.LoadModelCommand(model=model, pin=is_pinned, **victims._asdict()))
         case UnloadModel(model, when_free, hands_over):
             wire.unload_model.CopyFrom(coordinator_pb2.UnloadModelCommand(model=model, when_free=when_free, hand_over=hands_over))
         case RerouteRequests(model, requests):
@@ -87,7 +87,7 @@ def _action_from_wire(command: coordinator_pb2.Command) -> Action:
             return LoadModel(check_model_name(load.model), load.pin, Victims(named, spare, load.evicts_no_other))
         case "unload_model":
             unload = command.unload_model
-            return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, hands_over=unload.hand_over)
+            return UnloadModel(check_model_name(unload.model), when_free=unload.when_free, migrates=unload.hand_over)
         case "hand_on":
             return RerouteRequests(check_model_name(command.hand_on.model), command.hand_on.requests)
         case "unpin_model":
@@ -118,7 +118,7 @@ def grace_from_wire(
     return drain.grace_s
 
 
-def wish_from_wire(request: coordinator_pb2.LoadModelRequest) -> LoadRequest:
+def load_request_from_wire(request: coordinator_pb2.LoadModelRequest) -> LoadRequest:
     """Decode an operator's load request. Raises InvalidField."""
     if request.replicas and request.worker_id:
         raise InvalidField("replicas", "cannot be given together with worker_id; leave one of them out")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
+from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,7 +13,7 @@ class LoadModel:
 
     model: str
     is_pinned: bool = False
-    leaving: Victims = BY_ITS_OWN_ORDER
+    victims: Victims = NO_PREFERRED_VICTIMS
     kind = "load_model"
 
 
@@ -26,7 +26,7 @@ class UnloadModel:
 
     model: str
     when_free: bool = False
-    hands_over: bool = False
+    migrates: bool = False
     kind = "unload_model"
 
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from roost.cluster.errors import NoCapacity, RoostError
-from roost.placement.effects import Errand, LoadEffect, RerouteEffect
+from roost.placement.effects import CommandEffect, LoadEffect, RerouteEffect
 from roost.service.admin.commands import Action, CommandResult, LoadModel, RerouteRequests, UnloadModel
 from roost.service.telemetry.logs import Logger
 
-MAX_ERRANDS: Final = 64  # each worker loads 1 model at a time; queued requests trigger a dropped load again
+MAX_PENDING_COMMANDS: Final = 64  # each worker loads 1 model at a time; queued requests trigger a dropped load again
 
 
 class Commands(Protocol):
@@ -32,63 +32,67 @@ class CommandDispatcher:
     def __init__(self, *, timeout_s: float, log: Logger) -> None:
         self._timeout_s = timeout_s
         self._log = log
-        self._wanted: asyncio.Queue[Errand] = asyncio.Queue(maxsize=MAX_ERRANDS)
-        self._under_way: set[tuple[str, str]] = set()
+        self._queue: asyncio.Queue[CommandEffect] = asyncio.Queue(maxsize=MAX_PENDING_COMMANDS)
+        self._pending: set[tuple[str, str]] = set()
 
-    def begin(self, errand: Errand) -> None:
+    def submit(self, effect: CommandEffect) -> None:
         """Queue a command for `run`, unless the queue is full or one is pending for the same worker and model."""
-        key = (errand.node_id, errand.model)
-        is_sent = key not in self._under_way and len(self._under_way) < MAX_ERRANDS
+        key = (effect.node_id, effect.model)
+        is_sent = key not in self._pending and len(self._pending) < MAX_PENDING_COMMANDS
         if is_sent:
-            self._under_way.add(key)
-            self._wanted.put_nowait(errand)
-        self._tell(errand)(f"{_word(errand)}_wanted", worker_id=errand.node_id, model=errand.model, is_sent=is_sent, why=errand.why)
+            self._pending.add(key)
+            self._queue.put_nowait(effect)
+        self._log_method(effect)(
+            f"{_event_prefix(effect)}_wanted", worker_id=effect.node_id, model=effect.model, is_sent=is_sent, why=effect.why
+        )
 
     async def run(self, commands: Commands) -> None:
         """Send queued commands concurrently until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task(self._one(await self._wanted.get(), commands))
+                tasks.create_task(self._send(await self._queue.get(), commands))
 
-    async def _one(self, errand: Errand, commands: Commands) -> None:
-        model = errand.model
+    async def _send(self, effect: CommandEffect, commands: Commands) -> None:
+        model = effect.model
         try:
-            result = await commands.command(errand.node_id, _action(errand), self._timeout_s)
+            result = await commands.command(effect.node_id, _action(effect), self._timeout_s)
             if result.code:
-                self._refused(errand, result.message, is_usual=result.reason == NoCapacity.reason and _may_be_outrun(errand))
+                self._log_rejection(effect, result.message, is_expected=result.reason == NoCapacity.reason and _may_lose_race(effect))
             else:
-                self._tell(errand)(f"{_word(errand)}_ended", worker_id=errand.node_id, model=model, elapsed_s=round(result.elapsed_s, 3))
-        except RoostError as refusal:
-            self._refused(errand, str(refusal))
+                self._log_method(effect)(
+                    f"{_event_prefix(effect)}_ended", worker_id=effect.node_id, model=model, elapsed_s=round(result.elapsed_s, 3)
+                )
+        except RoostError as error:
+            self._log_rejection(effect, str(error))
         finally:
-            self._under_way.discard((errand.node_id, model))
+            self._pending.discard((effect.node_id, model))
 
-    def _tell(self, errand: Errand) -> Callable[..., object]:
+    def _log_method(self, effect: CommandEffect) -> Callable[..., object]:
         """Choose the log level. Re-routes are frequent and workers count them, so they are logged at debug level."""
-        return self._log.debug if isinstance(errand, RerouteEffect) else self._log.info
+        return self._log.debug if isinstance(effect, RerouteEffect) else self._log.info
 
-    def _refused(self, errand: Errand, why: str, *, is_usual: bool = False) -> None:
-        tell = self._log.info if is_usual else self._log.warning
-        tell(f"{_word(errand)}_refused", worker_id=errand.node_id, model=errand.model, why=why)
+    def _log_rejection(self, effect: CommandEffect, why: str, *, is_expected: bool = False) -> None:
+        log_method = self._log.info if is_expected else self._log.warning
+        log_method(f"{_event_prefix(effect)}_refused", worker_id=effect.node_id, model=effect.model, why=why)
 
     def __repr__(self) -> str:
-        return f"<CommandDispatcher {len(self._under_way)} pending>"
+        return f"<CommandDispatcher {len(self._pending)} pending>"
 
 
-def _action(errand: Errand) -> Action:
-    match errand:
-        case LoadEffect(_, model, _, leaving):
-            return LoadModel(model, leaving=leaving)
+def _action(effect: CommandEffect) -> Action:
+    match effect:
+        case LoadEffect(_, model, _, victims):
+            return LoadModel(model, victims=victims)
         case RerouteEffect(_, model, _, requests):
             return RerouteRequests(model, requests)
         case _:
-            return UnloadModel(errand.model, hands_over=True)
+            return UnloadModel(effect.model, migrates=True)
 
 
-def _may_be_outrun(errand: Errand) -> bool:
+def _may_lose_race(effect: CommandEffect) -> bool:
     """Return whether this load uses only free memory, which another scheduler may claim first."""
-    return isinstance(errand, LoadEffect) and errand.leaving.evicts_no_other
+    return isinstance(effect, LoadEffect) and effect.victims.evicts_no_other
 
 
-def _word(errand: Errand) -> str:
-    return "load" if isinstance(errand, LoadEffect) else "hand_on" if isinstance(errand, RerouteEffect) else "move"
+def _event_prefix(effect: CommandEffect) -> str:
+    return "load" if isinstance(effect, LoadEffect) else "hand_on" if isinstance(effect, RerouteEffect) else "move"

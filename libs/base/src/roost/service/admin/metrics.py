@@ -13,6 +13,6 @@ class CommandMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self._commands = Counter("roost_commands", "Commands to workers, by type and result.", ["command", "result"], registry=registry)
 
-    def commanded(self, command: str, outcome: object) -> None:
+    def record_command(self, command: str, outcome: object) -> None:
         """Count a finished command. `outcome` is a RoostError if the command failed."""
         self._commands.labels(command, outcome.reason.lower() if isinstance(outcome, RoostError) else "ok").inc()

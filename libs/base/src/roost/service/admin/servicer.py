@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from grpc import aio
 
-from roost.service.admin.codec import drain_from_wire, forecast_to_wire, outcomes_to_wire, planned_to_wire, wish_from_wire
+from roost.service.admin.codec import drain_from_wire, forecast_to_wire, load_request_from_wire, outcomes_to_wire, planned_to_wire
 from roost.service.admin.operations import Operations
 from roost.v1 import coordinator_pb2, coordinator_pb2_grpc
 
@@ -25,7 +25,7 @@ class OperatorServicer(coordinator_pb2_grpc.CoordinatorServicer):
         self._command_timeout_s = command_timeout_s
 
     async def LoadModel(self, request: coordinator_pb2.LoadModelRequest, context: LoadContext) -> coordinator_pb2.LoadModelResponse:
-        outcomes = await self._operations.load(wish_from_wire(request), self._timeout_s(context.time_remaining()))
+        outcomes = await self._operations.load(load_request_from_wire(request), self._timeout_s(context.time_remaining()))
         return coordinator_pb2.LoadModelResponse(outcomes=outcomes_to_wire(outcomes))
 
     async def UnloadModel(self, request: coordinator_pb2.UnloadModelRequest, context: UnloadContext) -> coordinator_pb2.UnloadModelResponse:
@@ -44,7 +44,7 @@ class OperatorServicer(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def Plan(self, request: coordinator_pb2.PlanRequest, context: PlanContext) -> coordinator_pb2.PlanResponse:
         timeout_s = self._timeout_s(context.time_remaining())
-        steps = await self._operations.plan(request.plans, timeout_s, carries_out=request.carry_out)
+        steps = await self._operations.plan(request.plans, timeout_s, execute=request.carry_out)
         return coordinator_pb2.PlanResponse(steps=map(planned_to_wire, steps))
 
     async def Forecast(self, request: coordinator_pb2.ForecastRequest, context: ForecastContext) -> coordinator_pb2.ForecastResponse:

@@ -29,7 +29,7 @@ class CommandIds:
         return f"{self._prefix}-{self._issued}"
 
 
-def alone() -> int:
+def no_term() -> int:
     """Return the term that is used without leader election."""
     return 0
 
@@ -40,7 +40,7 @@ class WorkerStream:
     `term` returns this process's leadership term, and raises if the process is not the leader.
     """
 
-    def __init__(self, worker_id: str, epoch: int, number: int, next_id: Callable[[], str], term: Callable[[], int] = alone) -> None:
+    def __init__(self, worker_id: str, epoch: int, number: int, next_id: Callable[[], str], term: Callable[[], int] = no_term) -> None:
         self.worker_id = worker_id
         self.epoch = epoch
         self.number = number
@@ -48,7 +48,7 @@ class WorkerStream:
         self._term = term
         self._outbox: asyncio.Queue[Command] = asyncio.Queue(maxsize=2 * MAX_COMMANDS)  # half is reserved for cancellations
         self._pending: dict[str, asyncio.Future[CommandResult]] = {}
-        self._unheard: set[str] = set()  # ids of queued commands whose result is not awaited
+        self._unawaited: set[str] = set()  # ids of queued commands whose result is not awaited
         self._ended: asyncio.Future[RoostError] = asyncio.get_running_loop().create_future()
 
     def check(self, state: WorkerState) -> None:
@@ -71,34 +71,34 @@ class WorkerStream:
         if len(self._pending) >= MAX_COMMANDS or self._outbox.qsize() >= MAX_COMMANDS:
             raise NoCapacity(f"{self.worker_id} has {MAX_COMMANDS} commands pending", 1.0)
         command = Command(self._next_id(), action, self._term())
-        answer: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
-        self._pending[command.command_id] = answer
+        future: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        self._pending[command.command_id] = future
         self._outbox.put_nowait(command)
         try:
             async with asyncio.timeout(timeout_s):
-                return await answer
+                return await future
         except asyncio.CancelledError:
-            self._call_off(command)
+            self._cancel(command)
             raise
         except TimeoutError:
             if isinstance(action, UnloadModel):  # a late unload would surprise the caller
-                self._call_off(command)
+                self._cancel(command)
             raise WorkerUnreachable(self.worker_id, f"it did not respond to {action.kind} within {timeout_s:.3g} s") from None
         finally:
             del self._pending[command.command_id]
 
-    def _call_off(self, command: Command) -> None:
+    def _cancel(self, command: Command) -> None:
         if not self._ended.done() and not self._outbox.full():
             cancel = Command(self._next_id(), Cancel(command.command_id), command.term)
-            self._unheard.add(cancel.command_id)
+            self._unawaited.add(cancel.command_id)
             self._outbox.put_nowait(cancel)
 
-    def tell(self, action: Action) -> bool:
+    def send_nowait(self, action: Action) -> bool:
         """Send `action` without waiting for its result. Return False if too many commands are pending or the stream has ended."""
         if self._ended.done() or len(self._pending) >= MAX_COMMANDS or self._outbox.qsize() >= MAX_COMMANDS:
             return False
         command = Command(self._next_id(), action, self._term())
-        self._unheard.add(command.command_id)
+        self._unawaited.add(command.command_id)
         self._outbox.put_nowait(command)
         return True
 
@@ -108,16 +108,16 @@ class WorkerStream:
             command = await self._outbox.get()
             if command.command_id in self._pending:
                 return command
-            if command.command_id in self._unheard:
-                self._unheard.remove(command.command_id)
+            if command.command_id in self._unawaited:
+                self._unawaited.remove(command.command_id)
                 return command
 
     def resolve(self, result: CommandResult) -> bool:
         """Deliver a result to its waiting sender. Return False if no sender is waiting."""
-        answer = self._pending.get(result.command_id)
-        if answer is None or answer.done():
+        future = self._pending.get(result.command_id)
+        if future is None or future.done():
             return False
-        answer.set_result(result)
+        future.set_result(result)
         return True
 
     def end(self, why: RoostError) -> None:
@@ -125,11 +125,11 @@ class WorkerStream:
         if self._ended.done():
             return
         self._ended.set_result(why)
-        for answer in self._pending.values():
-            if not answer.done():
-                answer.set_exception(WorkerUnreachable(self.worker_id, "its stream ended before it responded"))
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(WorkerUnreachable(self.worker_id, "its stream ended before it responded"))
 
-    async def refuse_when_ended(self) -> None:
+    async def raise_when_ended(self) -> None:
         """Wait for `end` and raise its reason."""
         raise await asyncio.shield(self._ended)
 

@@ -10,17 +10,17 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import WorkerState
 from roost.service.admin.commands import Command, CommandResult
 from roost.service.admin.streams import WorkerStream
-from roost.service.auth.callers import check_speaks_for
+from roost.service.auth.callers import check_worker_identity
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write, stream_tasks
 
 FIRST_REPORT_S: Final = 10.0  # a worker sends its first report as soon as it connects
 
-Upward = WorkerState | CommandResult
+WorkerMessage = WorkerState | CommandResult
 W = TypeVar("W")
 
 
-async def first_report(messages: Incoming[Upward]) -> WorkerState | None:
+async def first_report(messages: Incoming[WorkerMessage]) -> WorkerState | None:
     """Wait for the first report. Return None if the stream ends first.
 
     Raises InvalidField, or NotAllowed if the report's worker id does not match the caller's identity.
@@ -33,13 +33,13 @@ async def first_report(messages: Incoming[Upward]) -> WorkerState | None:
     if isinstance(first, CommandResult):
         raise InvalidField("message", "the first message of a stream must be a report")
     if first is not None:
-        check_speaks_for(first.node_id)
+        check_worker_identity(first.node_id)
     return first
 
 
 async def serve_stream(
     stream: WorkerStream,
-    messages: Incoming[Upward],
+    messages: Incoming[WorkerMessage],
     write: Write[W | Command],
     *,
     welcome: W,
@@ -52,7 +52,7 @@ async def serve_stream(
     error passed to `stream.end`.
     """
 
-    def take(message: Upward) -> None:
+    def handle_message(message: WorkerMessage) -> None:
         if isinstance(message, CommandResult):
             stream.resolve(message)
         else:
@@ -61,9 +61,9 @@ async def serve_stream(
 
     async with stream_tasks() as tasks:
         await write(welcome)  # sent even if the worker closed the stream after its first report
-        companions = (_send(stream, write), stream.refuse_when_ended(), stop.refuse_when_set())
-        running = [tasks.create_task(companion) for companion in companions]
-        await messages.each(take)
+        background = (_send(stream, write), stream.raise_when_ended(), stop.raise_when_set())
+        running = [tasks.create_task(companion) for companion in background]
+        await messages.each(handle_message)
         for task in running:
             task.cancel()
 

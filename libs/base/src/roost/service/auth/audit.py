@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 from roost.service.auth.callers import Caller
 from roost.service.telemetry.logs import Logger, audit_logger
 
-MOST_TOLD: Final = 200  # per logged value
-_UNTOLD: Final = frozenset({FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE})  # secret keys and large values
+MAX_VALUE_CHARS: Final = 200  # per logged value
+_OMITTED_TYPES: Final = frozenset({FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE})  # secret keys and large values
 
 
 class Audit:
@@ -22,22 +22,22 @@ class Audit:
     def __init__(self, path: Path | None, log: Logger) -> None:
         self._log = log if path is None else audit_logger(path)
 
-    def tell(self, method: str, who: Caller, request: object, result: str, *, via: Caller | None = None) -> None:
+    def record(self, method: str, caller: Caller, request: object, result: str, *, via: Caller | None = None) -> None:
         """Log a call. `result` is "done", "failed" or "refused". `via` is the gateway that called on the operator's behalf."""
         self._log.info(
             "operator_called",
             method=method,
-            role=who.role.value,
-            caller=who.name,
+            role=caller.role.value,
+            caller=caller.name,
             **({} if via is None else {"via": str(via)}),
-            peer=who.where,
-            on=_subject(request),
+            peer=caller.address,
+            on=_request_fields(request),
             result=result,
         )
 
 
-def _subject(request: object) -> Mapping[str, str]:
+def _request_fields(request: object) -> Mapping[str, str]:
     """Return the request's fields for the audit line, without bytes fields (keys) and nested messages."""
     if not isinstance(request, Message):
         return {}
-    return {field.name: str(value)[:MOST_TOLD] for field, value in request.ListFields() if field.type not in _UNTOLD}
+    return {field.name: str(value)[:MAX_VALUE_CHARS] for field, value in request.ListFields() if field.type not in _OMITTED_TYPES}

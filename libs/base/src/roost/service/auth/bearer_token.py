@@ -18,7 +18,7 @@ class BearerToken(grpc.AuthMetadataPlugin):
     def __init__(self, path: Path) -> None:
         """Read the token. Raises CannotStart if the file is unreadable or world-readable."""
         self._path = path
-        self._token, self._seen = _read(path)
+        self._token, self._mtime_ns = _read(path)
 
     def __call__(self, context: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
         """Attach the token to a grpcio call."""
@@ -28,8 +28,8 @@ class BearerToken(grpc.AuthMetadataPlugin):
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """Return the `authorization` header, reloading the token if its file has changed."""
         with contextlib.suppress(CannotStart, OSError):  # the previous token may still be valid
-            if self._path.stat().st_mtime_ns != self._seen:
-                self._token, self._seen = _read(self._path)
+            if self._path.stat().st_mtime_ns != self._mtime_ns:
+                self._token, self._mtime_ns = _read(self._path)
         return (("authorization", f"Bearer {self._token}"),)
 
 

@@ -28,7 +28,7 @@ class Caller(NamedTuple):
 
     role: Role
     name: str = ""
-    where: str = ""
+    address: str = ""
     tenant: str = ""
 
     def __str__(self) -> str:
@@ -38,15 +38,15 @@ class Caller(NamedTuple):
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)  # of the call being handled
 
 
-def check_speaks_for(node_id: str) -> None:
+def check_worker_identity(node_id: str) -> None:
     """Raise NotAllowed if the caller is authenticated as a worker other than `node_id`."""
-    who = caller.get()
-    if who is not None and who.role is Role.WORKER and who.name and who.name != node_id:
-        raise NotAllowed(str(who), f"report as {node_id}: its certificate or token is for {who.name}")
+    identity = caller.get()
+    if identity is not None and identity.role is Role.WORKER and identity.name and identity.name != node_id:
+        raise NotAllowed(str(identity), f"report as {node_id}: its certificate or token is for {identity.name}")
 
 
 @lru_cache(maxsize=4096)  # runs on every call, and a certificate's names never change
-def of_certificate(names: tuple[bytes, ...], trust_domain: str) -> Caller | None:
+def caller_from_certificate(names: tuple[bytes, ...], trust_domain: str) -> Caller | None:
     """Return the identity in a certificate's `spiffe://TRUST_DOMAIN/ROLE/NAME` URI, or None if it has none in this domain."""
     for name in names:
         found = _IDENTITY.fullmatch(name.decode("utf-8", "replace"))
@@ -66,13 +66,13 @@ def is_roleless(names: tuple[bytes, ...], trust_domain: str) -> bool:
     return not any(_IDENTITY.fullmatch(text) or text.startswith(f"spiffe://{trust_domain}/") for text in texts)
 
 
-def names_in(certificate: Mapping[str, object]) -> tuple[bytes, ...]:
+def certificate_names(certificate: Mapping[str, object]) -> tuple[bytes, ...]:
     """Return the subject alternative names of a certificate in the format of `ssl.SSLSocket.getpeercert`."""
     names = cast("tuple[tuple[str, str], ...]", certificate.get("subjectAltName", ()))
     return tuple(name.encode() for _, name in names)
 
 
-def authorization_in(metadata: Iterable[tuple[str, str | bytes]]) -> str:
+def authorization_header(metadata: Iterable[tuple[str, str | bytes]]) -> str:
     """Return the first `authorization` header, or an empty string."""
     for name, value in metadata:
         if name == "authorization" and isinstance(value, str):
@@ -80,20 +80,20 @@ def authorization_in(metadata: Iterable[tuple[str, str | bytes]]) -> str:
     return ""
 
 
-def token_in(authorization: str | bytes) -> str:
+def parse_bearer_token(authorization: str | bytes) -> str:
     """Return the bearer token in an `authorization` header, or an empty string."""
     kind, _, token = (authorization if isinstance(authorization, str) else authorization.decode("latin-1")).partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def is_from_here(peer: str) -> bool:
+def is_local_peer(peer: str) -> bool:
     """Return whether a call comes from this machine. `peer` is "ipv4:HOST:PORT", "ipv6:[HOST]:PORT" or "unix:…"."""
     kind, _, address = peer.partition(":")
-    return kind == "unix" or (kind in ("ipv4", "ipv6") and _is_own(unquote(address.rpartition(":")[0]).strip("[]")))
+    return kind == "unix" or (kind in ("ipv4", "ipv6") and _is_local_address(unquote(address.rpartition(":")[0]).strip("[]")))
 
 
 @lru_cache(maxsize=1024)
-def _is_own(host: str) -> bool:
+def _is_local_address(host: str) -> bool:
     """Return whether `host` is an address of this machine, by trying to bind it."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])

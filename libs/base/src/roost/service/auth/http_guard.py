@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from wsgiref.types import WSGIEnvironment
 
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.auth.callers import Caller, is_from_here, names_in, of_certificate, token_in
+from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names, is_local_peer, parse_bearer_token
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
 from roost.service.auth.tokens import KnownTokens
@@ -28,38 +28,38 @@ class Browser(NamedTuple):
     address: str
     host: str = ""
     authorization: str = ""
-    is_handed_on: bool = False
+    is_proxied: bool = False
     is_secure: bool = False
     names: tuple[bytes, ...] | None = None
 
     @property
-    def is_here(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the request is local and not proxied. The Host header must be an IP address or localhost, against DNS rebinding."""
         address = f"[{self.address}]" if ":" in self.address else self.address
         family = "ipv6" if ":" in self.address else "ipv4"
-        return not self.is_handed_on and _is_plain(self.host) and is_from_here(f"{family}:{address}:0")
+        return not self.is_proxied and _is_literal_host(self.host) and is_local_peer(f"{family}:{address}:0")
 
 
 class BrowserGuard:
     """Identifies and authorizes HTTP callers."""
 
-    def __init__(self, terms: AccessConfig) -> None:
+    def __init__(self, config: AccessConfig) -> None:
         """Load the tokens. Raises CannotStart if they cannot be read."""
-        self._terms = terms
-        self._tokens = None if terms.tokens is None else KnownTokens(terms.tokens)
+        self._config = config
+        self._tokens = None if config.tokens is None else KnownTokens(config.tokens)
 
-    def who(self, browser: Browser) -> Caller:
+    def identify(self, browser: Browser) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""
-        if browser.is_secure and (self._tokens is not None or self._terms.has_certificates):
-            return self._named(browser)._replace(where=browser.address)
+        if browser.is_secure and (self._tokens is not None or self._config.has_certificates):
+            return self._identify_over_tls(browser)._replace(address=browser.address)
         if self._tokens is None:
-            if self._terms.has_certificates:
+            if self._config.has_certificates:
                 raise NotAllowed(
                     "a browser",
                     "read this in plain text when only certificates are accepted: start the server with --metrics-tls or --tokens",
                 )
-            return Caller(Role.OPERATOR if self._terms.is_insecure or browser.is_here else Role.CLIENT, where=browser.address)
-        if not browser.is_here:
+            return Caller(Role.OPERATOR if self._config.is_insecure or browser.is_local else Role.CLIENT, address=browser.address)
+        if not browser.is_local:
             raise NotAllowed(
                 "a browser",
                 "send a token from another machine in plain text: start the server with --metrics-tls, or forward the port (ssh -L)",
@@ -67,13 +67,15 @@ class BrowserGuard:
         found = self._tokens.caller(browser.authorization)
         if found is None:
             raise NotIdentified
-        return found._replace(where=browser.address)
+        return found._replace(address=browser.address)
 
-    def _named(self, browser: Browser) -> Caller:
-        if self._tokens is not None and token_in(browser.authorization):
+    def _identify_over_tls(self, browser: Browser) -> Caller:
+        if self._tokens is not None and parse_bearer_token(browser.authorization):
             found = self._tokens.caller(browser.authorization)
         else:
-            found = None if browser.names is None else of_certificate(browser.names, self._terms.trust_domain) or Caller(Role.CLIENT)
+            found = (
+                None if browser.names is None else caller_from_certificate(browser.names, self._config.trust_domain) or Caller(Role.CLIENT)
+            )
         if found is None:
             raise NotIdentified
         return found
@@ -92,13 +94,13 @@ def browser_of(environ: WSGIEnvironment) -> Browser:
         address=environ["REMOTE_ADDR"],
         host=environ.get("HTTP_HOST", ""),
         authorization=environ.get("HTTP_AUTHORIZATION", ""),
-        is_handed_on=any(name in environ for name in ("HTTP_X_FORWARDED_FOR", "HTTP_FORWARDED", "HTTP_VIA")),
+        is_proxied=any(name in environ for name in ("HTTP_X_FORWARDED_FOR", "HTTP_FORWARDED", "HTTP_VIA")),
         is_secure=certificate is not None,
-        names=names_in(certificate) if certificate else None,
+        names=certificate_names(certificate) if certificate else None,
     )
 
 
-def _is_plain(host: str) -> bool:
+def _is_literal_host(host: str) -> bool:
     """Return whether a Host header is an IP address, localhost or empty. Browsers always send the header; tools may omit it."""
     name = host.rpartition(":")[0] if host.count(":") == 1 or "]:" in host else host
     if not name or name == "localhost":

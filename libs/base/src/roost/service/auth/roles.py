@@ -23,16 +23,16 @@ class Role(enum.Enum):
 
 
 _ALL: Final = frozenset(Role)
-_ASKING: Final = frozenset({Role.CLIENT, Role.GATEWAY, Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
+_REQUESTING: Final = frozenset({Role.CLIENT, Role.GATEWAY, Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
 _REPORTING: Final = frozenset({Role.WORKER, Role.OPERATOR})
 _COMMANDING: Final = frozenset({Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
-_CONTINUING: Final = frozenset({Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
+_RESUMING: Final = frozenset({Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
 _OPERATING: Final = frozenset({Role.OPERATOR})
 
 _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Scheduler": {
-        "Schedule": _ASKING,
-        "ScheduleStream": _ASKING,
+        "Schedule": _REQUESTING,
+        "ScheduleStream": _REQUESTING,
         "GetClusterState": _ALL,
         "WatchClusterState": _ALL,
         "ExplainDecision": _OPERATING,  # covers any tenant's request
@@ -48,13 +48,13 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "Forecast": _OPERATING,
     },
     "roost.v1.Worker": {
-        "Generate": _ASKING,
+        "Generate": _REQUESTING,
         "ListModels": _ALL,
         "GetState": _ALL,
         "LoadModel": _COMMANDING,
         "UnloadModel": _COMMANDING,
         "Drain": _COMMANDING,
-        "ExportState": _CONTINUING,  # a KV cache reveals the prompt, so clients may not read it
+        "ExportState": _RESUMING,  # a KV cache reveals the prompt, so clients may not read it
     },
     "roost.v1.Gossip": {
         "Publish": _REPORTING,
@@ -68,17 +68,17 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "UseKey": _OPERATING,
         "RemoveKey": _OPERATING,
     },
-    "roost.v1.Inference": {"Generate": _ASKING, "Chat": _ASKING, "Embed": _ASKING, "ListModels": _ALL},
+    "roost.v1.Inference": {"Generate": _REQUESTING, "Chat": _REQUESTING, "Embed": _REQUESTING, "ListModels": _ALL},
     "inference.GRPCInferenceService": {
         **dict.fromkeys(
             ("ServerLive", "ServerReady", "ModelReady", "ServerMetadata", "ModelMetadata", "ModelConfig", "RepositoryIndex"), _ALL
         ),
-        "ModelInfer": _ASKING,
-        "ModelStreamInfer": _ASKING,
+        "ModelInfer": _REQUESTING,
+        "ModelStreamInfer": _REQUESTING,
         "RepositoryModelLoad": _OPERATING,
         "RepositoryModelUnload": _OPERATING,
     },
-    "envoy.service.ext_proc.v3.ExternalProcessor": {"Process": _ASKING},
+    "envoy.service.ext_proc.v3.ExternalProcessor": {"Process": _REQUESTING},
     "grpc.reflection.v1.ServerReflection": {"ServerReflectionInfo": _ALL},
     "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": _ALL},
 }

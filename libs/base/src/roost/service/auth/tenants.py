@@ -39,7 +39,7 @@ OTHERS: Final = "others"
 MAX_TENANTS: Final = 10_000
 BURST_S: Final = 1.0  # an idle tenant may send this many seconds' worth of requests at once
 RETRY_S: Final = 1.0  # retry delay at the concurrency limit; a slot frees up when any of the tenant's requests ends
-SPEAKING: Final = frozenset({Role.GATEWAY, Role.OPERATOR})  # roles that may call on behalf of a tenant
+MAY_ACT_FOR_TENANTS: Final = frozenset({Role.GATEWAY, Role.OPERATOR})  # roles that may call on behalf of a tenant
 
 
 class TenantLimits(NamedTuple):
@@ -59,7 +59,7 @@ _BOUNDS: Final[Mapping[str, tuple[float, float]]] = {
     "at_once": (0, 1_000_000),
     "waiting": (0, 1_000_000),
 }
-_NO_TERMS: Final = TenantLimits()
+_DEFAULT_LIMITS: Final = TenantLimits()
 
 
 class Tenants:
@@ -81,12 +81,12 @@ class Tenants:
         self._has_tables = bool(tenants)
         return tenants
 
-    def terms(self, name: str) -> TenantLimits:
+    def limits(self, name: str) -> TenantLimits:
         """Return a tenant's current limits."""
-        known = self._file.now()
-        return known.get(name) or known.get(OTHERS, _NO_TERMS)
+        known = self._file.current()
+        return known.get(name) or known.get(OTHERS, _DEFAULT_LIMITS)
 
-    def admitted(self, request: PlacementRequest) -> PlacementRequest:
+    def admit(self, request: PlacementRequest) -> PlacementRequest:
         """Attach the caller's tenant to the request and cap its priority.
 
         Raises TenantLimit, or NotAllowed if the caller may not act for the tenant that the request names.
@@ -94,16 +94,16 @@ class Tenants:
         claimed = "" if request.tenant is None else request.tenant.name
         name = tenant_of_caller(claimed)
         if not claimed:  # otherwise the gateway has already counted the request
-            self.take(name)
-        terms, priority = self.terms(name), request.priority
-        tenant = Tenant(name, terms.weight, terms.waiting)
-        if priority <= terms.priority:
+            self.check_rate(name)
+        limits, priority = self.limits(name), request.priority
+        tenant = Tenant(name, limits.weight, limits.waiting)
+        if priority <= limits.priority:
             return replace(request, tenant=tenant)
-        return replace(request, tenant=tenant, priority=terms.priority, asked_priority=request.asked_priority or priority)
+        return replace(request, tenant=tenant, priority=limits.priority, requested_priority=request.requested_priority or priority)
 
-    def take(self, name: str) -> None:
+    def check_rate(self, name: str) -> None:
         """Count one request against the tenant's rate limit. Raises TenantLimit if the limit is exceeded."""
-        rate = self.terms(name).requests_per_s
+        rate = self.limits(name).requests_per_s
         if not rate:
             return
         now = self._clock()
@@ -118,10 +118,10 @@ class Tenants:
     @contextmanager
     def serving(self, name: str) -> Iterator[None]:
         """Count one running request for the duration of the block. Raises TenantLimit at the concurrency or rate limit."""
-        most = self.terms(name).at_once
-        if 0 < most <= self._running[name]:
-            raise TenantLimit(name, f"{most} requests at once", "at_once", RETRY_S)
-        self.take(name)
+        maximum = self.limits(name).at_once
+        if 0 < maximum <= self._running[name]:
+            raise TenantLimit(name, f"{maximum} requests at once", "at_once", RETRY_S)
+        self.check_rate(name)
         self._running[name] += 1
         try:
             yield
@@ -136,12 +136,12 @@ class Tenants:
 
 def tenant_of_caller(claimed: str = "") -> str:
     """Return the current call's tenant, or an empty string. Raises NotAllowed if the caller may not act for `claimed`."""
-    who = caller.get()
-    own = "" if who is None else who.tenant
+    identity = caller.get()
+    own = "" if identity is None else identity.tenant
     if not claimed or claimed == own:
         return own
-    if who is None or who.role not in SPEAKING:
-        raise NotAllowed("a caller without a name" if who is None else str(who), f"act for tenant {claimed}")
+    if identity is None or identity.role not in MAY_ACT_FOR_TENANTS:
+        raise NotAllowed("a caller without a name" if identity is None else str(identity), f"act for tenant {claimed}")
     return claimed
 
 
@@ -160,7 +160,7 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     tenants: dict[str, TenantLimits] = {}
     for name, table in tables.items():
         try:
-            tenants[name] = _terms(name, table)
+            tenants[name] = _parse_limits(name, table)
         except InvalidField as error:
             raise CannotStart(f"{path} line {TomlLines(text).line_of((name, error.field))}: [{name}]: {error}") from error
     return tenants
@@ -174,7 +174,7 @@ def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
     return f"; {advice}" if advice else ""
 
 
-def _terms(tenant: str, table: object) -> TenantLimits:
+def _parse_limits(tenant: str, table: object) -> TenantLimits:
     """Parse one tenant's table. Keys may use any case and hyphens, and numbers may be quoted. Raises InvalidField."""
     if not isinstance(table, dict):
         raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")
@@ -185,11 +185,11 @@ def _terms(tenant: str, table: object) -> TenantLimits:
             raise InvalidField(key, f'is a nested table; a name with dots needs quotes: ["{_dotted_name(tenant, table)}"]')
         if name not in _BOUNDS or name in values:
             raise InvalidField(key, "is given twice" if name in values else f"is not one of {', '.join(_BOUNDS)}")
-        least, most = _BOUNDS[name]
+        minimum, maximum = _BOUNDS[name]
         kind = type(TenantLimits._field_defaults[name])
         number = float(value) if isinstance(value, str) and re.fullmatch(r"\s*\d+(\.\d+)?\s*", value) else value
-        if isinstance(number, bool) or not isinstance(number, int | float) or not least <= number <= most or kind(number) != number:
-            raise InvalidField(key, f"must be a {'whole ' if kind is int else ''}number from {least:g} to {most:g} (got {value!r})")
+        if isinstance(number, bool) or not isinstance(number, int | float) or not minimum <= number <= maximum or kind(number) != number:
+            raise InvalidField(key, f"must be a {'whole ' if kind is int else ''}number from {minimum:g} to {maximum:g} (got {value!r})")
         values[name] = kind(number)
     return TenantLimits(**values)
 

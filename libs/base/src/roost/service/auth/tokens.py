@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cluster.encodings import decoded
-from roost.service.auth.callers import Caller, token_in
+from roost.service.auth.callers import Caller, parse_bearer_token
 from roost.service.auth.roles import Role
 from roost.service.config_reload import ReloadedFile
 from roost.service.process.startup import CannotStart
@@ -39,7 +39,7 @@ class _File(NamedTuple):
     """The parsed tokens file. `by_header` caches valid `authorization` headers, at most 2 per token (str and bytes)."""
 
     by_hash: Mapping[str, Caller]
-    shown: dict[str | bytes, Caller]
+    by_header: dict[str | bytes, Caller]
 
 
 class KnownTokens:
@@ -51,12 +51,12 @@ class KnownTokens:
 
     def caller(self, authorization: str | bytes) -> Caller | None:
         """Return the caller that an `authorization` header identifies, or None. Accepts bytes, to save decoding on each call."""
-        by_hash, shown = self._file.now()
-        who = shown.get(authorization)
-        if who is None and authorization and (who := by_hash.get(_hash(token := token_in(authorization)))) is not None:
-            usual = f"Bearer {token}"  # cache only the canonical form, to keep the cache bounded
-            shown[usual if isinstance(authorization, str) else usual.encode()] = who
-        return who
+        by_hash, by_header = self._file.current()
+        identity = by_header.get(authorization)
+        if identity is None and authorization and (identity := by_hash.get(_hash(token := parse_bearer_token(authorization)))) is not None:
+            canonical = f"Bearer {token}"  # cache only the canonical form, to keep the cache bounded
+            by_header[canonical if isinstance(authorization, str) else canonical.encode()] = identity
+        return identity
 
     def __repr__(self) -> str:
         return f"<KnownTokens of {self._file.path}>"

@@ -43,7 +43,7 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
     if not wire.tenant:
         return request
     tenant = Tenant(check_worker_name(wire.tenant, "tenant"))
-    return replace(request, tenant=tenant, asked_priority=check_priority(wire.asked_priority, "asked_priority"))
+    return replace(request, tenant=tenant, requested_priority=check_priority(wire.asked_priority, "asked_priority"))
 
 
 def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
@@ -58,7 +58,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         allow_queueing=request.may_queue,
         prefix_blocks=request.prefix,
         tenant="" if request.tenant is None else request.tenant.name,
-        asked_priority=request.asked_priority,
+        asked_priority=request.requested_priority,
     )
 
 

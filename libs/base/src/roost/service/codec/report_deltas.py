@@ -19,14 +19,14 @@ from roost.cluster.worker_state import MAX_RESIDENT_MODELS, CatalogueModel, Mode
 from roost.service.codec.workers import (
     MAX_CATALOGUE,
     MAX_TIMINGS,
+    bounded_list,
+    build_state,
     check_addresses,
     check_length,
-    listed,
+    common_fields_to_wire,
     model_to_wire,
     models_from_wire,
-    rest_to_wire,
     state_from_wire,
-    state_of,
     state_to_wire,
     timing_to_wire,
     timings_from_wire,
@@ -43,35 +43,35 @@ T = TypeVar("T")
 class CatalogueParts:
     """Splits a large catalogue across the reports of one stream. Holds the unsent entries, ordered by name."""
 
-    def __init__(self, most_bytes: int = MAX_REPORT_BYTES - SPARE_BYTES) -> None:
-        self._most_bytes = most_bytes
-        self._untold: Sequence[messages_pb2.CatalogueModel] = ()
+    def __init__(self, max_bytes: int = MAX_REPORT_BYTES - SPARE_BYTES) -> None:
+        self._max_bytes = max_bytes
+        self._unsent: Sequence[messages_pb2.CatalogueModel] = ()
 
     @property
     def has_more(self) -> bool:
         """Whether entries remain, so the next report should be sent immediately."""
-        return bool(self._untold)
+        return bool(self._unsent)
 
     def fit(self, wire: messages_pb2.WorkerLoadReport) -> None:
         """Trim the report's catalogue to the size limit, or add unsent entries of the previous one. At least 1 entry is sent."""
         if wire.HasField("catalogue"):
-            self._untold = ()
-            if wire.ByteSize() <= self._most_bytes:
+            self._unsent = ()
+            if wire.ByteSize() <= self._max_bytes:
                 return
-            untold: Sequence[messages_pb2.CatalogueModel] = list(wire.catalogue.models)
-        elif self._untold:
-            untold = self._untold
+            unsent: Sequence[messages_pb2.CatalogueModel] = list(wire.catalogue.models)
+        elif self._unsent:
+            unsent = self._unsent
             wire.catalogue.continued = True
         else:
             return
         del wire.catalogue.models[:]
-        sizes = accumulate((entry.ByteSize() + ENTRY_BYTES for entry in untold), initial=wire.ByteSize())
-        fitting = max(1, sum(size <= self._most_bytes for size in sizes) - 1)
-        wire.catalogue.models.extend(untold[:fitting])
-        self._untold = untold[fitting:]
+        sizes = accumulate((entry.ByteSize() + ENTRY_BYTES for entry in unsent), initial=wire.ByteSize())
+        fitting = max(1, sum(size <= self._max_bytes for size in sizes) - 1)
+        wire.catalogue.models.extend(unsent[:fitting])
+        self._unsent = unsent[fitting:]
 
     def __repr__(self) -> str:
-        return f"<CatalogueParts {len(self._untold)} entries unsent>"
+        return f"<CatalogueParts {len(self._unsent)} entries unsent>"
 
 
 class ReportReader:
@@ -84,21 +84,21 @@ class ReportReader:
     def read(self, wire: messages_pb2.WorkerLoadReport) -> WorkerState:
         """Return the worker's full state after this report. Raises InvalidField."""
         last = self._last
-        state = state_from_wire(wire) if last is None or not wire.base_sequence else _changed_state(wire, last)
+        state = state_from_wire(wire) if last is None or not wire.base_sequence else _apply_delta(wire, last)
         if state.catalogue is not None:
             if wire.catalogue.continued:
-                state = replace(state, catalogue=_joined(self._catalogue, state.catalogue))
+                state = replace(state, catalogue=_merge_catalogue(self._catalogue, state.catalogue))
             self._catalogue = state.catalogue or ()
         self._last = state
         return state
 
 
-def changes_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
+def delta_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     """Encode the delta from the previous report, ordered by name, or a full report if `state` has no valid delta."""
     changes = state.changes
     if changes is None or changes.models is not state.models or changes.timings is not state.timings:
         return state_to_wire(state)
-    wire = rest_to_wire(state)
+    wire = common_fields_to_wire(state)
     wire.base_sequence = changes.since
     for name in sorted(changes.changed_models):
         status = state.models.get(name)
@@ -115,7 +115,7 @@ def changes_to_wire(state: WorkerState) -> messages_pb2.WorkerLoadReport:
     return wire
 
 
-def _changed_state(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> WorkerState:
+def _apply_delta(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> WorkerState:
     if not before.epoch or (wire.node_id, wire.epoch, wire.base_sequence) != (before.node_id, before.epoch, before.sequence):
         raise InvalidField(
             "base_sequence",
@@ -126,35 +126,35 @@ def _changed_state(wire: messages_pb2.WorkerLoadReport, before: WorkerState) -> 
         check_addresses(wire)
     if wire.loaded_models:
         raise InvalidField("loaded_models", "must be empty in a delta report")
-    named, measured = models_from_wire(wire), timings_from_wire(wire)
-    removed = listed("removed_models", wire.removed_models, MAX_RESIDENT_MODELS)
-    forgotten = listed("removed_timings", wire.removed_timings, MAX_TIMINGS)
-    models = _changed("models", before.models, named, removed)
-    timings = _changed("timings", before.timings, measured, forgotten)
+    updated, measured = models_from_wire(wire), timings_from_wire(wire)
+    removed = bounded_list("removed_models", wire.removed_models, MAX_RESIDENT_MODELS)
+    removed_timings = bounded_list("removed_timings", wire.removed_timings, MAX_TIMINGS)
+    models = _apply_changes("models", before.models, updated, removed)
+    timings = _apply_changes("timings", before.timings, measured, removed_timings)
     check_length("timings", len(timings), MAX_TIMINGS)
-    changed = (*named, *removed)
+    changed = (*updated, *removed)
     pinned_bytes = before.pinned_bytes
     for name in changed:
         pinned_bytes += _pinned_bytes(models, name) - _pinned_bytes(before.models, name)
-    changes = ReportDelta(before.sequence, changed, (*measured, *forgotten), models, timings, pinned_bytes)
-    return state_of(wire, models, timings, changes)
+    changes = ReportDelta(before.sequence, changed, (*measured, *removed_timings), models, timings, pinned_bytes)
+    return build_state(wire, models, timings, changes)
 
 
-def _changed(field: str, before: Mapping[str, T], named: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
+def _apply_changes(field: str, before: Mapping[str, T], updated: Mapping[str, T], removed: Sequence[str]) -> Mapping[str, T]:
     """Apply updates and removals to `before`. Returns the same object if there are none."""
-    if not named and not removed:
+    if not updated and not removed:
         return before
-    if removed and (len(set(removed)) != len(removed) or any(name in named for name in removed)):
+    if removed and (len(set(removed)) != len(removed) or any(name in updated for name in removed)):
         raise InvalidField(f"removed_{field}", f"contains a duplicate, or a name that is also in `{field}`")
     for name in removed:
         check_model_name(name, f"removed_{field}")
-    return edited(before, named, removed)
+    return edited(before, updated, removed)
 
 
-def _joined(told: Sequence[CatalogueModel], more: Sequence[CatalogueModel]) -> tuple[CatalogueModel, ...]:
-    check_length("catalogue.models", len(told) + len(more), MAX_CATALOGUE)
-    models = {model.name: model for model in (*told, *more)}
-    if len(models) != len(told) + len(more):
+def _merge_catalogue(received: Sequence[CatalogueModel], more: Sequence[CatalogueModel]) -> tuple[CatalogueModel, ...]:
+    check_length("catalogue.models", len(received) + len(more), MAX_CATALOGUE)
+    models = {model.name: model for model in (*received, *more)}
+    if len(models) != len(received) + len(more):
         raise InvalidField("catalogue.models", "names a model twice")
     return tuple(models[name] for name in sorted(models))
 

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.names import MAX_REQUEST_ID, MAX_SEEN, PRIORITIES, check_model_name
+from roost.cluster.names import MAX_REQUEST_ID, NAME_CACHE_SIZE, PRIORITIES, check_model_name
 from roost.cluster.worker_state import (
     MAX_FAILING,
     MAX_OUTCOMES,
@@ -31,7 +31,7 @@ from roost.cluster.worker_state import (
     ReportDelta,
     WorkerState,
 )
-from roost.service.process.addresses import is_every_address
+from roost.service.process.addresses import is_wildcard_address
 from roost.v1 import scheduler_pb2, state_pb2
 
 MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
@@ -73,7 +73,7 @@ def check_length(field: str, length: int, at_most: int) -> None:
         raise InvalidField(field, f"has {length} entries; at most {at_most} are allowed")
 
 
-def listed(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
+def bounded_list(field: str, entries: Sequence[T], at_most: int) -> Sequence[T]:
     """Check a repeated field's length and copy it to a list, which is twice as fast to iterate. Raises InvalidField."""
     length = len(entries)
     if length > at_most:
@@ -145,14 +145,14 @@ def catalogue_from_wire(wire: state_pb2.Catalogue) -> tuple[CatalogueModel, ...]
 
 def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     """Encode a full report, with models and timings ordered by name."""
-    wire = rest_to_wire(state)
+    wire = common_fields_to_wire(state)
     wire.loaded_models.extend(state.ready_models)
     wire.models.extend([model_to_wire(state.models[name]) for name in sorted(state.models)])
     wire.timings.extend([timing_to_wire(name, state.timings[name]) for name in sorted(state.timings)])
     return wire
 
 
-def rest_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
+def common_fields_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     """Encode all fields of a report except models and timings."""
     wire = state_pb2.WorkerLoadReport(
         node_id=state.node_id,
@@ -189,10 +189,10 @@ def state_from_wire(wire: state_pb2.WorkerLoadReport) -> WorkerState:
     if wire.removed_models or wire.removed_timings:
         raise InvalidField("removed_models" if wire.removed_models else "removed_timings", "must be empty in a full report")
     check_addresses(wire)
-    return state_of(wire, _resident_from_wire(wire), timings_from_wire(wire), None)
+    return build_state(wire, _resident_from_wire(wire), timings_from_wire(wire), None)
 
 
-def state_of(
+def build_state(
     wire: state_pb2.WorkerLoadReport, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming], changes: ReportDelta | None
 ) -> WorkerState:
     """Build a WorkerState from the given models and timings and the report's other fields."""
@@ -214,7 +214,7 @@ def state_of(
         wire.draining,
         _GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
         catalogue_from_wire(wire.catalogue) if wire.HasField("catalogue") else None,
-        tuple([_outcome_from_wire(each) for each in listed("outcomes", wire.outcomes, MAX_OUTCOMES)]),
+        tuple([_outcome_from_wire(each) for each in bounded_list("outcomes", wire.outcomes, MAX_OUTCOMES)]),
         counters_from_wire(wire.cache) if wire.HasField("cache") else None,
         _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
         wire.http_address,
@@ -223,7 +223,7 @@ def state_of(
     )
 
 
-@lru_cache(MAX_SEEN)
+@lru_cache(NAME_CACHE_SIZE)
 def check_address(address: str, field: str = "address") -> None:
     """Require a plain host:port, because clients dial the address and gRPC would interpret other syntax. Raises InvalidField."""
     if not address:
@@ -231,7 +231,7 @@ def check_address(address: str, field: str = "address") -> None:
     host, _, port = address.rpartition(":")
     if len(address) > MAX_ADDRESS or not _HOST.fullmatch(host) or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 65536:
         raise InvalidField(field, f"must be host:port as clients reach it, or empty (got {address[:80]!r})")
-    if is_every_address(host):
+    if is_wildcard_address(host):
         raise InvalidField(field, f"is a wildcard address, which cannot be dialled; use one that clients can reach (got {address!r})")
 
 
@@ -243,7 +243,7 @@ def check_addresses(wire: state_pb2.WorkerLoadReport) -> None:
 
 
 def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
-    depths = tuple(listed("queue_by_priority", wire.queue_by_priority, PRIORITIES))
+    depths = tuple(bounded_list("queue_by_priority", wire.queue_by_priority, PRIORITIES))
     if depths and sum(depths) != wire.queue_depth:
         raise InvalidField("queue_by_priority", f"sums to {sum(depths)}, but queue_depth is {wire.queue_depth}")
     return depths
@@ -251,7 +251,7 @@ def _depths_from_wire(wire: state_pb2.WorkerLoadReport) -> tuple[int, ...]:
 
 def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelStatus]:
     """Decode a full report's resident models from `models` or `loaded_models`."""
-    names, models = listed("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire)
+    names, models = bounded_list("loaded_models", wire.loaded_models, MAX_RESIDENT_MODELS), models_from_wire(wire)
     loaded = set(names)
     if len(loaded) != len(names):
         raise InvalidField("loaded_models", "names a model twice")
@@ -265,7 +265,7 @@ def _resident_from_wire(wire: state_pb2.WorkerLoadReport) -> Mapping[str, ModelS
 def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]:
     """Decode the report's `models` field. Raises InvalidField."""
     models: dict[str, ModelStatus] = {}
-    for each in listed("models", wire.models, MAX_RESIDENT_MODELS):
+    for each in bounded_list("models", wire.models, MAX_RESIDENT_MODELS):
         status = model_from_wire(each)
         if status.name in models:
             raise InvalidField("models", "names a model twice")
@@ -276,7 +276,7 @@ def models_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelStatus]
 def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming]:
     """Decode the report's `timings` field. Raises InvalidField."""
     timings: dict[str, ModelTiming] = {}
-    for each in listed("timings", wire.timings, MAX_TIMINGS):
+    for each in bounded_list("timings", wire.timings, MAX_TIMINGS):
         name = check_model_name(each.name, "timings.name")
         if name in timings:
             raise InvalidField("timings", "names a model twice")
@@ -300,7 +300,7 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
 
 def _failing_to_wire(name: str, failing: ModelFailure) -> state_pb2.FailingModel:
     return state_pb2.FailingModel(
-        name=name, failed_loads=failing.failed_loads, lost_calls=failing.lost_calls, why=failing.why, silent=failing.may_be_well
+        name=name, failed_loads=failing.failed_loads, lost_calls=failing.lost_calls, why=failing.why, silent=failing.may_be_healthy
     )
 
 

@@ -17,46 +17,46 @@ class RecentChanges(NamedTuple):
     is_bad: bool = False
 
 
-def happened(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[RecentChanges]:
+def diff_snapshots(before: ConsoleSnapshot, after: ConsoleSnapshot) -> Iterator[RecentChanges]:
     """Yield the events between two snapshots, in worker order."""
     earlier = by_name(before.workers)
-    for seen in after.workers:
-        name = seen.state.node_id
-        was = earlier.pop(name, None)
-        if was is None:
+    for worker in after.workers:
+        name = worker.state.node_id
+        previous = earlier.pop(name, None)
+        if previous is None:
             yield RecentChanges(after.at, f"{name} joined")
             continue
-        yield from (RecentChanges(after.at, *told) for told in _lives(was, seen))
-        if was.state.models is not seen.state.models and seen.liveness is not Liveness.DEAD:
-            yield from (RecentChanges(after.at, text) for text in _models(was, seen))
+        yield from (RecentChanges(after.at, *change) for change in _worker_changes(previous, worker))
+        if previous.state.models is not worker.state.models and worker.liveness is not Liveness.DEAD:
+            yield from (RecentChanges(after.at, text) for text in _model_changes(previous, worker))
     for name in earlier:
         yield RecentChanges(after.at, f"{name} was removed")
 
 
 def by_name(workers: Iterable[ConsoleWorker]) -> dict[str, ConsoleWorker]:
-    return {seen.state.node_id: seen for seen in workers}
+    return {worker.state.node_id: worker for worker in workers}
 
 
-_LIVES: Mapping[Liveness, tuple[str, bool]] = {
+_LIVENESS_MESSAGES: Mapping[Liveness, tuple[str, bool]] = {
     Liveness.LIVE: ("is back", False),
     Liveness.SUSPECT: ("is suspect: it gets no new requests until it reports again", True),
     Liveness.DEAD: ("is dead", True),
 }
 
 
-def _lives(was: ConsoleWorker, seen: ConsoleWorker) -> Iterator[tuple[str, bool]]:
-    name = seen.state.node_id
-    if was.liveness is not seen.liveness:
-        text, is_bad = _LIVES[seen.liveness]
+def _worker_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[tuple[str, bool]]:
+    name = worker.state.node_id
+    if previous.liveness is not worker.liveness:
+        text, is_bad = _LIVENESS_MESSAGES[worker.liveness]
         yield f"{name} {text}", is_bad
-    if was.state.epoch != seen.state.epoch:
+    if previous.state.epoch != worker.state.epoch:
         yield f"{name} restarted", False
-    elif was.state.is_draining != seen.state.is_draining:
-        yield f"{name} {'is draining: its requests migrate' if seen.state.is_draining else 'accepts requests again'}", False
+    elif previous.state.is_draining != worker.state.is_draining:
+        yield f"{name} {'is draining: its requests migrate' if worker.state.is_draining else 'accepts requests again'}", False
 
 
-def _models(was: ConsoleWorker, seen: ConsoleWorker) -> Iterator[str]:
-    name, earlier, now = seen.state.node_id, was.state.models, seen.state.models
+def _model_changes(previous: ConsoleWorker, worker: ConsoleWorker) -> Iterator[str]:
+    name, earlier, now = worker.state.node_id, previous.state.models, worker.state.models
     for model, status in now.items():
         before = earlier.get(model)
         if status.is_ready and (before is None or not before.is_ready):

@@ -18,17 +18,17 @@ from typing import Final, TypeVar
 from google.protobuf.json_format import MessageToDict
 
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
-from roost.service.console.changes import RecentChanges, happened
+from roost.service.console.changes import RecentChanges, diff_snapshots
 from roost.service.console.snapshots import ConsoleSnapshot, ConsoleSource
-from roost.service.console.view_model import Json, Scope, picture
-from roost.service.scheduler.recorder import REST_S
+from roost.service.console.view_model import Json, Scope, build_frame
+from roost.service.scheduler.recorder import PAUSE_S
 from roost.v1 import scheduler_pb2
 
-EVERY_S: Final = 1.0
-RESTS: Final = 100  # the refresh interval is at least this many times the rendering time
-MOST_HAPPENINGS: Final = 50
-ANSWER_S: Final = 5.0
-MOST_WATCHERS: Final = 32  # each viewer has a thread, and may have its own scope
+REFRESH_S: Final = 1.0
+IDLE_FACTOR: Final = 100  # the refresh interval is at least this many times the rendering time
+MAX_EVENTS: Final = 50
+SOURCE_TIMEOUT_S: Final = 5.0
+MAX_VIEWERS: Final = 32  # each viewer has a thread, and may have its own scope
 
 T = TypeVar("T")
 
@@ -42,13 +42,13 @@ class Hub:
         self._lock = threading.Lock()
         self._watchers = 0
         self._closing = threading.Event()
-        self._look: ConsoleSnapshot | None = None
-        self._followed: ConsoleSnapshot | None = None  # the snapshot that the next one is diffed against
-        self._looked_at = -EVERY_S
-        self._every_s = EVERY_S
+        self._snapshot: ConsoleSnapshot | None = None
+        self._diff_base: ConsoleSnapshot | None = None  # the snapshot that the next one is diffed against
+        self._refreshed_at = -REFRESH_S
+        self._interval_s = REFRESH_S
         self._worked_s = 0.0
-        self._pictures: dict[tuple[Scope, bool], bytes] = {}
-        self._happened: deque[RecentChanges] = deque(maxlen=MOST_HAPPENINGS)
+        self._frames: dict[tuple[Scope, bool], bytes] = {}
+        self._events: deque[RecentChanges] = deque(maxlen=MAX_EVENTS)
 
     def watch(self, scope: Scope, *, with_requests: bool) -> Generator[bytes, None, None]:
         """Yield a JSON frame, or an error, at each refresh until the process stops. Close the generator to disconnect.
@@ -56,61 +56,61 @@ class Hub:
         `with_requests` includes the recent requests. Raises NoCapacity if there are too many viewers.
         """
         with self._lock:
-            if self._watchers >= MOST_WATCHERS:
-                raise NoCapacity(f"{MOST_WATCHERS} consoles are open already", EVERY_S)
+            if self._watchers >= MAX_VIEWERS:
+                raise NoCapacity(f"{MAX_VIEWERS} consoles are open already", REFRESH_S)
             self._watchers += 1
         try:
             while not self._closing.is_set():
                 try:
-                    yield self.picture(scope, with_requests=with_requests)
+                    yield self.frame(scope, with_requests=with_requests)
                 except RoostError as error:
                     yield dumps({"problem": str(error)}).encode()
-                self._closing.wait(max(REST_S, self._looked_at + self._every_s - time.monotonic()))
+                self._closing.wait(max(PAUSE_S, self._refreshed_at + self._interval_s - time.monotonic()))
         finally:
             with self._lock:
                 self._watchers -= 1
                 if not self._watchers:
-                    self._followed = None  # do not report changes made while there was no viewer
+                    self._diff_base = None  # do not report changes made while there was no viewer
 
-    def picture(self, scope: Scope, *, with_requests: bool) -> bytes:
+    def frame(self, scope: Scope, *, with_requests: bool) -> bytes:
         """Return the current frame as JSON. Raises RoostError."""
         with self._lock:
-            if time.monotonic() >= self._looked_at + self._every_s:
-                self._look_again()
-            if self._look is None:
-                raise NoCapacity("the cluster state is unavailable", EVERY_S)
-            look, key = self._look, (scope, with_requests)
-            if key not in self._pictures:
-                if len(self._pictures) >= MOST_WATCHERS:
-                    raise NoCapacity(f"{MOST_WATCHERS} different worker ranges are already being watched", EVERY_S)
-                self._pictures[key] = self._timed(lambda: self._drawn(look, scope, with_requests=with_requests))
-            return self._pictures[key]
+            if time.monotonic() >= self._refreshed_at + self._interval_s:
+                self._refresh()
+            if self._snapshot is None:
+                raise NoCapacity("the cluster state is unavailable", REFRESH_S)
+            snapshot, key = self._snapshot, (scope, with_requests)
+            if key not in self._frames:
+                if len(self._frames) >= MAX_VIEWERS:
+                    raise NoCapacity(f"{MAX_VIEWERS} different worker ranges are already being watched", REFRESH_S)
+                self._frames[key] = self._timed(lambda: self._render(snapshot, scope, with_requests=with_requests))
+            return self._frames[key]
 
     def explain(self, request_id: str) -> bytes:
         """Return a request's recorded decisions as JSON. Raises RoostError."""
-        records = self._asked(lambda: self._source.explain(request_id))()
+        records = self._run_in_loop(lambda: self._source.explain(request_id))()
         return dumps({"request_id": request_id, "decisions": [_record(record) for record in records]}).encode()
 
     def close(self) -> None:
         """End all viewers' streams."""
         self._closing.set()
 
-    def _look_again(self) -> None:
+    def _refresh(self) -> None:
         """Take a new snapshot. On RoostError there is no snapshot until the next refresh."""
-        self._look = None
-        self._pictures.clear()
-        self._every_s, self._worked_s = max(EVERY_S, RESTS * self._worked_s), 0.0
-        self._looked_at = time.monotonic()
-        look = self._look = self._timed(self._asked(self._source.look))
-        before, self._followed = self._followed, look
+        self._snapshot = None
+        self._frames.clear()
+        self._interval_s, self._worked_s = max(REFRESH_S, IDLE_FACTOR * self._worked_s), 0.0
+        self._refreshed_at = time.monotonic()
+        snapshot = self._snapshot = self._timed(self._run_in_loop(self._source.capture))
+        before, self._diff_base = self._diff_base, snapshot
         if before is not None:
-            self._happened.extend(self._timed(lambda: tuple(happened(before, look))))
+            self._events.extend(self._timed(lambda: tuple(diff_snapshots(before, snapshot))))
 
-    def _drawn(self, look: ConsoleSnapshot, scope: Scope, *, with_requests: bool) -> bytes:
-        drawn = picture(look, scope, lambda: time.sleep(REST_S))
-        drawn["happened"] = tuple(self._happened)
-        drawn["told"] = tuple(look.told) if with_requests else 0
-        return dumps(drawn, separators=(",", ":")).encode()
+    def _render(self, snapshot: ConsoleSnapshot, scope: Scope, *, with_requests: bool) -> bytes:
+        view = build_frame(snapshot, scope, lambda: time.sleep(PAUSE_S))
+        view["happened"] = tuple(self._events)
+        view["told"] = tuple(snapshot.recent_requests) if with_requests else 0
+        return dumps(view, separators=(",", ":")).encode()
 
     def _timed(self, work: Callable[[], T]) -> T:
         began = time.thread_time()
@@ -119,23 +119,23 @@ class Hub:
         finally:
             self._worked_s += time.thread_time() - began
 
-    def _asked(self, ask: Callable[[], Coroutine[object, object, T]]) -> T:
+    def _run_in_loop(self, make_coroutine: Callable[[], Coroutine[object, object, T]]) -> T:
         """Run a coroutine in the event loop and return its result. Raises RoostError, also on a timeout."""
-        question = ask()
+        coroutine = make_coroutine()
         try:
-            answer = asyncio.run_coroutine_threadsafe(question, self._loop)
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         except RuntimeError as error:  # the loop is closed
-            question.close()
+            coroutine.close()
             raise ServerStopping("this process") from error
         try:
-            return answer.result(ANSWER_S)
+            return future.result(SOURCE_TIMEOUT_S)
         except (TimeoutError, CancelledError) as error:
-            answer.cancel()
-            raise NoCapacity(f"the scheduler did not respond within {ANSWER_S:g} s", EVERY_S) from error
+            future.cancel()
+            raise NoCapacity(f"the scheduler did not respond within {SOURCE_TIMEOUT_S:g} s", REFRESH_S) from error
 
 
 def _record(record: scheduler_pb2.DecisionRecord) -> Json:
     """Convert a decision record to JSON, without the prompt's prefix hashes."""
-    told = MessageToDict(record, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-    told["request"].pop("prefix_blocks")
-    return told
+    fields = MessageToDict(record, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
+    fields["request"].pop("prefix_blocks")
+    return fields

@@ -28,8 +28,8 @@ from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
 
 PATH: Final = "/console/"
-SEEING: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may view the console
-EXPLAINING: Final = "/roost.v1.Scheduler/ExplainDecision"
+VIEW_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may view the console
+EXPLAIN_METHOD: Final = "/roost.v1.Scheduler/ExplainDecision"
 _STATUSES: Final[Mapping[type[RoostError], str]] = {
     NotIdentified: "401 Unauthorized",
     NotAllowed: "403 Forbidden",
@@ -42,11 +42,11 @@ _STYLE: Final = re.compile(rb"<style>(.*?)</style>", re.DOTALL)
 class Console:
     """A WSGI application that serves PATH, and redirects the root to it."""
 
-    def __init__(self, hub: Hub, terms: AccessConfig) -> None:
+    def __init__(self, hub: Hub, config: AccessConfig) -> None:
         """Load the page. Raises CannotStart if the tokens or the audit log cannot be opened."""
         self._hub = hub
-        self._audit = Audit(terms.audit_log, get_logger())
-        self._guard = BrowserGuard(terms)
+        self._audit = Audit(config.audit_log, get_logger())
+        self._guard = BrowserGuard(config)
         folder = files("roost.service.console")
         page = folder.joinpath("console.html").read_bytes()
         self._files = {
@@ -58,80 +58,80 @@ class Console:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         name = environ["PATH_INFO"].removeprefix(PATH)
         if environ["REQUEST_METHOD"] == "HEAD" and name in self._files:
-            return self._say(start_response, "200 OK", *self._files[name])[:0]
+            return self._respond(start_response, "200 OK", *self._files[name])[:0]
         if environ["REQUEST_METHOD"] != "GET":
-            return self._say(start_response, "405 Method Not Allowed", "text/plain", b"use GET\n")
+            return self._respond(start_response, "405 Method Not Allowed", "text/plain", b"use GET\n")
         if environ["PATH_INFO"] in {"/", PATH.rstrip("/")}:
             start_response("307 Temporary Redirect", [("Location", PATH)])
             return []
         if name in self._files:
-            return self._say(start_response, "200 OK", *self._files[name])
+            return self._respond(start_response, "200 OK", *self._files[name])
         try:
-            return self._answer(name, environ, start_response)
+            return self._serve_protected(name, environ, start_response)
         except RoostError as error:
             status = _STATUSES.get(type(error), "404 Not Found")
-            return self._say(start_response, status, "application/json", dumps({"problem": str(error)}).encode())
+            return self._respond(start_response, status, "application/json", dumps({"problem": str(error)}).encode())
 
-    def _answer(self, name: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def _serve_protected(self, name: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serve an endpoint that requires authorization. Raises RoostError."""
         browser = browser_of(environ)
-        caller = self._guard.who(browser)
-        self._guard.check(caller, SEEING)
-        asked = parse_qs(environ.get("QUERY_STRING", ""))
+        caller = self._guard.identify(browser)
+        self._guard.check(caller, VIEW_METHOD)
+        query = parse_qs(environ.get("QUERY_STRING", ""))
         if name == "events":
-            return self._stream(start_response, _scope(asked), caller, browser)
+            return self._stream(start_response, _scope(query), caller, browser)
         if name == "explain":
-            return self._say(
-                start_response, "200 OK", "application/json", self._explain(caller, check_request_id(_one(asked, "request_id")))
+            return self._respond(
+                start_response, "200 OK", "application/json", self._explain(caller, check_request_id(_first_value(query, "request_id")))
             )
-        return self._say(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
+        return self._respond(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
 
     def _explain(self, caller: Caller, request_id: str) -> bytes:
         """Explain a request, and audit that as an ExplainDecision call. Raises RoostError."""
         result = "refused"
         previous = callers.caller.set(caller)  # the event loop inherits it: a gateway names the operator to the cluster
         try:
-            self._guard.check(caller, EXPLAINING)
+            self._guard.check(caller, EXPLAIN_METHOD)
             result = "failed"
-            told = self._hub.explain(request_id)
+            body = self._hub.explain(request_id)
             result = "done"
-            return told
+            return body
         finally:
             callers.caller.reset(previous)
-            self._audit.tell(EXPLAINING, caller, scheduler_pb2.ExplainDecisionRequest(request_id=request_id), result)
+            self._audit.record(EXPLAIN_METHOD, caller, scheduler_pb2.ExplainDecisionRequest(request_id=request_id), result)
 
-    def _say(self, start_response: StartResponse, status: str, kind: str, body: bytes) -> list[bytes]:
-        start_response(status, [*self._headers, ("Content-Type", kind), ("Content-Length", str(len(body)))])
+    def _respond(self, start_response: StartResponse, status: str, content_type: str, body: bytes) -> list[bytes]:
+        start_response(status, [*self._headers, ("Content-Type", content_type), ("Content-Length", str(len(body)))])
         return [body]
 
     def _stream(self, start_response: StartResponse, scope: Scope, caller: Caller, browser: Browser) -> Iterable[bytes]:
         """Send server-sent events until either side closes or the token is revoked. Raises NoCapacity before the first event."""
-        with closing(self._hub.watch(scope, with_requests=caller.role in roles_for(EXPLAINING))) as pictures:
-            first = next(pictures, b"{}")
+        with closing(self._hub.watch(scope, with_requests=caller.role in roles_for(EXPLAIN_METHOD))) as frames:
+            first = next(frames, b"{}")
             write = start_response("200 OK", [*self._headers, ("Content-Type", "text/event-stream")])
             try:
                 write(b"data: " + first + b"\n\n")
-                for picture in pictures:
+                for frame in frames:
                     if not self._still_identifies(browser, caller):
                         break  # the page reconnects, gets 401 and asks for a token
-                    write(b"data: " + picture + b"\n\n")
+                    write(b"data: " + frame + b"\n\n")
             except OSError:  # the viewer disconnected or stopped reading
                 pass
         return []
 
     def _still_identifies(self, browser: Browser, caller: Caller) -> bool:
         try:
-            return self._guard.who(browser) == caller
+            return self._guard.identify(browser) == caller
         except NotIdentified:
             return False
 
 
 @contextmanager
-def console(source: ConsoleSource, terms: AccessConfig) -> Iterator[WSGIApplication]:
+def console(source: ConsoleSource, config: AccessConfig) -> Iterator[WSGIApplication]:
     """Yield the console application for `source`. Enter it in the event loop. Raises CannotStart."""
     hub = Hub(source)
     try:
-        yield Console(hub, terms)
+        yield Console(hub, config)
     finally:
         hub.close()
 
@@ -153,10 +153,10 @@ def _headers(page: bytes) -> list[tuple[str, str]]:
     ]
 
 
-def _one(asked: Mapping[str, list[str]], name: str) -> str:
-    return asked.get(name, [""])[0]
+def _first_value(query: Mapping[str, list[str]], name: str) -> str:
+    return query.get(name, [""])[0]
 
 
-def _scope(asked: Mapping[str, list[str]]) -> Scope:
+def _scope(query: Mapping[str, list[str]]) -> Scope:
     """Parse the worker range from the query string. Raises InvalidField."""
-    return Scope(*(check_worker_name(name, field) if (name := _one(asked, field)) else "" for field in ("first", "last")))
+    return Scope(*(check_worker_name(name, field) if (name := _first_value(query, field)) else "" for field in ("first", "last")))

@@ -43,20 +43,20 @@ class ConsoleSnapshot:
     `waiting` counts the requests that have no worker yet. `counts` covers all workers' caches. `recent_requests` is newest first.
     """
 
-    who: str
+    title: str
     plane: str
     policy: str
     at: float
     workers: Sequence[ConsoleWorker]
     counts: CacheCounters
     waiting: int
-    told: Sequence[LatestRequest]
+    recent_requests: Sequence[LatestRequest]
 
 
 class ConsoleSource(Protocol):
     """Provides console data. Both methods only collect references in the event loop, and return a function for another thread."""
 
-    async def look(self) -> Callable[[], ConsoleSnapshot]:
+    async def capture(self) -> Callable[[], ConsoleSnapshot]:
         """Capture the current state, and return a function that builds the snapshot. Raises RoostError."""
         ...
 

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from roost.cluster.worker_state import Liveness
 from roost.service.console.snapshots import ConsoleSnapshot, ConsoleWorker
 
-MOST_ROWS: Final = 40  # fits a large screen
-MOST_MODELS: Final = 24  # further models are only counted
-REST_EVERY: Final = 50  # workers processed between calls to `pause`
+MAX_ROWS: Final = 40  # fits a large screen
+MAX_MODELS: Final = 24  # further models are only counted
+PAUSE_EVERY: Final = 50  # workers processed between calls to `pause`
 
 Json = dict[str, "Json"] | Sequence["Json"] | str | int | float
 _NUMBERS: Final = re.compile(r"(\d+)")
@@ -29,15 +29,17 @@ class Scope(NamedTuple):
     first: str = ""
     last: str = ""
 
-    def holds(self, name: str) -> bool:
-        return (not self.first or in_order(self.first) <= in_order(name)) and (not self.last or in_order(name) <= in_order(self.last))
+    def contains(self, name: str) -> bool:
+        return (not self.first or natural_key(self.first) <= natural_key(name)) and (
+            not self.last or natural_key(name) <= natural_key(self.last)
+        )
 
 
 EVERYTHING: Final = Scope()
 
 
 @lru_cache(maxsize=20_000)  # the view's worker limit; the same names recur every second
-def in_order(name: str) -> tuple[tuple[int, str], ...]:
+def natural_key(name: str) -> tuple[tuple[int, str], ...]:
     """Return a natural sort key, so that worker-9 sorts before worker-10."""
     return tuple((int(part[:18]), part) if part.isdecimal() else (-1, part) for part in _NUMBERS.split(name))
 
@@ -54,38 +56,41 @@ class _Cell:
         return (self.ready, self.loading, self.running, self.queued, self.pinned, self.going)
 
 
-def picture(look: ConsoleSnapshot, scope: Scope = EVERYTHING, rest: Callable[[], None] = lambda: None) -> dict[str, Json]:
+def build_frame(snapshot: ConsoleSnapshot, scope: Scope = EVERYTHING, pause: Callable[[], None] = lambda: None) -> dict[str, Json]:
     """Build the frame that is sent to the page. `pause` is called periodically to release the GIL."""
-    workers = sorted((seen for seen in look.workers if scope.holds(seen.state.node_id)), key=lambda seen: in_order(seen.state.node_id))
+    workers = sorted(
+        (worker for worker in snapshot.workers if scope.contains(worker.state.node_id)),
+        key=lambda worker: natural_key(worker.state.node_id),
+    )
     size = _group_size(len(workers))
     rows: list[tuple[Sequence[ConsoleWorker], dict[str, _Cell]]] = []
-    looked_at = 0
+    processed = 0
     for start in range(0, len(workers), size):
         row = workers[start : start + size]
         rows.append((row, _cells(row)))
-        looked_at += len(row)
-        if looked_at >= REST_EVERY:
-            looked_at = 0
-            rest()
+        processed += len(row)
+        if processed >= PAUSE_EVERY:
+            processed = 0
+            pause()
     models = _columns(cells for _, cells in rows)
-    shown = sorted(models[:MOST_MODELS], key=in_order)
+    columns = sorted(models[:MAX_MODELS], key=natural_key)
     return {
-        "who": look.who,
-        "plane": look.plane,
-        "policy": look.policy,
-        "at": look.at,
-        "totals": _totals(look),
-        "models": shown,
-        "more_models": max(0, len(models) - MOST_MODELS),
-        "rows": [_row(row, [cells.get(model) for model in shown]) for row, cells in rows],
+        "who": snapshot.title,
+        "plane": snapshot.plane,
+        "policy": snapshot.policy,
+        "at": snapshot.at,
+        "totals": _totals(snapshot),
+        "models": columns,
+        "more_models": max(0, len(models) - MAX_MODELS),
+        "rows": [_row(row, [cells.get(model) for model in columns]) for row, cells in rows],
     }
 
 
 def _group_size(count: int) -> int:
     """Return the workers per row: the smallest power of MAX_ROWS that gives at most MAX_ROWS rows."""
     size = 1
-    while count > MOST_ROWS * size:
-        size *= MOST_ROWS
+    while count > MAX_ROWS * size:
+        size *= MAX_ROWS
     return size
 
 
@@ -124,33 +129,33 @@ def _row(workers: Sequence[ConsoleWorker], cells: Iterable[_Cell | None]) -> Jso
         "first": workers[0].state.node_id,
         "last": workers[-1].state.node_id,
         "workers": len(workers),
-        "lives": dict(Counter(map(_life, workers))),
-        "age_s": round(max((seen.age_s for seen in workers if seen.liveness is not Liveness.DEAD), default=workers[0].age_s), 1),
-        "busy": sum(seen.state.busy_slots for seen in workers),
-        "slots": sum(seen.state.slots for seen in workers),
-        "queued": sum(seen.state.queue_depth for seen in workers),
-        "used": round(max(_used(seen) for seen in workers), 3),
+        "lives": dict(Counter(map(_status_label, workers))),
+        "age_s": round(max((worker.age_s for worker in workers if worker.liveness is not Liveness.DEAD), default=workers[0].age_s), 1),
+        "busy": sum(worker.state.busy_slots for worker in workers),
+        "slots": sum(worker.state.slots for worker in workers),
+        "queued": sum(worker.state.queue_depth for worker in workers),
+        "used": round(max(_memory_utilization(worker) for worker in workers), 3),
         "cells": [0 if cell is None else cell.json() for cell in cells],
     }
 
 
-def _life(seen: ConsoleWorker) -> str:
-    return "draining" if seen.state.is_draining and seen.liveness is Liveness.LIVE else seen.liveness.value
+def _status_label(worker: ConsoleWorker) -> str:
+    return "draining" if worker.state.is_draining and worker.liveness is Liveness.LIVE else worker.liveness.value
 
 
-def _used(seen: ConsoleWorker) -> float:
-    return seen.state.memory_used_bytes / seen.state.memory_capacity_bytes if seen.state.memory_capacity_bytes else 0.0
+def _memory_utilization(worker: ConsoleWorker) -> float:
+    return worker.state.memory_used_bytes / worker.state.memory_capacity_bytes if worker.state.memory_capacity_bytes else 0.0
 
 
-def _totals(look: ConsoleSnapshot) -> Json:
-    live = [seen.state for seen in look.workers if seen.liveness is Liveness.LIVE]
+def _totals(snapshot: ConsoleSnapshot) -> Json:
+    live = [worker.state for worker in snapshot.workers if worker.liveness is Liveness.LIVE]
     return {
-        "lives": dict(Counter(map(_life, look.workers))),
+        "lives": dict(Counter(map(_status_label, snapshot.workers))),
         "busy": sum(state.busy_slots for state in live),
         "slots": sum(state.slots for state in live),
         "queued": sum(state.queue_depth for state in live),
-        "waiting": look.waiting,
-        "hits": look.counts.hits,
-        "cold_starts": look.counts.cold_starts,
-        "joins": look.counts.joins,
+        "waiting": snapshot.waiting,
+        "hits": snapshot.counts.hits,
+        "cold_starts": snapshot.counts.cold_starts,
+        "joins": snapshot.counts.joins,
     }

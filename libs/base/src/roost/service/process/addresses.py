@@ -31,21 +31,21 @@ def check_free(host: str, port: int, *, flag: str = "--port") -> str:
                     probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 probe.bind(address)
         except OSError as error:
-            raise PortTaken(name, _why(error, flag)) from error
+            raise PortTaken(name, _explain_bind_error(error, flag)) from error
     return str(found[0][4][0])
 
 
 # Documentation addresses (RFC 5737, RFC 3849). Nothing is sent: connecting a UDP socket only looks up the route.
-_SOMEWHERE = {socket.AF_INET: ("192.0.2.1", 9), socket.AF_INET6: ("2001:db8::1", 9)}
+_ROUTE_PROBES = {socket.AF_INET: ("192.0.2.1", 9), socket.AF_INET6: ("2001:db8::1", 9)}
 
 
-def is_every_address(host: str) -> bool:
+def is_wildcard_address(host: str) -> bool:
     """Return whether `host` is a wildcard address ("0.0.0.0" or "::", in any spelling), which can be bound but not dialled."""
     digits = host.strip("[]").lower().removeprefix("::ffff:")
     return ("0" in digits or ":" in digits) and not digits.strip("0x.:")
 
 
-def is_here_only(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether `host` is a loopback address or "localhost". Other names count as remotely reachable."""
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -73,9 +73,9 @@ def reachable_host(host: str, *, towards: Iterable[tuple[str, int]] = (), by_nam
     machine's host name if it resolves, for certificates with DNS names. An IPv6 wildcard also covers IPv4 unless `is_ipv6_only`. Without a
     network, the result is loopback. Blocks on DNS lookups.
     """
-    if not is_every_address(host):
+    if not is_wildcard_address(host):
         return host
-    if by_name and _is_known_elsewhere(socket.gethostname()):
+    if by_name and _resolves_externally(socket.gethostname()):
         return socket.gethostname()
     families, loopback = [socket.AF_INET], "127.0.0.1"
     if ":" in host:
@@ -84,7 +84,7 @@ def reachable_host(host: str, *, towards: Iterable[tuple[str, int]] = (), by_nam
     return next(found, loopback)
 
 
-def _is_known_elsewhere(name: str) -> bool:
+def _resolves_externally(name: str) -> bool:
     """Return whether `name` resolves to non-loopback addresses only. Debian maps a machine's own name to loopback."""
     try:
         found = socket.getaddrinfo(name, None)
@@ -95,8 +95,8 @@ def _is_known_elsewhere(name: str) -> bool:
 
 def _own_addresses(families: Sequence[socket.AddressFamily], towards: Iterable[tuple[str, int]]) -> Iterator[str]:
     peers = [(family, peer) for peer in towards for family in families]
-    elsewhere = [(family, target) for family in families for target in (_SOMEWHERE[family], (socket.gethostname(), 9))]
-    for family, target in (*peers, *elsewhere):
+    fallbacks = [(family, target) for family in families for target in (_ROUTE_PROBES[family], (socket.gethostname(), 9))]
+    for family, target in (*peers, *fallbacks):
         try:
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect(target)
@@ -114,7 +114,7 @@ def join(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _why(error: OSError, flag: str) -> str:
+def _explain_bind_error(error: OSError, flag: str) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"another process listens there; stop it, or choose another port with {flag}"
     if error.errno == errno.EACCES:

@@ -6,18 +6,18 @@ import gc
 import signal
 
 
-def begin_to_serve() -> None:
+def prepare_service() -> None:
     """Ignore SIGHUP until its handler is installed, and disable garbage collection during imports."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    import_quickly()
+    disable_gc_for_imports()
 
 
-def import_quickly() -> None:
+def disable_gc_for_imports() -> None:
     """Disable garbage collection until `freeze_and_enable_gc`. Imported objects are permanent, so scanning them wastes time."""
     gc.disable()
 
 
-def collect_garbage() -> None:
+def freeze_and_enable_gc() -> None:
     """Exempt all existing objects from garbage collection, and enable it for new ones."""
     gc.freeze()
     gc.enable()

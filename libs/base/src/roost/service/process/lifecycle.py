@@ -17,8 +17,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from roost.service.process.early_signals import collect_garbage
-from roost.service.process.open_files import FileLimitWarning, allow_many
+from roost.service.process.early_signals import freeze_and_enable_gc
+from roost.service.process.open_files import FileLimitWarning, raise_open_file_limit
 from roost.service.process.startup import EXIT_CANNOT_START, CannotStart
 from roost.service.telemetry import logs
 
@@ -26,8 +26,8 @@ EXIT_OK: Final = 0
 EXIT_BUG: Final = 1
 LARGE_BLOCK_BYTES: Final = 1024 * 1024  # well above a typical request's allocations, because unmapping a block causes page faults later
 M_MMAP_THRESHOLD: Final = -3  # malloc.h
-LOOK_AGAIN_S: Final = 1.0  # interval between checks for changed files
-LAST_WORDS_S: Final = 0.2  # how long a forced exit waits for the log
+RELOAD_POLL_S: Final = 1.0  # interval between checks for changed files
+FORCED_EXIT_FLUSH_S: Final = 0.2  # how long a forced exit waits for the log
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +48,8 @@ def run(main: Main, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | N
     immediately with 128 + the signal number.
     """
     log = logs.get_logger()
-    give_back_large_blocks()
-    allow_many()
+    set_mmap_threshold()
+    raise_open_file_limit()
     try:
         with asyncio.Runner(loop_factory=loop_factory) as runner:
             runner.run(_until_stopped(main))
@@ -68,7 +68,7 @@ def run(main: Main, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | N
     return EXIT_OK
 
 
-def start_anew() -> NoReturn:
+def restart_process() -> NoReturn:
     """Re-execute this process's command line, keeping its PID and parent, so that a restart needs no supervisor.
 
     The new process loads the current code and settings. Close all resources before calling this.
@@ -76,7 +76,7 @@ def start_anew() -> NoReturn:
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - its own command
 
 
-def give_back_large_blocks() -> None:
+def set_mmap_threshold() -> None:
     """Fix glibc's mmap threshold, so that the memory of large requests is returned to the OS.
 
     By default glibc raises the threshold after the first large free: a worker kept 470 MB after 256 prompts of 8 MiB. Other C libraries
@@ -86,7 +86,7 @@ def give_back_large_blocks() -> None:
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
 
 
-COLLECTED_EVERY: Final = 20_000  # net object allocations between collections: a few MB
+GC_THRESHOLD: Final = 20_000  # net object allocations between collections: a few MB
 
 
 def freeze_after_start() -> None:
@@ -94,27 +94,27 @@ def freeze_after_start() -> None:
 
     Request objects have no cycles, so reference counting frees them. Python's default threshold of 700 costs a busy process 5% CPU.
     """
-    collect_garbage()
-    gc.set_threshold(COLLECTED_EVERY)
+    freeze_and_enable_gc()
+    gc.set_threshold(GC_THRESHOLD)
 
 
 @asynccontextmanager
 async def reloading(hangup: asyncio.Event, reload: Callable[[], Awaitable[None]], is_due: Callable[[], bool]) -> AsyncIterator[None]:
     """During the block, call `reload` on each `hangup` and whenever `is_due` (polled every second) is true. Calls never overlap."""
 
-    async def obey() -> None:
+    async def reload_loop() -> None:
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_AGAIN_S):
+                async with asyncio.timeout(RELOAD_POLL_S):
                     await hangup.wait()
             if hangup.is_set() or is_due():
                 hangup.clear()
                 await reload()
 
     async with asyncio.TaskGroup() as tasks:
-        obeying = tasks.create_task(obey(), name="reload")
+        reload_task = tasks.create_task(reload_loop(), name="reload")
         yield
-        obeying.cancel()
+        reload_task.cancel()
 
 
 async def _until_stopped(main: Main) -> None:
@@ -132,7 +132,7 @@ def _on_signal(number: signal.Signals, stop: asyncio.Event) -> None:
     log = logs.get_logger()
     if stop.is_set():
         log.warning("stopped_at_once", signal=number.name)
-        logs.flush(LAST_WORDS_S)
+        logs.flush(FORCED_EXIT_FLUSH_S)
         os._exit(128 + number)
     log.info("stopping", signal=number.name)
     stop.set()

@@ -11,13 +11,13 @@ from typing import Final
 
 from roost.service.telemetry.logs import get_logger
 
-TOLD_EVERY_S: Final = 10.0
+WARN_INTERVAL_S: Final = 10.0
 
 
-def allow_many() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit on open files (often 1,024) to the hard limit."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 class FileLimitWarning:
@@ -28,14 +28,14 @@ class FileLimitWarning:
     """
 
     def __init__(self) -> None:
-        self._told_at = -math.inf
+        self._warned_at = -math.inf
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: Mapping[str, object]) -> None:
         error = context.get("exception")
         if not isinstance(error, OSError) or error.errno not in (errno.EMFILE, errno.ENFILE):
             loop.default_exception_handler(dict(context))
-        elif loop.time() - self._told_at >= TOLD_EVERY_S:
-            self._told_at = loop.time()
+        elif loop.time() - self._warned_at >= WARN_INTERVAL_S:
+            self._warned_at = loop.time()
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             hint = "new connections are waiting; allow more open files (ulimit -n, LimitNOFILE=)"
             get_logger().warning("too_many_open_files", limit=limit, hint=hint)

@@ -20,12 +20,12 @@ class RequestMemory:
         self.bytes = 0
 
     @contextmanager
-    def holding(self, taken_bytes: int, coming_bytes: int = 0) -> Iterator[None]:
+    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> Iterator[None]:
         """Reserve `taken_bytes` for the duration of the block. Raises NoCapacity if the limit would be exceeded.
 
         `transient_bytes` is extra memory needed only while the request arrives. It counts for admission, but is not reserved.
         """
-        needed = taken_bytes + coming_bytes
+        needed = taken_bytes + transient_bytes
         if self.bytes and self.bytes + needed > self._limit_bytes:
             raise NoCapacity(
                 f"this request needs {format_size(needed)} of memory and others hold {format_size(self.bytes)} of "
@@ -42,15 +42,15 @@ class RequestMemory:
         return f"<RequestMemory {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"
 
 
-def let_go(ended: BaseException) -> None:
+def clear_tracebacks(ended: BaseException) -> None:
     """Clear a failed request's tracebacks and chained exceptions, to free its memory immediately.
 
     gRPC and tasks keep the exception, and its frames reference both the request and the exception. That cycle would keep a rejected prompt
     of several MB alive until the next garbage collection.
     """
-    left: list[BaseException | None] = [ended]
-    while left:
-        error = left.pop()
+    pending: list[BaseException | None] = [ended]
+    while pending:
+        error = pending.pop()
         if error is not None:
-            left += [error.__context__, error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())]
+            pending += [error.__context__, error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())]
             error.__traceback__ = error.__context__ = error.__cause__ = None

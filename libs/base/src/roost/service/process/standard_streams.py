@@ -6,7 +6,7 @@ import os
 import sys
 
 
-def keep_standard_streams() -> None:
+def reopen_closed_streams() -> None:
     """Point closed standard streams at /dev/null.
 
     Otherwise new sockets would reuse their descriptors and receive printed output, and Python would leave `sys.stdout` as None.

@@ -6,36 +6,36 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Final, TypeVar
 
-Handling = TypeVar("Handling", bound=Callable[..., object])
-Serving = Coroutine[object, object, None]
+HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
+HandlerCoroutine = Coroutine[object, object, None]
 _MARK: Final = "is_prompt"
 
 
-def prompt(handler: Handling) -> Handling:
+def eager(handler: HandlerT) -> HandlerT:
     """Mark a handler as safe to start outside a task. It may await only futures: timeouts and task groups need a current task."""
     vars(handler)[_MARK] = True
     return handler
 
 
-def is_prompt(handler: object) -> bool:
+def is_eager(handler: object) -> bool:
     """Return whether the handler is marked with `eager`."""
     return getattr(handler, _MARK, False)
 
 
-async def rest_of(serving: Serving, awaited: object) -> None:
+async def resume_in_task(coroutine: HandlerCoroutine, awaited: object) -> None:
     """Continue, inside a task, a coroutine that was started outside one and is suspended on `awaited`."""
-    await _going_on(serving, awaited)
+    await _drive(coroutine, awaited)
 
 
 @types.coroutine
-def _going_on(serving: Serving, awaited: object) -> Generator[object, object, None]:
+def _drive(coroutine: HandlerCoroutine, awaited: object) -> Generator[object, object, None]:
     try:
         while True:
             try:
-                heard = yield awaited
+                sent_value = yield awaited
             except BaseException as error:  # noqa: BLE001 - cancellation or the future's error: forward it to the coroutine
-                awaited = serving.throw(error)
+                awaited = coroutine.throw(error)
             else:
-                awaited = serving.send(heard)
+                awaited = coroutine.send(sent_value)
     except StopIteration:
         return

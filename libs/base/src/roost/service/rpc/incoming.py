@@ -7,7 +7,7 @@ from typing import Generic, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
-from roost.service.rpc.streams import Rest, garbage
+from roost.service.rpc.streams import Continuation, malformed_message
 
 Wire = TypeVar("Wire")
 T = TypeVar("T")
@@ -19,7 +19,7 @@ class Incoming(Generic[T]):
     def __init__(self, wires: AsyncIterable[Wire], read: Callable[[Wire], T]) -> None:
         self._next: Callable[[], Awaitable[object]] = aiter(wires).__anext__
         self._read = cast("Callable[[object], T]", read)
-        self._at_once: Callable[[Callable[[object], Rest | None]], None] | None = getattr(wires, "take_at_once", None)
+        self._set_handler: Callable[[Callable[[object], Continuation | None]], None] | None = getattr(wires, "take_at_once", None)
 
     def __aiter__(self) -> Incoming[T]:
         return self
@@ -28,18 +28,18 @@ class Incoming(Generic[T]):
         try:
             wire = await self._next()
         except DecodeError as error:
-            raise garbage() from error
+            raise malformed_message() from error
         return self._read(wire)
 
-    async def each(self, take: Callable[[T], Rest | None]) -> None:
+    async def each(self, handle: Callable[[T], Continuation | None]) -> None:
         """Call `handle` on each remaining message until the stream ends, awaiting any continuation before the next message.
 
         The native server calls `handle` directly as bytes arrive, because waking a task would add 20% to the cost of a report. Errors from
         `handle` propagate.
         """
-        if self._at_once is not None:
+        if self._set_handler is not None:
             read = self._read
-            self._at_once(lambda wire: take(read(wire)))
+            self._set_handler(lambda wire: handle(read(wire)))
         async for message in self:
-            if (rest := take(message)) is not None:
-                await rest()
+            if (continuation := handle(message)) is not None:
+                await continuation()

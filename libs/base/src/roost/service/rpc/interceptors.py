@@ -21,8 +21,8 @@ from google.rpc import status_pb2
 
 from roost.cluster.errors import RoostError
 from roost.service.errors import internal_status, status_of, to_rpc_status, to_trailers
-from roost.service.process.request_memory import let_go
-from roost.service.rpc.streams import garbage
+from roost.service.process.request_memory import clear_tracebacks
+from roost.service.rpc.streams import malformed_message
 from roost.service.telemetry.logs import Logger
 from roost.service.telemetry.metrics import GrpcMetrics
 
@@ -34,20 +34,20 @@ Generating = Callable[[object, Context], AsyncGenerator[object, None]]
 Deserialize = Callable[[bytes], object]
 Handler: TypeAlias = "grpc.RpcMethodHandler[Request, Response]"
 
-_MAKERS: Final = {
+_HANDLER_FACTORIES: Final = {
     (False, False): ("unary_unary", grpc.unary_unary_rpc_method_handler),
     (False, True): ("unary_stream", grpc.unary_stream_rpc_method_handler),
     (True, False): ("stream_unary", grpc.stream_unary_rpc_method_handler),
     (True, True): ("stream_stream", grpc.stream_stream_rpc_method_handler),
 }
 _UNREADABLE: Final = object()  # stands in for a request that could not be parsed
-_HANDS_ON: Final = "hands_on"
+_RETURNS_AWAITABLE: Final = "hands_on"
 _CODE_NAMES: Final = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
-def handing_on(behaviour: Behaviour) -> Behaviour:
+def returns_awaitable(behaviour: Behaviour) -> Behaviour:
     """Mark a plain function that returns a handler's awaitable, saving 1 coroutine per call. Not for the outermost interceptor."""
-    vars(behaviour)[_HANDS_ON] = True
+    vars(behaviour)[_RETURNS_AWAITABLE] = True
     return behaviour
 
 
@@ -64,45 +64,45 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
     ) -> Handler[Request, Response] | None:
         """Return the wrapped handler, or None for an unknown method, which gRPC reports as UNIMPLEMENTED."""
         method = handler_call_details.method
-        wrapped = self._wrapped.get(method)
-        if wrapped is None:
+        wrap_handler = self._wrapped.get(method)
+        if wrap_handler is None:
             found = await continuation(handler_call_details)
             if found is None:
                 return None
-            wrapped = self._wrapped[method] = self.wrapped(method, cast("Handler[object, object]", found))
-        return cast("Handler[Request, Response]", wrapped)
+            wrap_handler = self._wrapped[method] = self.wrap_handler(method, cast("Handler[object, object]", found))
+        return cast("Handler[Request, Response]", wrap_handler)
 
     @abstractmethod
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
         """Wrap `behaviour` with this interceptor's logic. `method` is "/package.Service/Method"."""
 
-    def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:  # noqa: ARG002 - subclasses use it
+    def deserializer(self, method: str, handler: Handler[object, object]) -> Deserialize | None:  # noqa: ARG002 - subclasses use it
         """Return the request deserializer for the wrapped handler."""
         return handler.request_deserializer
 
-    def wrapped(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
+    def wrap_handler(self, method: str, handler: Handler[object, object]) -> Handler[object, object]:
         """Return the wrapped handler. Synchronous handlers are returned unchanged."""
-        _, make = _MAKERS[bool(handler.request_streaming), bool(handler.response_streaming)]
+        _, make = _HANDLER_FACTORIES[bool(handler.request_streaming), bool(handler.response_streaming)]
         behaviour = behaviour_of(handler)
         if behaviour is None:
             return handler
-        return make(self.around(method, behaviour), self.reading(method, handler), handler.response_serializer)
+        return make(self.around(method, behaviour), self.deserializer(method, handler), handler.response_serializer)
 
 
 def behaviour_of(handler: Handler[object, object]) -> Behaviour | None:
     """Normalize a coroutine or async generator handler to a coroutine function. Return None for a synchronous handler."""
-    attribute, _ = _MAKERS[bool(handler.request_streaming), bool(handler.response_streaming)]
+    attribute, _ = _HANDLER_FACTORIES[bool(handler.request_streaming), bool(handler.response_streaming)]
     behaviour: Behaviour | Generating = getattr(handler, attribute)
-    if inspect.iscoroutinefunction(behaviour) or hasattr(behaviour, _HANDS_ON):
+    if inspect.iscoroutinefunction(behaviour) or hasattr(behaviour, _RETURNS_AWAITABLE):
         return cast("Behaviour", behaviour)
     if not inspect.isasyncgenfunction(behaviour):
         return None
     generate = cast("Generating", behaviour)
 
     async def write_all(request: object, context: Context) -> None:
-        async with aclosing(generate(request, context)) as answers:
-            async for answer in answers:
-                await context.write(answer)
+        async with aclosing(generate(request, context)) as responses:
+            async for response in responses:
+                await context.write(response)
 
     return write_all
 
@@ -121,7 +121,7 @@ class ErrorInterceptor(WrappingInterceptor):
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
         async def guarded(request: object, context: Context) -> object:
             if request is _UNREADABLE:
-                await _refuse(context, garbage())
+                await _reject(context, malformed_message())
             try:
                 return await behaviour(request, context)
             except (asyncio.CancelledError, grpc.aio.AbortError):
@@ -134,9 +134,9 @@ class ErrorInterceptor(WrappingInterceptor):
 
         return guarded
 
-    def reading(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
+    def deserializer(self, method: str, handler: Handler[object, object]) -> Deserialize | None:
         """Catch parse errors of unary requests, which are parsed before the handler runs. Streams are parsed inside the handler."""
-        read = super().reading(method, handler)
+        read = super().deserializer(method, handler)
         if read is None or handler.request_streaming:
             return read
 
@@ -149,9 +149,9 @@ class ErrorInterceptor(WrappingInterceptor):
         return read_or_mark
 
     async def _end(self, method: str, error: Exception, context: Context) -> None:
-        refusal = _refusal_in(error)
-        if refusal is not None:
-            await _refuse(context, refusal)
+        rejection = _find_rejection(error)
+        if rejection is not None:
+            await _reject(context, rejection)
         if context.cancelled():
             self._log.debug("call_failed_after_cancellation", method=method, error=repr(error))
             raise asyncio.CancelledError from error
@@ -160,17 +160,17 @@ class ErrorInterceptor(WrappingInterceptor):
         await _abort(context, grpc.StatusCode.INTERNAL, internal_status(error_id))
 
 
-def _refusal_in(error: BaseException) -> RoostError | None:
+def _find_rejection(error: BaseException) -> RoostError | None:
     if isinstance(error, RoostError):
         return error
     if isinstance(error, ExceptionGroup):
-        refusals = [_refusal_in(inner) for inner in error.exceptions]
-        return refusals[0] if all(refusals) else None
+        rejections = [_find_rejection(inner) for inner in error.exceptions]
+        return rejections[0] if all(rejections) else None
     return None
 
 
-async def _refuse(context: Context, refusal: RoostError) -> None:
-    await _abort(context, status_of(refusal), to_rpc_status(refusal))
+async def _reject(context: Context, rejection: RoostError) -> None:
+    await _abort(context, status_of(rejection), to_rpc_status(rejection))
 
 
 async def _abort(context: Context, code: grpc.StatusCode, status: status_pb2.Status) -> None:
@@ -192,28 +192,28 @@ class MetricsInterceptor(WrappingInterceptor):
             started = time.perf_counter()
             code = "UNKNOWN"  # gRPC's code for an unhandled exception
             try:
-                answer = await behaviour(request, context)
+                response = await behaviour(request, context)
                 code = "OK"
             except asyncio.CancelledError:
-                code = _why_cancelled(context)
+                code = _cancellation_code(context)
                 raise
             except grpc.aio.AbortError as ended:
-                let_go(ended)
+                clear_tracebacks(ended)
                 del request
                 raise
             finally:
-                metrics.ended(_code_set(context) or code, time.perf_counter() - started)
-            return answer
+                metrics.record_call(_explicit_code(context) or code, time.perf_counter() - started)
+            return response
 
         return counted
 
 
-def _why_cancelled(context: Context) -> str:
+def _cancellation_code(context: Context) -> str:
     remaining_s = cast("float | None", context.time_remaining())
     return "DEADLINE_EXCEEDED" if remaining_s is not None and remaining_s <= 0 else "CANCELLED"
 
 
-def _code_set(context: Context) -> str | None:
+def _explicit_code(context: Context) -> str | None:
     """Return the name of the status code that the handler set, or None."""
     code: object = context.code()  # may be None or an int, despite gRPC's type hints
     if code is None:

@@ -49,22 +49,22 @@ class Listener(Protocol):
 class GrpcListener:
     """A `Listener` backed by grpcio's server."""
 
-    def __init__(self, around: Sequence[WrappingInterceptor], *, longest: int, shares_port: bool) -> None:
+    def __init__(self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool) -> None:
         """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
-        own = {"grpc.max_receive_message_length": longest, "grpc.so_reuseport": int(shares_port)}
-        self.registry = grpc.aio.server(interceptors=around, options=tuple((dict(SERVER_OPTIONS) | own).items()))
+        overrides = {"grpc.max_receive_message_length": max_message_bytes, "grpc.so_reuseport": int(shares_port)}
+        self.registry = grpc.aio.server(interceptors=interceptors, options=tuple((dict(SERVER_OPTIONS) | overrides).items()))
 
     async def listen(self, host: str, port: int, tls: TlsFiles | None) -> int:
         address = join(host, port)
         try:
             if tls is None:
-                listens_at = self.registry.add_insecure_port(address)
+                bound_port = self.registry.add_insecure_port(address)
             else:
-                listens_at = self.registry.add_secure_port(address, server_credentials(tls))
+                bound_port = self.registry.add_secure_port(address, server_credentials(tls))
         except RuntimeError as error:  # taken since it was checked
             raise PortTaken(address, "another process listens there; stop it, or choose another port with --port") from error
         await self.registry.start()
-        return listens_at
+        return bound_port
 
     async def stop(self, grace_s: float) -> None:
         await self.registry.stop(grace_s)

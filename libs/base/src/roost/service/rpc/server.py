@@ -12,10 +12,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from roost.service.auth.guard import SHOWN_TO_GRPC, AccessConfig, CredentialSource, Guard
+from roost.service.auth.guard import GRPCIO_CREDENTIALS, AccessConfig, CredentialSource, Guard
 from roost.service.process.addresses import check_free
 from roost.service.rpc.channels import MAX_MESSAGE_BYTES, MAX_REPORT_BYTES
-from roost.service.rpc.h2.server.call import SHOWN
+from roost.service.rpc.h2.server.call import NATIVE_CREDENTIALS
 from roost.service.rpc.h2.server.listener import NativeListener
 from roost.service.rpc.interceptors import ErrorInterceptor, MetricsInterceptor, WrappingInterceptor
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front, GrpcListener, Listener
@@ -27,7 +27,7 @@ from roost.service.tls import TlsFiles
 STOP_GRACE_S: Final = 0.5  # grace period for calls that remain after the service has drained
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
-_SHOWN: Final[Mapping[Front, CredentialSource]] = {"native": SHOWN, "grpc": SHOWN_TO_GRPC}
+_CREDENTIAL_SOURCES: Final[Mapping[Front, CredentialSource]] = {"native": NATIVE_CREDENTIALS, "grpc": GRPCIO_CREDENTIALS}
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
@@ -41,14 +41,14 @@ class ServiceBinding:
 
     name: str
     add: Callable[[grpc.aio.Server], None]
-    bulky: tuple[str, ...] = ()
+    large_methods: tuple[str, ...] = ()
 
 
 class RpcServer:
     """A running gRPC server, created by `rpc_server`."""
 
-    def __init__(self, door: Listener, health: health_aio.HealthServicer, port: int, names: Sequence[str]) -> None:
-        self._door = door
+    def __init__(self, listener: Listener, health: health_aio.HealthServicer, port: int, names: Sequence[str]) -> None:
+        self._listener = listener
         self._health = health
         self._names = tuple(names)
         self.port = port
@@ -61,7 +61,7 @@ class RpcServer:
 
     async def stop(self, grace_s: float = STOP_GRACE_S) -> None:
         """Stop accepting calls, give running calls `grace_s` to finish, then cancel them. Idempotent."""
-        await self._door.stop(grace_s)
+        await self._listener.stop(grace_s)
 
     def __repr__(self) -> str:
         return f"<RpcServer :{self.port} {' '.join(self._names)}>"
@@ -90,20 +90,20 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
     if not shares_port:
         check_free(host, port)
     log = get_logger()
-    around = (
+    chain = (
         MetricsInterceptor(metrics),
         ErrorInterceptor(log),
-        Guard(AccessConfig() if access is None else access, log, is_plain=tls is None, shown=_SHOWN[front]),
+        Guard(AccessConfig() if access is None else access, log, is_plain=tls is None, credentials=_CREDENTIAL_SOURCES[front]),
         *interceptors,
     )
-    door = _create_listener(front, around, services, shares_port=shares_port)
+    listener = _create_listener(front, chain, services, shares_port=shares_port)
     health = health_aio.HealthServicer()
-    health_pb2_grpc.add_HealthServicer_to_server(health, door.registry)
+    health_pb2_grpc.add_HealthServicer_to_server(health, listener.registry)
     for service in services:
-        service.add(door.registry)
+        service.add(listener.registry)
     names = [service.name for service in services]
-    _add_reflection(door.registry, names)
-    listening = RpcServer(door, health, await door.listen(host, port, tls), names)
+    _add_reflection(listener.registry, names)
+    listening = RpcServer(listener, health, await listener.listen(host, port, tls), names)
     try:
         await listening.set_serving(True)
         yield listening
@@ -112,14 +112,20 @@ async def rpc_server(  # noqa: PLR0913  # all are keyword-only options
 
 
 def _create_listener(
-    front: Front, around: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool
+    front: Front, chain: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool
 ) -> Listener:
-    bulky = [f"/{service.name}/{method}" for service in services for method in service.bulky]
-    longest = MAX_MESSAGE_BYTES if bulky else MAX_REPORT_BYTES
+    large_methods = [f"/{service.name}/{method}" for service in services for method in service.large_methods]
+    max_message_bytes = MAX_MESSAGE_BYTES if large_methods else MAX_REPORT_BYTES
     if front == "native":
-        return NativeListener((*around, ReceiveLimitInterceptor(None, bulky)), longest=longest, shares_port=shares_port)
-    others = ReceiveLimiter() if bulky else None  # a separate limiter, so health checks do not queue behind prompts
-    return GrpcListener((*around, ReceiveLimitInterceptor(ReceiveLimiter(), bulky, others)), longest=longest, shares_port=shares_port)
+        return NativeListener(
+            (*chain, ReceiveLimitInterceptor(None, large_methods)), max_message_bytes=max_message_bytes, shares_port=shares_port
+        )
+    others = ReceiveLimiter() if large_methods else None  # a separate limiter, so health checks do not queue behind prompts
+    return GrpcListener(
+        (*chain, ReceiveLimitInterceptor(ReceiveLimiter(), large_methods, others)),
+        max_message_bytes=max_message_bytes,
+        shares_port=shares_port,
+    )
 
 
 def _add_reflection(server: grpc.aio.Server, names: Sequence[str]) -> None:

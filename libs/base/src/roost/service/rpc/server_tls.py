@@ -14,7 +14,7 @@ import grpc
 from roost.service.files import Version, version_of
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles, checked
+from roost.service.tls import TlsFiles, read_validated
 
 log = get_logger()
 T = TypeVar("T")
@@ -22,29 +22,33 @@ T = TypeVar("T")
 
 def server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
     """Build grpcio credentials. Replaced files apply from the next connection on. Raises CannotStart for a missing or invalid file."""
-    current = _CurrentFiles(tls, _configuration)
-    fetch = cast("Callable[[], grpc.ServerCertificateConfiguration]", current.changed)  # None means unchanged, despite the type hints
+    current = _ReloadingTls(tls, _configuration)
+    fetch = cast(
+        "Callable[[], grpc.ServerCertificateConfiguration]", current.reload_if_changed
+    )  # None means unchanged, despite the type hints
     return grpc.dynamic_ssl_server_credentials(current.first, fetch, require_client_authentication=tls.authority is not None)
 
 
-def server_context(tls: TlsFiles, speaks: str = "h2", *, insists: bool = True) -> ssl.SSLContext:
+def server_context(tls: TlsFiles, alpn_protocol: str = "h2", *, requires_certificate: bool = True) -> ssl.SSLContext:
     """Build an `ssl` context that reloads its files. `alpn_protocol` is "h2" or "http/1.1".
 
     If a CA is configured, a client certificate is required, or optional with `requires_certificate=False`.
     """
-    current = _CurrentFiles(tls, partial(_context, speaks=speaks, asks=ssl.CERT_REQUIRED if insists else ssl.CERT_OPTIONAL))
+    current = _ReloadingTls(
+        tls, partial(_context, alpn_protocol=alpn_protocol, verify_mode=ssl.CERT_REQUIRED if requires_certificate else ssl.CERT_OPTIONAL)
+    )
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, first: ssl.SSLContext) -> None:
         """Switch to the latest context. Runs at the start of every handshake, even without SNI."""
         del name, first
-        current.changed()
+        current.reload_if_changed()
         connection.context = current.latest
 
     current.first.sni_callback = choose
     return current.first
 
 
-class _CurrentFiles(Generic[T]):
+class _ReloadingTls(Generic[T]):
     """Reloads TLS files when they change. Invalid new files are logged once and ignored."""
 
     def __init__(self, tls: TlsFiles, read: Callable[[TlsFiles], T]) -> None:
@@ -55,7 +59,7 @@ class _CurrentFiles(Generic[T]):
         self._seen = self._versions()
         self.first = self.latest = read(tls)
 
-    def changed(self) -> T | None:
+    def reload_if_changed(self) -> T | None:
         """Return the reloaded configuration if the files have changed and are valid, else None."""
         with self._lock:
             versions = self._versions()
@@ -75,18 +79,18 @@ class _CurrentFiles(Generic[T]):
 
 
 def _configuration(tls: TlsFiles) -> grpc.ServerCertificateConfiguration:
-    key, certificate, authority = checked(tls)
+    key, certificate, authority = read_validated(tls)
     if key is None or certificate is None:
         raise CannotStart("TLS needs both a certificate and a key: set tls_certificate and tls_key")
     return grpc.ssl_server_certificate_configuration([(key, certificate)], authority)
 
 
-def _context(tls: TlsFiles, speaks: str, asks: ssl.VerifyMode) -> ssl.SSLContext:
+def _context(tls: TlsFiles, alpn_protocol: str, verify_mode: ssl.VerifyMode) -> ssl.SSLContext:
     _configuration(tls)  # for its clear error messages
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_alpn_protocols([speaks])
+    context.set_alpn_protocols([alpn_protocol])
     context.load_cert_chain(cast("Path", tls.certificate), tls.key)
     if tls.authority is not None:
         context.load_verify_locations(tls.authority)
-        context.verify_mode = asks
+        context.verify_mode = verify_mode
     return context

@@ -19,7 +19,7 @@ from roost.cluster.errors import InvalidField, ServerStopping
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
 
-Rest = Callable[[], Awaitable[None]]
+Continuation = Callable[[], Awaitable[None]]
 """The asynchronous remainder of a step. Most steps finish synchronously and return None, which saves the 10% cost of a coroutine."""
 
 
@@ -37,14 +37,14 @@ class CallEnded(PeerGone, aio.InternalError):
     """PeerGone as raised by the native server. It is also an `aio.InternalError`, which grpcio raises in the same case."""
 
 
-class Answering(Protocol[T_contra]):
+class ResponseWriter(Protocol[T_contra]):
     """The part of a gRPC call context that writes responses."""
 
     async def send_initial_metadata(self, initial_metadata: tuple[()], /) -> None: ...
     async def write(self, message: T_contra, /) -> None: ...
 
 
-async def open_writer(call: Answering[T]) -> Write[T]:
+async def open_writer(call: ResponseWriter[T]) -> Write[T]:
     """Return a `write` function that serializes concurrent writes, as gRPC requires, and raises PeerGone on a broken call.
 
     Initial metadata is sent first. If it went with a `write` that was cancelled, grpc.aio would send it again and fail.
@@ -52,25 +52,25 @@ async def open_writer(call: Answering[T]) -> Write[T]:
     await call.send_initial_metadata(())
     if getattr(call, "is_shared", False):  # native calls allow concurrent writes, and raise PeerGone
         return call.write
-    turn = asyncio.Lock()
+    lock = asyncio.Lock()
 
-    async def write_in_turn(answer: T) -> None:
-        async with turn:
+    async def write_locked(response: T) -> None:
+        async with lock:
             try:
-                await call.write(answer)
+                await call.write(response)
             except aio.InternalError as error:
                 raise PeerGone from error
 
-    return write_in_turn
+    return write_locked
 
 
-async def open_poster(call: Answering[T]) -> Callable[[T], Rest | None]:
+async def open_poster(call: ResponseWriter[T]) -> Callable[[T], Continuation | None]:
     """Like `open_writer`, but return a function that sends synchronously if the transport allows.
 
     The caller must await the returned continuation, if any. It may modify the message as soon as the function returns.
     """
     write = await open_writer(call)
-    return getattr(call, "post", lambda answer: partial(write, copy.copy(answer)))
+    return getattr(call, "post", lambda response: partial(write, copy.copy(response)))
 
 
 @contextlib.asynccontextmanager
@@ -83,7 +83,7 @@ async def stream_tasks() -> AsyncIterator[asyncio.TaskGroup]:
         pass
 
 
-def garbage() -> InvalidField:
+def malformed_message() -> InvalidField:
     """Return the error for a message that cannot be parsed."""
     return InvalidField("message", "cannot be parsed as this method's request type")
 
@@ -103,7 +103,7 @@ class StopSignal:
     def set(self) -> None:
         self._event.set()
 
-    async def refuse_when_set(self) -> None:
+    async def raise_when_set(self) -> None:
         """Wait for `set`, then raise ServerStopping."""
         await self._event.wait()
         raise ServerStopping(self._name)

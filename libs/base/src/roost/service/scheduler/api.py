@@ -11,8 +11,8 @@ from roost.placement.decision import Decision
 from roost.placement.explain.records import DecisionRecord
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.service.rpc.streams import Rest, StopSignal, Write, stream_tasks
-from roost.service.scheduler.explain_codec import remembered
+from roost.service.rpc.streams import Continuation, StopSignal, Write, stream_tasks
+from roost.service.scheduler.explain_codec import find_records
 from roost.service.scheduler.knowledge import SchedulerState
 from roost.service.scheduler.shell import DeciderShell
 from roost.service.scheduler.sidecars import Sidecars
@@ -22,7 +22,7 @@ Check = Callable[[], object]
 """Raises if another process is the leader."""
 Admit = Callable[[PlacementRequest], PlacementRequest]
 """Applies the caller's tenant limits to a request, or raises."""
-Each = Callable[[Callable[[StreamedRequest], Rest | None]], Awaitable[None]]
+ForEachRequest = Callable[[Callable[[StreamedRequest], Continuation | None]], Awaitable[None]]
 """Passes every request of a stream to its argument, like `Incoming.each`."""
 
 
@@ -44,37 +44,37 @@ class SchedulerApi:
         self._stop = stop
         self._sidecars = sidecars or Sidecars()
 
-    async def ask(self, request: PlacementRequest) -> Decision:
+    async def schedule(self, request: PlacementRequest) -> Decision:
         """Choose a worker for the request, waiting in the queue if necessary.
 
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible, NoWorkers (none available, or none in time), NoCapacity, ServerStopping, and
         the errors of `check` and `admit`.
         """
-        answer = self._shell.ask(self._admitted(request))
-        return await self._shell.answer(answer) if isinstance(answer, Ticket) else answer
+        result = self._shell.schedule(self._check_and_admit(request))
+        return await self._shell.wait_for_decision(result) if isinstance(result, Ticket) else result
 
     def preview(self, request: PlacementRequest) -> Decision:
         """Return where the request would run, without side effects. Raises like `schedule`, and InvalidField if it may queue."""
         if request.may_queue:
             raise InvalidField("allow_queueing", "cannot be combined with dry_run, which never queues; leave one of them out")
-        return self._shell.preview(self._admitted(request))
+        return self._shell.preview(self._check_and_admit(request))
 
-    def _decide(self, question: StreamedRequest, request: PlacementRequest) -> Decision | Ticket:
-        return self.preview(request) if question.is_dry_run else self._shell.ask(self._admitted(request))
+    def _decide(self, streamed: StreamedRequest, request: PlacementRequest) -> Decision | Ticket:
+        return self.preview(request) if streamed.is_dry_run else self._shell.schedule(self._check_and_admit(request))
 
-    def _admitted(self, request: PlacementRequest) -> PlacementRequest:
+    def _check_and_admit(self, request: PlacementRequest) -> PlacementRequest:
         if self._check is not None:
             self._check()
         if self._admit is not None:
             return self._admit(request)
-        return request if request.tenant is None else replace(request, tenant=None, asked_priority=0)
+        return request if request.tenant is None else replace(request, tenant=None, requested_priority=0)
 
-    async def stream(self, each: Each, post: Callable[[StreamedResponse], Rest | None]) -> None:
+    async def stream(self, each: ForEachRequest, post: Callable[[StreamedResponse], Continuation | None]) -> None:
         """Serve a scheduling stream until it has ended and every request has a response. Raises ServerStopping."""
         async with stream_tasks() as tasks:
-            watch = tasks.create_task(self._stop.refuse_when_set())
+            watch = tasks.create_task(self._stop.raise_when_set())
             async with asyncio.TaskGroup() as waiting:  # exits when all queued requests have a response
-                await each(ScheduleSession(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).take)
+                await each(ScheduleSession(self._decide, post, shell=self._shell, sidecars=self._sidecars, waiting=waiting).handle)
             watch.cancel()
 
     def state(self) -> SchedulerState:
@@ -88,17 +88,17 @@ class SchedulerApi:
         changes = self._shell.changes
         async with stream_tasks() as tasks:
             with changes.watching():
-                tasks.create_task(self._stop.refuse_when_set())
+                tasks.create_task(self._stop.raise_when_set())
                 while True:
-                    known = self.state()
-                    mark = _mark_of(known)
-                    await write(known)
+                    state = self.state()
+                    mark = _fingerprint(state)
+                    await write(state)
                     await asyncio.sleep(interval_s)
-                    await changes.until(lambda mark=mark: _mark_of(self.state()) != mark)  # type: ignore[misc]
+                    await changes.until(lambda mark=mark: _fingerprint(self.state()) != mark)  # type: ignore[misc]
 
     def explain(self, request_id: str) -> tuple[DecisionRecord, ...]:
         """Return a request's recorded decisions in order, or the latest decisions for an empty id. Raises UnknownRequest."""
-        return remembered(self._shell.decider, request_id)
+        return find_records(self._shell.decider, request_id)
 
     @property
     def now(self) -> float:
@@ -106,11 +106,11 @@ class SchedulerApi:
         return self._shell.now
 
 
-Mark = tuple[int, int, int, int, int, int]
+StateFingerprint = tuple[int, int, int, int, int, int]
 
 
-def _mark_of(known: SchedulerState) -> Mark:
+def _fingerprint(state: SchedulerState) -> StateFingerprint:
     """Return a value that changes exactly when the state visible to watchers changes."""
-    view, placer, *_ = known
+    view, placer, *_ = state
     counts = placer.statistics
     return (view.version, placer.reservations, counts.total_requests, counts.hits, counts.cold_starts, counts.joins)

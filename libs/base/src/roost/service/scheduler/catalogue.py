@@ -8,7 +8,7 @@ from pathlib import Path
 
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.inputs import CatalogueChanged
-from roost.service.catalogue_file import CatalogueFile, shown
+from roost.service.catalogue_file import CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import Logger
 
@@ -24,8 +24,8 @@ class SchedulerCatalogue:
         self._wall = wall
         self._file = CatalogueFile(path, variable)
         self._log = log
-        self.hear: Callable[[CatalogueChanged], object] | None = None  # set once the scheduler exists
-        self._least = self._least_now()
+        self.on_change: Callable[[CatalogueChanged], object] | None = None  # set once the scheduler exists
+        self._min_replicas = self._current_min_replicas()
         self._is_changed = False
 
     @property
@@ -33,36 +33,36 @@ class SchedulerCatalogue:
         """The models of the last valid catalogue, with their current replica limits."""
         return tuple(self._file.catalogue.catalogue_models(self._wall()))
 
-    def _least_now(self) -> tuple[int, ...]:
+    def _current_min_replicas(self) -> tuple[int, ...]:
         wall_s = self._wall()
-        return tuple(spec.copies.at_least_at(wall_s) for spec in self._file.timed)
+        return tuple(spec.copies.at_least_at(wall_s) for spec in self._file.scheduled_models)
 
     def is_due(self) -> bool:
         """Return whether the file has changed, or a `keep_warm` window has opened or closed."""
-        self._is_changed = self._file.is_changed()
-        return self._is_changed or self._least_now() != self._least
+        self._is_changed = self._file.has_changed()
+        return self._is_changed or self._current_min_replicas() != self._min_replicas
 
     async def __call__(self) -> None:
-        if not self._is_changed and self._least_now() != self._least:
-            self._tell()
+        if not self._is_changed and self._current_min_replicas() != self._min_replicas:
+            self._notify()
             return
         try:
             found, changes = self._file.read()
         except CannotStart as error:
             self._log.error("catalogue_not_reloaded", why=str(error))
             return
-        self._file.take_over(found)
+        self._file.apply(found)
         if changes:
-            self._tell()
+            self._notify()
         self._log.info(
             "catalogue_reloaded",
             models=len(found),
-            added=shown(changes.added),
-            removed=shown(changes.removed),
-            changed=shown(changes.changed),
+            added=truncate_names(changes.added),
+            removed=truncate_names(changes.removed),
+            changed=truncate_names(changes.changed),
         )
 
-    def _tell(self) -> None:
-        self._least = self._least_now()
-        if self.hear is not None:
-            self.hear(CatalogueChanged(self.models))
+    def _notify(self) -> None:
+        self._min_replicas = self._current_min_replicas()
+        if self.on_change is not None:
+            self.on_change(CatalogueChanged(self.models))

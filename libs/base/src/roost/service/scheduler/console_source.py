@@ -9,9 +9,9 @@ from functools import partial
 from roost.cluster.errors import RoostError
 from roost.cluster.tracking.worker_entry import WorkerEntry, sum_of
 from roost.cluster.worker_state import CacheCounters
-from roost.placement.explain.records import RawRecord, told
+from roost.placement.explain.records import RawRecord, build_record
 from roost.service.console.snapshots import LAST_DECISIONS, ConsoleSnapshot, ConsoleWorker, LatestRequest
-from roost.service.scheduler.explain_codec import record_to_wire, remembered
+from roost.service.scheduler.explain_codec import find_records, record_to_wire
 from roost.service.scheduler.shell import DeciderShell
 from roost.v1 import scheduler_pb2
 
@@ -21,31 +21,31 @@ _PLANES = {scheduler_pb2.PLANE_CENTRAL: "central", scheduler_pb2.PLANE_GOSSIP: "
 class SchedulerConsoleSource:
     """A `ConsoleSource` for a local scheduler. `title` describes the process in the page header."""
 
-    def __init__(self, shell: DeciderShell, who: str, plane: scheduler_pb2.Plane.ValueType) -> None:
+    def __init__(self, shell: DeciderShell, title: str, plane: scheduler_pb2.Plane.ValueType) -> None:
         self._shell = shell
-        self._who = who
+        self._title = title
         self._plane = plane
 
-    async def look(self) -> Callable[[], ConsoleSnapshot]:
+    async def capture(self) -> Callable[[], ConsoleSnapshot]:
         """Capture the current state, and return a function that builds the snapshot."""
         shell = self._shell
         placer, records, counts = shell.placer, shell.decider.records, shell.placer.statistics
         return partial(
-            self._read,
+            self._build_snapshot,
             tuple(shell.view.entries.values()),
             # With several schedulers, only the workers' counters cover the whole cluster.
             None if placer.is_view_shared else CacheCounters(counts.hits, counts.cold_starts, counts.joins),
             () if records is None else records.latest(LAST_DECISIONS),
             now=shell.now,
             policy=placer.policy,
-            waiting=shell.decider.waiting.count,
+            waiting=shell.decider.dispatcher.count,
         )
 
-    def _read(
+    def _build_snapshot(
         self,
         entries: Sequence[WorkerEntry],
         counts: CacheCounters | None,
-        kept: Sequence[RawRecord],
+        raw: Sequence[RawRecord],
         *,
         now: float,
         policy: str,
@@ -53,29 +53,29 @@ class SchedulerConsoleSource:
     ) -> ConsoleSnapshot:
         wall_offset_s = time.time() - now
         return ConsoleSnapshot(
-            who=self._who,
+            title=self._title,
             plane=_PLANES[self._plane],
             policy=policy,
             at=now + wall_offset_s,
             workers=[ConsoleWorker(entry.state, entry.liveness, entry.age_s(now)) for entry in entries],
             counts=sum_of(entry.counters for entry in entries) if counts is None else counts,
             waiting=waiting,
-            told=[_told(each, wall_offset_s) for each in kept],
+            recent_requests=[_to_latest_request(each, wall_offset_s) for each in raw],
         )
 
     async def explain(self, request_id: str) -> Callable[[], Sequence[scheduler_pb2.DecisionRecord]]:
         """Capture a request's recorded decisions, and return a function that encodes them. Raises UnknownRequest."""
-        records, wall_offset_s = remembered(self._shell.decider, request_id), time.time() - self._shell.now
+        records, wall_offset_s = find_records(self._shell.decider, request_id), time.time() - self._shell.now
         return lambda: [record_to_wire(record, self._plane, wall_offset_s=wall_offset_s) for record in records]
 
 
-def _told(kept: RawRecord, wall_offset_s: float) -> LatestRequest:
-    record = told(kept)
+def _to_latest_request(raw: RawRecord, wall_offset_s: float) -> LatestRequest:
+    record = build_record(raw)
     request, result = record.request, record.result
     at = record.decided_at + wall_offset_s
     if isinstance(result, RoostError):
         return LatestRequest(at, request.request_id, request.model, "", "refused", 0.0, str(result))
-    prices = tuple((each.entry.node_id, round(each.cost.total_s, 4)) for each in record.considered if each.cost is not None)
+    costs = tuple((each.entry.node_id, round(each.cost.total_s, 4)) for each in record.considered if each.cost is not None)
     return LatestRequest(
-        at, request.request_id, request.model, result.worker_id, result.action.value, result.estimated_wait_s, result.reason, prices
+        at, request.request_id, request.model, result.worker_id, result.action.value, result.estimated_wait_s, result.reason, costs
     )

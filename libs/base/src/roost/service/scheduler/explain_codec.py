@@ -12,16 +12,16 @@ from roost.placement.explain.records import Considered, DecisionRecord
 from roost.service.codec.decisions import decision_to_wire, request_to_wire
 from roost.service.codec.workers import CACHE_RESULTS, PHASES
 from roost.service.errors import to_refusal
-from roost.service.scheduler.state_codec import passed_over_to_wire
+from roost.service.scheduler.state_codec import skipped_worker_to_wire
 from roost.v1 import scheduler_pb2, state_pb2
 
 
-def explained_from_wire(wire: scheduler_pb2.ExplainDecisionRequest) -> str:
+def request_id_from_wire(wire: scheduler_pb2.ExplainDecisionRequest) -> str:
     """Return the id of the request to explain; empty means the latest decisions. Raises InvalidField."""
     return check_request_id(wire.request_id)
 
 
-def remembered(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...]:
+def find_records(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...]:
     """Return a request's recorded decisions in order, or the latest decisions for an empty id. Raises UnknownRequest."""
     records = decider.records
     if not request_id:
@@ -35,16 +35,16 @@ def remembered(decider: Decider, request_id: str) -> tuple[DecisionRecord, ...]:
 def record_to_wire(record: DecisionRecord, plane: scheduler_pb2.Plane.ValueType, *, wall_offset_s: float) -> scheduler_pb2.DecisionRecord:
     """Encode a decision record. `wall_offset_s` is Unix time minus the scheduler's clock."""
     result = record.result
-    is_refused = isinstance(result, RoostError)
+    is_rejected = isinstance(result, RoostError)
     return scheduler_pb2.DecisionRecord(
         decided_at=record.decided_at + wall_offset_s,
         request=request_to_wire(record.request),
         response=None if isinstance(result, RoostError) else decision_to_wire(result, plane),
         refusal=to_refusal(result) if isinstance(result, RoostError) else None,
-        considered=() if is_refused else [_considered(each, record) for each in record.considered],
+        considered=() if is_rejected else [_considered(each, record) for each in record.considered],
         outcome=state_pb2.CACHE_RESULT_UNSPECIFIED if record.outcome is None else CACHE_RESULTS[record.outcome],
         settled_after_s=0.0 if record.outcome is None else record.settled_at - record.decided_at,
-        passed_over=[passed_over_to_wire(each, record.decided_at) for each in record.passed_over],
+        passed_over=[skipped_worker_to_wire(each, record.decided_at) for each in record.skipped],
         waited_s=record.waited_s,
     )
 

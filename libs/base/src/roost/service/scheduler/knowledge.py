@@ -14,4 +14,4 @@ class SchedulerState(NamedTuple):
     view: ClusterView
     placer: Placer
     now: float
-    is_alone: bool
+    is_only_scheduler: bool

@@ -11,7 +11,7 @@ from roost.cluster.errors import RoostError
 from roost.cluster.names import PRIORITIES
 from roost.placement.decision import Action, Decision
 from roost.placement.effects import AnswerEffect, Effect
-from roost.placement.inputs import Fact
+from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
@@ -36,7 +36,7 @@ class DecisionMetrics(Observer):
         decisions = FastCounter("roost_decisions", "Requests assigned to a worker, by policy and action.", ["policy", "action"], registry)
         self._decisions = {action: decisions.series(policy, action.value) for action in Action}
         self._served = self._decisions[_SERVE]
-        self._refusals = Counter("roost_refusals", "Requests rejected by the scheduler, by reason.", ["reason"], registry=registry)
+        self._rejections = Counter("roost_refusals", "Requests rejected by the scheduler, by reason.", ["reason"], registry=registry)
         self._decision_seconds = FastHistogram(
             "roost_decision_seconds",
             "Time to make one scheduling decision, excluding RPC overhead.",
@@ -53,13 +53,13 @@ class DecisionMetrics(Observer):
         )
         self._waits = [waits.labels(priority) for priority in range(PRIORITIES)]
         self._tenants = BoundedLabels()
-        self._of_tenants = Counter(
+        self._tenant_requests = Counter(
             "roost_tenant_requests",
             "Requests by tenant and result (placed, or the rejection reason). Requests without a tenant count as others.",
             ["tenant", "result"],
             registry=registry,
         )
-        self._tenants_waited = Counter(
+        self._tenant_wait_seconds = Counter(
             "roost_tenant_waited_seconds", "Total time that each tenant's requests spent queued.", ["tenant"], registry=registry
         )
         self._recording = Gauge("roost_recording", "1 while decisions are being written to the --record file.", registry=registry)
@@ -73,50 +73,50 @@ class DecisionMetrics(Observer):
         self._prewarms = {result: prewarms.labels(result) for result in ("used", "wasted")}
         self._prewarmed: Mapping[str, int] = {}
 
-    def foresaw(self, prewarmed: Mapping[str, int]) -> None:
+    def update_prewarms(self, prewarmed: Mapping[str, int]) -> None:
         """Update the prewarm counters from cumulative counts by result."""
         for result, counter in self._prewarms.items():
             counter.inc(prewarmed.get(result, 0) - self._prewarmed.get(result, 0))
         self._prewarmed = dict(prewarmed)
 
-    def recorded(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # the recorder passes both positionally
+    def update_recording(self, is_on: bool, more_bytes: int) -> None:  # noqa: FBT001  # the recorder passes both positionally
         """Update whether recording is active, and add the bytes written. Thread-safe."""
         self._recording.set(is_on)
         self._recorded_bytes.inc(more_bytes)
 
-    def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
+    def record_request(self, request: PlacementRequest, now: float, outcome: Decision | Ticket | RoostError, elapsed_s: float) -> None:
         del now
-        if request.tenant is not None and not isinstance(answer, Ticket):
-            self._of_tenant(request.tenant, answer)
-        if type(answer) is Decision:
-            (self._served if answer.action is _SERVE else self._decisions[answer.action]).count()
+        if request.tenant is not None and not isinstance(outcome, Ticket):
+            self._count_tenant(request.tenant, outcome)
+        if type(outcome) is Decision:
+            (self._served if outcome.action is _SERVE else self._decisions[outcome.action]).count()
             self._decision_seconds.observe(elapsed_s)
-        elif isinstance(answer, RoostError):
-            self._refusals.labels(answer.reason).inc()
+        elif isinstance(outcome, RoostError):
+            self._rejections.labels(outcome.reason).inc()
 
-    def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
-        del fact
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
+        del event
         if effects:
-            self.rang(now, effects)
+            self.record_timer(now, effects)
 
-    def rang(self, now: float, effects: Sequence[Effect]) -> None:
+    def record_timer(self, now: float, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, AnswerEffect):
-                self._answered(effect, now)
+                self._count_dequeued(effect, now)
 
-    def _answered(self, answered: AnswerEffect, now: float) -> None:
+    def _count_dequeued(self, effect: AnswerEffect, now: float) -> None:
         """Count a queued request that was assigned or rejected."""
-        ticket, result = answered
+        ticket, result = effect
         tenant = ticket.request.tenant
         if tenant is not None:
-            self._of_tenant(tenant, result, now - ticket.since)
+            self._count_tenant(tenant, result, now - ticket.since)
         if isinstance(result, RoostError):
-            self._refusals.labels(result.reason).inc()
+            self._rejections.labels(result.reason).inc()
             return
         self._waits[ticket.request.priority].observe(now - ticket.since)
         self._decisions[result.action].count()
 
-    def _of_tenant(self, tenant: Tenant, result: Decision | RoostError, waited_s: float = 0.0) -> None:
-        label = self._tenants.of(tenant.name or OTHERS)
-        self._of_tenants.labels(label, result.reason.lower() if isinstance(result, RoostError) else "placed").inc()
-        self._tenants_waited.labels(label).inc(waited_s)
+    def _count_tenant(self, tenant: Tenant, result: Decision | RoostError, waited_s: float = 0.0) -> None:
+        label = self._tenants.label_for(tenant.name or OTHERS)
+        self._tenant_requests.labels(label, result.reason.lower() if isinstance(result, RoostError) else "placed").inc()
+        self._tenant_wait_seconds.labels(label).inc(waited_s)

@@ -8,7 +8,7 @@ from typing import Protocol
 from roost.cluster.errors import RoostError
 from roost.placement.decision import Decision
 from roost.placement.effects import Effect
-from roost.placement.inputs import Fact
+from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
 
@@ -16,28 +16,28 @@ from roost.placement.request import PlacementRequest
 class Observer(Protocol):
     """Callbacks that run right after each scheduler step, with the scheduler's time. Only overridden methods are called."""
 
-    def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
         """Observe a cluster event and the effects that it caused."""
-        del fact, now, effects
+        del event, now, effects
 
-    def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
+    def record_request(self, request: PlacementRequest, now: float, outcome: Decision | Ticket | RoostError, elapsed_s: float) -> None:
         """Observe a scheduling request, its outcome, and the time that the decision took."""
-        del request, now, answer, elapsed_s
+        del request, now, outcome, elapsed_s
 
-    def previewed(self, request: PlacementRequest, now: float, answer: Decision | RoostError) -> None:
+    def record_dry_run(self, request: PlacementRequest, now: float, outcome: Decision | RoostError) -> None:
         """Observe a dry run and its outcome."""
-        del request, now, answer
+        del request, now, outcome
 
-    def gave_up(self, ticket: Ticket, now: float) -> None:
+    def record_cancel(self, ticket: Ticket, now: float) -> None:
         """Observe that a queued request was cancelled."""
         del ticket, now
 
-    def rang(self, now: float, effects: Sequence[Effect]) -> None:
+    def record_timer(self, now: float, effects: Sequence[Effect]) -> None:
         """Observe that the scheduler's timer fired, and the effects that it caused."""
         del now, effects
 
 
-def calls(taps: Sequence[object], name: str) -> list[object]:
+def overridden_methods(observers: Sequence[object], name: str) -> list[object]:
     """Return the bound method `name` of each observer that overrides it."""
-    found = [(tap, getattr(type(tap), name, None)) for tap in taps]
-    return [getattr(tap, name) for tap, method in found if method is not None and method is not getattr(Observer, name)]
+    found = [(observer, getattr(type(observer), name, None)) for observer in observers]
+    return [getattr(observer, name) for observer, method in found if method is not None and method is not getattr(Observer, name)]

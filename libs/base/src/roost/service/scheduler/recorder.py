@@ -24,7 +24,7 @@ from roost.cluster.errors import RoostError
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
 from roost.placement.effects import Effect
-from roost.placement.inputs import Fact
+from roost.placement.inputs import SchedulerInput
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.recording.events import Event, RecordingHeader
 from roost.placement.recording.journal import Journal
@@ -36,16 +36,16 @@ from roost.service.scheduler.observers import Observer
 from roost.service.telemetry.logs import Logger
 
 DEFAULT_BYTES: Final = 100_000_000
-LEAST_BYTES: Final = 100_000
+MIN_BYTES: Final = 100_000
 MAX_WAITING: Final = 50_000  # events: a few seconds of a busy scheduler, about 50 MB with large reports
-EVERY_S: Final = 0.05  # write interval, and so the most that a killed process loses
+WRITE_INTERVAL_S: Final = 0.05  # write interval, and so the most that a killed process loses
 # The thread encodes BATCH events, then sleeps for PAUSE_S. Without the sleep it would retake the GIL before the event loop wakes up. It
 # does not sleep once NO_PAUSE_BACKLOG events are queued.
 BATCH: Final = 8
-REST_S: Final = 0.0005
-HURRIES_AT: Final = 5_000
+PAUSE_S: Final = 0.0005
+NO_PAUSE_BACKLOG: Final = 5_000
 CLOSE_TIMEOUT_S: Final = 5.0
-_BEGINS: Final = f'{{"{MARK}"'.encode()
+_FILE_PREFIX: Final = f'{{"{MARK}"'.encode()
 
 
 class Recorder:
@@ -55,15 +55,15 @@ class Recorder:
         self, path: Path, max_bytes: int, *, changed: Callable[[bool, int], None], log: Logger, max_waiting: int = MAX_WAITING
     ) -> None:
         self._path = path
-        self._before = path.with_name(f"{path.name}.1")
+        self._rotated_path = path.with_name(f"{path.name}.1")
         self._max_bytes = max_bytes
         self._max_waiting = max_waiting
         self._changed = changed
         self._log = log
         self._writer = RecordingWriter()
         self._waiting: deque[RecordingHeader | Event] = deque()
-        self._why = ""  # non-empty once recording has stopped
-        self._is_due = False  # the file is full
+        self._stop_reason = ""  # non-empty once recording has stopped
+        self._needs_rotation = False  # the file is full
         self._bytes = self._limit = 0
         self._is_closing = threading.Event()
         self._fd = self._open()
@@ -72,23 +72,23 @@ class Recorder:
 
     # --- event loop thread --------------------------------------------------------------------------
 
-    def take(self, event: RecordingHeader | Event) -> bool:
+    def enqueue(self, event: RecordingHeader | Event) -> bool:
         """Queue an event. Return True if the file is full, so the caller must send a new header to rotate it."""
-        if self._why:
+        if self._stop_reason:
             return False
         if len(self._waiting) >= self._max_waiting:
-            self._why = f"{self._max_waiting} events were waiting to be written"
+            self._stop_reason = f"{self._max_waiting} events were waiting to be written"
             return False
         self._waiting.append(event)
-        if self._is_due and not isinstance(event, RecordingHeader):
-            self._is_due = False
+        if self._needs_rotation and not isinstance(event, RecordingHeader):
+            self._needs_rotation = False
             return True
         return False
 
     @property
     def has_stopped(self) -> bool:
         """Whether recording has stopped."""
-        return bool(self._why)
+        return bool(self._stop_reason)
 
     def close(self) -> None:
         """Write the queued events, waiting up to CLOSE_TIMEOUT_S."""
@@ -99,15 +99,15 @@ class Recorder:
 
     def _run(self) -> None:
         try:
-            while not self._why and not self._is_closing.wait(EVERY_S):
+            while not self._stop_reason and not self._is_closing.wait(WRITE_INTERVAL_S):
                 self._write_waiting()
             self._write_waiting()  # the events queued before the stop
-            if not self._why:
+            if not self._stop_reason:
                 self._write(_end(""))
         except OSError as error:
-            self._why = f"{self._path}: {error.strerror or error}"
+            self._stop_reason = f"{self._path}: {error.strerror or error}"
         finally:  # accept no more events, even after a bug
-            is_stopped, self._why = bool(self._why) or not self._is_closing.is_set(), self._why or "it has ended"
+            is_stopped, self._stop_reason = bool(self._stop_reason) or not self._is_closing.is_set(), self._stop_reason or "it has ended"
             if is_stopped:
                 self._stop()
             with contextlib.suppress(OSError):
@@ -127,18 +127,18 @@ class Recorder:
                 else:
                     lines.append(self._writer.line(event))
             self._write("".join(lines))
-            if len(waiting) < HURRIES_AT and not self._is_closing.is_set():
-                time.sleep(REST_S)
+            if len(waiting) < NO_PAUSE_BACKLOG and not self._is_closing.is_set():
+                time.sleep(PAUSE_S)
 
-    def _begin(self, beginning: RecordingHeader) -> None:
+    def _begin(self, header: RecordingHeader) -> None:
         if self._bytes:
             os.close(self._fd)
-            self._path.replace(self._before)
+            self._path.replace(self._rotated_path)
             self._fd = open_file(self._path, os.O_WRONLY | os.O_EXCL, PRIVATE)
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._log.info("recording_rotated", file=str(self._path), bytes=self._bytes)
         self._bytes = 0
-        text = self._writer.first_lines(beginning)
+        text = self._writer.first_lines(header)
         self._limit = max(self._max_bytes, 2 * len(text))
         self._write(text)
 
@@ -151,23 +151,23 @@ class Recorder:
         while data:
             data = data[os.write(self._fd, data) :]
         if self._bytes >= self._limit and not was_full:
-            self._is_due = True
+            self._needs_rotation = True
 
     def _stop(self) -> None:
         self._waiting.clear()
         with contextlib.suppress(OSError):
-            os.write(self._fd, _end(f"recording stopped: {self._why}").encode())
+            os.write(self._fd, _end(f"recording stopped: {self._stop_reason}").encode())
         self._log.error(
-            "recording_stopped", why=self._why, fix="free disk space or record to another file, then restart; serving continues"
+            "recording_stopped", why=self._stop_reason, fix="free disk space or record to another file, then restart; serving continues"
         )
 
     def _open(self) -> int:
         """Open an empty file. An existing recording is rotated to FILE.1; any other existing file raises CannotStart."""
         try:
-            for path in (self._path, self._before):
-                _check_ours(path)
+            for path in (self._path, self._rotated_path):
+                _check_replaceable(path)
             if self._path.exists() and self._path.stat().st_size:
-                self._path.replace(self._before)
+                self._path.replace(self._rotated_path)
             fd = open_file(self._path, os.O_WRONLY, PRIVATE)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -175,15 +175,16 @@ class Recorder:
         return fd
 
     def __repr__(self) -> str:
-        return f"<Recorder {self._path} {self._bytes}/{self._limit} bytes, {len(self._waiting)} waiting{', stopped' if self._why else ''}>"
+        stopped = ", stopped" if self._stop_reason else ""
+        return f"<Recorder {self._path} {self._bytes}/{self._limit} bytes, {len(self._waiting)} waiting{stopped}>"
 
 
-def _check_ours(path: Path) -> None:
+def _check_replaceable(path: Path) -> None:
     """Raise CannotStart if the file exists and is not a recording, or another process is writing it. Raises OSError."""
     if not path.exists():
         return
     with path.open("rb") as file:
-        if file.read(len(_BEGINS)) not in (b"", _BEGINS):
+        if file.read(len(_FILE_PREFIX)) not in (b"", _FILE_PREFIX):
             raise CannotStart(f"record (--record): {path} already exists and is not a recording; choose another file")
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -195,7 +196,7 @@ def _end(why: str) -> str:
     return dumps({"op": "end", "why": why}) + "\n"
 
 
-def fresh_chance() -> tuple[int, random.Random]:
+def new_seeded_rng() -> tuple[int, random.Random]:
     seed = secrets.randbits(64)
     return seed, random.Random(seed)  # noqa: S311  # for load spreading, not security
 
@@ -212,28 +213,28 @@ class RecordingObserver(Observer):
 
     def begin(self, decider: Decider) -> None:
         """Start recording this scheduler."""
-        self._journal = Journal(decider, self._recorder.take, fresh_chance, plane=self._plane, wall_offset_s=self._wall_offset_s)
+        self._journal = Journal(decider, self._recorder.enqueue, new_seeded_rng, plane=self._plane, wall_offset_s=self._wall_offset_s)
 
-    def heard(self, fact: Fact, now: float, effects: Sequence[Effect]) -> None:
+    def record_event(self, event: SchedulerInput, now: float, effects: Sequence[Effect]) -> None:
         if self._journal is not None:
-            self._journal.heard(fact, now, effects)
+            self._journal.record_event(event, now, effects)
 
-    def asked(self, request: PlacementRequest, now: float, answer: Decision | Ticket | RoostError, elapsed_s: float) -> None:
+    def record_request(self, request: PlacementRequest, now: float, outcome: Decision | Ticket | RoostError, elapsed_s: float) -> None:
         del elapsed_s
         if self._journal is not None:
-            self._journal.asked(request, now, answer)
+            self._journal.record_request(request, now, outcome)
 
-    def previewed(self, request: PlacementRequest, now: float, answer: Decision | RoostError) -> None:
+    def record_dry_run(self, request: PlacementRequest, now: float, outcome: Decision | RoostError) -> None:
         if self._journal is not None:
-            self._journal.previewed(request, now, answer)
+            self._journal.record_dry_run(request, now, outcome)
 
-    def gave_up(self, ticket: Ticket, now: float) -> None:
+    def record_cancel(self, ticket: Ticket, now: float) -> None:
         if self._journal is not None:
-            self._journal.gave_up(ticket, now)
+            self._journal.record_cancel(ticket, now)
 
-    def rang(self, now: float, effects: Sequence[Effect]) -> None:
+    def record_timer(self, now: float, effects: Sequence[Effect]) -> None:
         if self._journal is not None:
-            self._journal.rang(now, effects)
+            self._journal.record_timer(now, effects)
 
 
 @contextlib.contextmanager

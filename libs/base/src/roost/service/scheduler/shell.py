@@ -15,17 +15,17 @@ from roost.cluster.errors import RoostError
 from roost.cluster.view import ClusterView
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
-from roost.placement.effects import AnswerEffect, Effect, Errand
-from roost.placement.inputs import Fact
+from roost.placement.effects import AnswerEffect, CommandEffect, Effect
+from roost.placement.inputs import SchedulerInput
 from roost.placement.placer import Placer
 from roost.placement.plans.background import BackgroundPlanner
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.service.scheduler.observers import Observer, calls
+from roost.service.scheduler.observers import Observer, overridden_methods
 from roost.service.scheduler.watchers import ChangeNotifier
 
-FIRST_WORD_S: Final = 0.1  # delay before the first queue position update; clients abandon a scheduler that is silent for 0.25 s
-NEXT_WORD_S: Final = 1.0
+FIRST_POSITION_UPDATE_S: Final = 0.1  # delay before the first queue position update; clients abandon a scheduler that is silent for 0.25 s
+POSITION_UPDATE_INTERVAL_S: Final = 1.0
 
 Clock = Callable[[], float]
 """Monotonic seconds."""
@@ -38,7 +38,7 @@ class QueuePosition(NamedTuple):
     eta_s: float
 
 
-Tell = Callable[[QueuePosition], Awaitable[None]]
+PositionCallback = Callable[[QueuePosition], Awaitable[None]]
 
 
 class DeciderShell:
@@ -49,25 +49,33 @@ class DeciderShell:
     """
 
     def __init__(
-        self, decider: Decider, *, clock: Clock, taps: Sequence[Observer] = (), load: Callable[[Errand], None] | None = None
+        self, decider: Decider, *, clock: Clock, observers: Sequence[Observer] = (), load: Callable[[CommandEffect], None] | None = None
     ) -> None:
         self.decider = decider
         self.changes = ChangeNotifier()
         self.refresh: Callable[[float], None] | None = None
         self._clock = clock
         self._load = load
-        self._answers: dict[Ticket, asyncio.Future[Decision]] = {}
+        self._futures: dict[Ticket, asyncio.Future[Decision]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = math.inf
-        self._heard = cast("list[Callable[[Fact, float, Sequence[Effect]], None]]", calls(taps, Observer.heard.__name__))
-        self._asked = cast(
-            "list[Callable[[PlacementRequest, float, Decision | Ticket | RoostError, float], None]]", calls(taps, Observer.asked.__name__)
+        self._timer_at = math.inf
+        self._event_callbacks = cast(
+            "list[Callable[[SchedulerInput, float, Sequence[Effect]], None]]", overridden_methods(observers, Observer.record_event.__name__)
         )
-        self._previewed = cast(
-            "list[Callable[[PlacementRequest, float, Decision | RoostError], None]]", calls(taps, Observer.previewed.__name__)
+        self._request_callbacks = cast(
+            "list[Callable[[PlacementRequest, float, Decision | Ticket | RoostError, float], None]]",
+            overridden_methods(observers, Observer.record_request.__name__),
         )
-        self._gave_up = cast("list[Callable[[Ticket, float], None]]", calls(taps, Observer.gave_up.__name__))
-        self._rang = cast("list[Callable[[float, Sequence[Effect]], None]]", calls(taps, Observer.rang.__name__))
+        self._preview_callbacks = cast(
+            "list[Callable[[PlacementRequest, float, Decision | RoostError], None]]",
+            overridden_methods(observers, Observer.record_dry_run.__name__),
+        )
+        self._cancel_callbacks = cast(
+            "list[Callable[[Ticket, float], None]]", overridden_methods(observers, Observer.record_cancel.__name__)
+        )
+        self._timer_callbacks = cast(
+            "list[Callable[[float, Sequence[Effect]], None]]", overridden_methods(observers, Observer.record_timer.__name__)
+        )
 
     @property
     def now(self) -> float:
@@ -85,41 +93,41 @@ class DeciderShell:
         return self.decider.placer
 
     @property
-    def initiative(self) -> BackgroundPlanner:
+    def planner(self) -> BackgroundPlanner:
         """The background planner, which proposes loads and moves."""
-        return self.decider.planning.initiative
+        return self.decider.planner.background
 
     @property
-    def awaits_news(self) -> bool:
+    def needs_immediate_updates(self) -> bool:
         """Whether worker updates must be applied immediately. Otherwise they can be deferred until the next request."""
-        return self.decider.awaits_news
+        return self.decider.needs_prompt_updates
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def ask(self, request: PlacementRequest) -> Decision | Ticket:
+    def schedule(self, request: PlacementRequest) -> Decision | Ticket:
         """Schedule a request. Return the decision, or a ticket to pass to `wait_for_decision` or `release_ticket`. Raises RoostError."""
         clock = self._clock
         now = clock()
         if self.refresh is not None:
             self.refresh(now)
         try:
-            answer = self.decider.ask(request, now)
-        except RoostError as refusal:
-            for tap in self._asked:
-                tap(request, now, refusal, clock() - now)
+            wait_for_decision = self.decider.schedule(request, now)
+        except RoostError as rejection:
+            for callback in self._request_callbacks:
+                callback(request, now, rejection, clock() - now)
             raise
-        if type(answer) is Ticket:
-            self._answers[answer] = asyncio.get_running_loop().create_future()
+        if type(wait_for_decision) is Ticket:
+            self._futures[wait_for_decision] = asyncio.get_running_loop().create_future()
         elapsed_s = clock() - now
-        for tap in self._asked:
-            tap(request, now, answer, elapsed_s)
+        for callback in self._request_callbacks:
+            callback(request, now, wait_for_decision, elapsed_s)
         if effects := self.decider.effects():
-            self._carry_out(effects)
-        if type(answer) is Ticket:
+            self._execute(effects)
+        if type(wait_for_decision) is Ticket:
             self._set_timer(now)
         else:
             self.changes.announce()
-        return answer
+        return wait_for_decision
 
     def preview(self, request: PlacementRequest) -> Decision:
         """Return where the request would run, without changing any state. Raises like `Decider.preview`."""
@@ -127,113 +135,113 @@ class DeciderShell:
         if self.refresh is not None:
             self.refresh(now)
         try:
-            answer = self.decider.preview(request, now)
-        except RoostError as refusal:
-            self._tell_previewed(request, now, refusal)
+            wait_for_decision = self.decider.preview(request, now)
+        except RoostError as rejection:
+            self._notify_preview(request, now, rejection)
             raise
-        self._tell_previewed(request, now, answer)
-        return answer
+        self._notify_preview(request, now, wait_for_decision)
+        return wait_for_decision
 
-    def _tell_previewed(self, request: PlacementRequest, now: float, answer: Decision | RoostError) -> None:
-        for tap in self._previewed:
-            tap(request, now, answer)
+    def _notify_preview(self, request: PlacementRequest, now: float, wait_for_decision: Decision | RoostError) -> None:
+        for callback in self._preview_callbacks:
+            callback(request, now, wait_for_decision)
 
-    async def answer(self, ticket: Ticket, tell: Tell | None = None) -> Decision:
+    async def wait_for_decision(self, ticket: Ticket, on_position: PositionCallback | None = None) -> Decision:
         """Wait for a queued request's decision, calling `on_position` periodically with its queue position.
 
         Raises NoWorkers on a queue timeout, ServerStopping, and any scheduling error.
         """
-        answer = self._answers[ticket]
+        wait_for_decision = self._futures[ticket]
         try:
-            if tell is not None:
-                pause_s = FIRST_WORD_S
-                while not (await asyncio.wait({answer}, timeout=pause_s))[0]:
-                    await tell(QueuePosition(*self.decider.waiting.standing(ticket, self._clock())))
-                    pause_s = NEXT_WORD_S
-            return await answer
+            if on_position is not None:
+                pause_s = FIRST_POSITION_UPDATE_S
+                while not (await asyncio.wait({wait_for_decision}, timeout=pause_s))[0]:
+                    await on_position(QueuePosition(*self.decider.dispatcher.queue_position(ticket, self._clock())))
+                    pause_s = POSITION_UPDATE_INTERVAL_S
+            return await wait_for_decision
         finally:
-            self.give_up(ticket)
+            self.release_ticket(ticket)
 
-    def give_up(self, ticket: Ticket) -> None:
+    def release_ticket(self, ticket: Ticket) -> None:
         """Release a ticket, removing its request from the queue if it is still there. Idempotent."""
-        if self._answers.pop(ticket, None) is None:
+        if self._futures.pop(ticket, None) is None:
             return
         now = self._clock()
-        if self.decider.give_up(ticket, now):
-            for tap in self._gave_up:
-                tap(ticket, now)
+        if self.decider.cancel(ticket, now):
+            for callback in self._cancel_callbacks:
+                callback(ticket, now)
 
     def withdraw(self, ticket: Ticket) -> None:
         """Cancel the `wait_for_decision` call of a ticket."""
-        answer = self._answers.get(ticket)
-        if answer is not None:  # otherwise the response is already being sent
-            answer.cancel()
+        wait_for_decision = self._futures.get(ticket)
+        if wait_for_decision is not None:  # otherwise the response is already being sent
+            wait_for_decision.cancel()
 
-    def send_away(self, why: RoostError) -> None:
+    def reject_queued(self, why: RoostError) -> None:
         """Fail all queued requests with `why`, so that their clients can try another scheduler."""
-        for answer in self._answers.values():
-            if not answer.done():
-                answer.set_exception(why)
+        for wait_for_decision in self._futures.values():
+            if not wait_for_decision.done():
+                wait_for_decision.set_exception(why)
 
     # --- events -----------------------------------------------------------------------------------
 
-    def hear(self, fact: Fact, now: float | None = None) -> bool:
+    def handle_event(self, event: SchedulerInput, now: float | None = None) -> bool:
         """Apply a cluster event. Return False if it changed nothing. Raises NoCapacity if a report exceeds the worker limit."""
         at = self._clock() if now is None else now
         is_new = False
         try:
-            is_new = self.decider.hear(fact, at)
+            is_new = self.decider.handle_event(event, at)
         finally:
             effects = self.decider.effects()
-            for tap in self._heard:
-                tap(fact, at, effects)
+            for callback in self._event_callbacks:
+                callback(event, at, effects)
         if effects:
-            self._carry_out(effects)
-        if self.decider.waiting.count:
+            self._execute(effects)
+        if self.decider.dispatcher.count:
             self._set_timer(at)
         if is_new:
             self.changes.announce()
         return is_new
 
-    def _ring(self) -> None:
-        self._timer, self._rings_at = None, math.inf
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, math.inf
         now = self._clock()
         if self.refresh is not None:
             self.refresh(now)
         self.decider.handle_timer(now)
         effects = self.decider.effects()
-        for tap in self._rang:
-            tap(now, effects)
-        self._carry_out(effects)
+        for callback in self._timer_callbacks:
+            callback(now, effects)
+        self._execute(effects)
         self._set_timer(now)
         self.changes.announce()
 
     def _set_timer(self, now: float) -> None:
         at = self.decider.next_timer()
-        if at is None or at >= self._rings_at:
+        if at is None or at >= self._timer_at:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._rings_at = at
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, at - now), self._ring)
+        self._timer_at = at
+        self._timer = asyncio.get_running_loop().call_later(max(0.0, at - now), self._on_timer)
 
     # --- effects ----------------------------------------------------------------------------------
 
-    def _carry_out(self, effects: Sequence[Effect]) -> None:
+    def _execute(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, AnswerEffect):
-                self._tell(effect)
-            elif isinstance(effect, Errand) and self._load is not None:
+                self._resolve(effect)
+            elif isinstance(effect, CommandEffect) and self._load is not None:
                 self._load(effect)
 
-    def _tell(self, answered: AnswerEffect) -> None:
-        answer = self._answers.get(answered.ticket)
-        if answer is None or answer.done():
+    def _resolve(self, effect: AnswerEffect) -> None:
+        wait_for_decision = self._futures.get(effect.ticket)
+        if wait_for_decision is None or wait_for_decision.done():
             return
-        if isinstance(answered.result, RoostError):
-            answer.set_exception(answered.result)
+        if isinstance(effect.result, RoostError):
+            wait_for_decision.set_exception(effect.result)
         else:
-            answer.set_result(answered.result)
+            wait_for_decision.set_result(effect.result)
 
     def close(self) -> None:
         """Cancel the timer."""
@@ -241,4 +249,4 @@ class DeciderShell:
             self._timer.cancel()
 
     def __repr__(self) -> str:
-        return f"<DeciderShell {self.decider!r}, {len(self._answers)} wait, {self.changes!r}>"
+        return f"<DeciderShell {self.decider!r}, {len(self._futures)} wait, {self.changes!r}>"

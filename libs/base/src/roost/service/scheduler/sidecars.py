@@ -12,12 +12,12 @@ class Sidecars:
         self._addresses: dict[str, tuple[str, str]] = {}
         self.version = 0
 
-    def tell(self, worker_id: str, address: str, peer_address: str = "") -> None:
+    def register(self, worker_id: str, address: str, peer_address: str = "") -> None:
         """Record a worker's sidecar. Clients use `address`; this scheduler uses `peer_address`, or `address` if that is empty."""
-        told = address, peer_address or address
-        if self._addresses.pop(worker_id, None) != told:
+        entry = address, peer_address or address
+        if self._addresses.pop(worker_id, None) != entry:
             self.version += 1
-        self._addresses[worker_id] = told
+        self._addresses[worker_id] = entry
         if len(self._addresses) > MAX_SIDECARS:
             del self._addresses[next(iter(self._addresses))]
 

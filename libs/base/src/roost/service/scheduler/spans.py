@@ -18,29 +18,31 @@ class ScheduleSpans:
         self._spans = spans
         self._open: dict[int | str, tuple[str, float]] = {}
 
-    def asked(self, message: scheduler_pb2.ScheduleStreamRequest) -> None:
+    def on_request(self, message: scheduler_pb2.ScheduleStreamRequest) -> None:
         """Note the start of a request, if its trace is sampled."""
-        if self._spans.wants(message.request.traceparent):
+        if self._spans.is_sampled(message.request.traceparent):
             self._open[message.number or message.request.request_id] = (message.request.traceparent, time.time())
 
     @property
     def is_any_open(self) -> bool:
         return bool(self._open)
 
-    def answered(self, message: scheduler_pb2.ScheduleStreamResponse) -> None:
+    def on_response(self, message: scheduler_pb2.ScheduleStreamResponse) -> None:
         """End a request's span if `message` is its final response rather than a queue position update."""
         if message.HasField("response") or message.HasField("refusal"):
             found = self._open.pop(message.number or message.request_id, None)
             if found is not None:
-                tell(self._spans, *found, message.response, message.refusal.reason)
+                export_schedule_span(self._spans, *found, message.response, message.refusal.reason)
 
 
-def tell(spans: Spans, traceparent: str, began_s: float, response: scheduler_pb2.ScheduleResponse, refusal: str) -> None:
+def export_schedule_span(
+    spans: Spans, traceparent: str, began_s: float, response: scheduler_pb2.ScheduleResponse, error_reason: str
+) -> None:
     """Export the span of a request that started at `began_s` (Unix time) and ends now."""
-    span = spans.begin(SCHEDULE, traceparent, at_s=began_s, is_served=True)
+    span = spans.begin(SCHEDULE, traceparent, at_s=began_s, is_server=True)
     if span is None:
         return
-    facts = {
+    attributes = {
         "roost.request_id": response.request_id,
         "roost.decision_id": response.decision_id,
         "roost.worker_id": response.worker_id,
@@ -48,4 +50,4 @@ def tell(spans: Spans, traceparent: str, began_s: float, response: scheduler_pb2
         "roost.reason": response.reason,
         "roost.policy": response.policy,
     }
-    span.end(refusal, {} if refusal else facts)
+    span.end(error_reason, {} if error_reason else attributes)

@@ -16,27 +16,27 @@ from roost.service.codec.workers import LIVENESSES, catalogue_model_to_wire, sta
 from roost.service.scheduler.knowledge import SchedulerState
 from roost.v1 import scheduler_pb2
 
-Wanted = scheduler_pb2.GetClusterStateRequest
-EVERYTHING: Final = Wanted()
+StateQuery = scheduler_pb2.GetClusterStateRequest
+EVERYTHING: Final = StateQuery()
 
 
 def cluster_state_to_wire(
-    known: SchedulerState, plane: scheduler_pb2.Plane.ValueType, wanted: Wanted = EVERYTHING
+    state: SchedulerState, plane: scheduler_pb2.Plane.ValueType, query: StateQuery = EVERYTHING
 ) -> scheduler_pb2.GetClusterStateResponse:
     """Encode the requested part of the state, with workers ordered by id and models by name. Raises UnknownModel."""
-    view, placer, now, is_alone = known
-    models = {} if wanted.worker else _models(view, view.meant(wanted.model))
-    workers, has_more = _workers(view, wanted)
-    totals, statistics, residency = view.totals(), placer.statistics if is_alone else _counted_by_workers(view), view.residency()
+    view, placer, now, is_only_scheduler = state
+    models = {} if query.worker else _models(view, view.resolve_alias(query.model))
+    workers, has_more = _workers(view, query)
+    totals, statistics, residency = view.totals(), placer.statistics if is_only_scheduler else _counted_by_workers(view), view.residency()
     return scheduler_pb2.GetClusterStateResponse(
         cache_hit_rate=statistics.cache_hit_rate,
         total_requests=statistics.total_requests,
         active_workers=totals.active_workers,
         average_gpu_utilization=totals.average_gpu_utilization,
         total_queue_depth=min(totals.total_queue_depth, 2**32 - 1),
-        workers=[_worker_to_wire(view.entries[node_id], placer, view.namesakes.address_of(node_id, now), now) for node_id in workers],
+        workers=[_worker_to_wire(view.entries[node_id], placer, view.name_conflicts.address_of(node_id, now), now) for node_id in workers],
         models=[
-            _model_view_to_wire(model, residency.get(name, ResidentModel()), placer.failures.told(name), now)
+            _model_view_to_wire(model, residency.get(name, ResidentModel()), placer.failures.failing_workers(name), now)
             for name, model in models.items()
         ],
         cache_hits=statistics.hits,
@@ -58,23 +58,23 @@ def _models(view: ClusterView, name: str) -> Mapping[str, CatalogueModel]:
     return {name: catalogue[name]}
 
 
-def _workers(view: ClusterView, wanted: Wanted) -> tuple[Sequence[str], bool]:
+def _workers(view: ClusterView, query: StateQuery) -> tuple[Sequence[str], bool]:
     """Return the ids of the requested page of workers, and whether more follow."""
-    if wanted.worker:
-        return [wanted.worker] if wanted.worker in view.entries else [], False
-    if wanted.models_only:
+    if query.worker:
+        return [query.worker] if query.worker in view.entries else [], False
+    if query.models_only:
         return (), False
-    where = view.residency().get(view.meant(wanted.model), ResidentModel())
-    among: Iterable[str] = {*where.ready_on, *where.loading_on} if wanted.model else view.entries
-    names = sorted(name for name in among if name > wanted.after_worker)
-    page = names[: wanted.max_workers or None]
+    residency_of_model = view.residency().get(view.resolve_alias(query.model), ResidentModel())
+    candidates: Iterable[str] = {*residency_of_model.ready_on, *residency_of_model.loading_on} if query.model else view.entries
+    names = sorted(name for name in candidates if name > query.after_worker)
+    page = names[: query.max_workers or None]
     return page, len(page) < len(names)
 
 
 def _counted_by_workers(view: ClusterView) -> PlacementStatistics:
     """Return cluster-wide statistics from the workers' counters, which cover all schedulers."""
     statistics = PlacementStatistics()
-    statistics.told(view.counters())
+    statistics.set_counters(view.counters())
     return statistics
 
 
@@ -89,15 +89,15 @@ def _worker_to_wire(entry: WorkerEntry, placer: Placer, namesake_address: str, n
 
 
 def _model_view_to_wire(
-    model: CatalogueModel, where: ResidentModel, passed_over: Iterable[SkippedWorker], now: float
+    model: CatalogueModel, residency_of_model: ResidentModel, skipped: Iterable[SkippedWorker], now: float
 ) -> scheduler_pb2.ModelView:
     return scheduler_pb2.ModelView(
         model=catalogue_model_to_wire(model),
-        ready_on=where.ready_on,
-        loading_on=where.loading_on,
-        passed_over=[passed_over_to_wire(each, now) for each in passed_over],
+        ready_on=residency_of_model.ready_on,
+        loading_on=residency_of_model.loading_on,
+        passed_over=[skipped_worker_to_wire(each, now) for each in skipped],
     )
 
 
-def passed_over_to_wire(passed_over: SkippedWorker, now: float) -> scheduler_pb2.PassedOverWorker:
-    return scheduler_pb2.PassedOverWorker(worker_id=passed_over.node_id, why=passed_over.why, retry_in_s=max(0.0, passed_over.until - now))
+def skipped_worker_to_wire(skipped: SkippedWorker, now: float) -> scheduler_pb2.PassedOverWorker:
+    return scheduler_pb2.PassedOverWorker(worker_id=skipped.node_id, why=skipped.why, retry_in_s=max(0.0, skipped.until - now))

@@ -16,7 +16,7 @@ from roost.cluster.values import value
 from roost.placement.decision import Decision
 from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
-from roost.service.rpc.streams import Rest
+from roost.service.rpc.streams import Continuation
 from roost.service.scheduler.shell import DeciderShell, QueuePosition
 from roost.service.scheduler.sidecars import Sidecars
 
@@ -58,7 +58,7 @@ class ScheduleSession:
     def __init__(
         self,
         decide: Callable[[StreamedRequest, PlacementRequest], Decision | Ticket],
-        post: Callable[[StreamedResponse], Rest | None],
+        post: Callable[[StreamedResponse], Continuation | None],
         *,
         shell: DeciderShell,
         sidecars: Sidecars,
@@ -69,68 +69,70 @@ class ScheduleSession:
         self._shell = shell
         self._sidecars = sidecars
         self._waiting = waiting
-        self._told_sidecars = 0
+        self._sent_sidecars_version = 0
         self._tickets: dict[str | int, Ticket] = {}
-        self._landed = asyncio.Event()
+        self._slot_freed = asyncio.Event()
 
-    def take(self, question: StreamedRequest) -> Rest | None:
+    def handle(self, streamed: StreamedRequest) -> Continuation | None:
         """Handle one request. Return a continuation if one must be awaited before the next request. Raises PeerGone."""
-        if question.is_withdrawn:
-            if (ticket := self._tickets.get(question.key)) is not None:
+        if streamed.is_withdrawn:
+            if (ticket := self._tickets.get(streamed.key)) is not None:
                 self._shell.withdraw(ticket)
             return None
-        if question.number and self._told_sidecars != self._sidecars.version:
-            return partial(self._take_after_sidecars, question)
-        result = self._answer_now(question)
+        if streamed.number and self._sent_sidecars_version != self._sidecars.version:
+            return partial(self._send_sidecars_then_handle, streamed)
+        result = self._decide_now(streamed)
         if not isinstance(result, Ticket):
-            return self._post(StreamedResponse(question.request_id, result, question.number))
-        self._tickets[question.key] = result
-        task = self._waiting.create_task(self._answer_later(question, result))
-        task.add_done_callback(lambda _: self._land(question.key, result))  # a task cancelled before it starts runs no cleanup
-        return self._until_one_lands if len(self._tickets) >= MAX_IN_FLIGHT else None
+            return self._post(StreamedResponse(streamed.request_id, result, streamed.number))
+        self._tickets[streamed.key] = result
+        task = self._waiting.create_task(self._respond_when_decided(streamed, result))
+        task.add_done_callback(lambda _: self._finish(streamed.key, result))  # a task cancelled before it starts runs no cleanup
+        return self._wait_for_slot if len(self._tickets) >= MAX_IN_FLIGHT else None
 
-    def _answer_now(self, question: StreamedRequest) -> Decision | RoostError | Ticket:
-        request = question.request
+    def _decide_now(self, streamed: StreamedRequest) -> Decision | RoostError | Ticket:
+        request = streamed.request
         if not isinstance(request, PlacementRequest):
             return request
-        if not question.request_id:
+        if not streamed.request_id:
             return InvalidField("request_id", "is empty; on a stream each request needs one, to match its response")
-        if self._tickets and question.key in self._tickets:
-            field = "number" if question.number else "request_id"
-            return InvalidField(field, f"{question.key!r} is in flight on this stream; wait for its response or use another")
+        if self._tickets and streamed.key in self._tickets:
+            field = "number" if streamed.number else "request_id"
+            return InvalidField(field, f"{streamed.key!r} is in flight on this stream; wait for its response or use another")
         try:
-            return self._decide(question, request)
-        except RoostError as refusal:
-            return refusal
+            return self._decide(streamed, request)
+        except RoostError as rejection:
+            return rejection
 
-    async def _take_after_sidecars(self, question: StreamedRequest) -> None:
-        self._told_sidecars = self._sidecars.version
+    async def _send_sidecars_then_handle(self, streamed: StreamedRequest) -> None:
+        self._sent_sidecars_version = self._sidecars.version
         await self._write(StreamedResponse("", self._sidecars.addresses()))
-        if (rest := self.take(question)) is not None:
-            await rest()
+        if (continuation := self.handle(streamed)) is not None:
+            await continuation()
 
-    async def _answer_later(self, question: StreamedRequest, ticket: Ticket) -> None:
+    async def _respond_when_decided(self, streamed: StreamedRequest, ticket: Ticket) -> None:
         try:
-            result: Decision | RoostError = await self._shell.answer(ticket, partial(self._say, question) if question.number else None)
-        except RoostError as refusal:
-            result = refusal
-        await self._say(question, result)
-        self._land(question.key, ticket)
+            result: Decision | RoostError = await self._shell.wait_for_decision(
+                ticket, partial(self._respond, streamed) if streamed.number else None
+            )
+        except RoostError as rejection:
+            result = rejection
+        await self._respond(streamed, result)
+        self._finish(streamed.key, ticket)
 
-    async def _say(self, question: StreamedRequest, result: Decision | RoostError | QueuePosition) -> None:
-        await self._write(StreamedResponse(question.request_id, result, question.number))
+    async def _respond(self, streamed: StreamedRequest, result: Decision | RoostError | QueuePosition) -> None:
+        await self._write(StreamedResponse(streamed.request_id, result, streamed.number))
 
-    async def _write(self, answer: StreamedResponse) -> None:
-        if (rest := self._post(answer)) is not None:
-            await rest()
+    async def _write(self, response: StreamedResponse) -> None:
+        if (continuation := self._post(response)) is not None:
+            await continuation()
 
-    def _land(self, key: str | int, ticket: Ticket) -> None:
+    def _finish(self, key: str | int, ticket: Ticket) -> None:
         if self._tickets.get(key) is ticket:
             del self._tickets[key]
-            self._shell.give_up(ticket)
-            self._landed.set()
+            self._shell.release_ticket(ticket)
+            self._slot_freed.set()
 
-    async def _until_one_lands(self) -> None:
+    async def _wait_for_slot(self) -> None:
         while len(self._tickets) >= MAX_IN_FLIGHT:
-            self._landed.clear()
-            await self._landed.wait()
+            self._slot_freed.clear()
+            await self._slot_freed.wait()

@@ -30,9 +30,9 @@ class ChangeNotifier:
             self._next.set()
             self._next = asyncio.Event()
 
-    async def until(self, holds: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` is true. It is checked immediately and after each change."""
-        while not holds():
+        while not condition():
             self._waiting += 1
             try:
                 await self._next.wait()

@@ -32,7 +32,7 @@ from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
 SCRAPE_TIMEOUT_S: Final = 10.0  # Prometheus gives up after 10 s by default; an idle connection must not keep a thread
-READING: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
+READ_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may read metrics
 
 
 class MetricsEndpoint(NamedTuple):
@@ -72,14 +72,16 @@ class MetricsServer:
 def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: WSGIApplication | None = None) -> Iterator[MetricsServer]:
     """Serve `registry` and `console` for the duration of the block. Raises PortTaken, or CannotStart for unreadable files."""
     guard = BrowserGuard(at.access) if at.access.has_certificates or at.access.tokens is not None else None
-    context = None if at.tls is None else server_context(at.tls, speaks="http/1.1", insists=False)
+    context = None if at.tls is None else server_context(at.tls, alpn_protocol="http/1.1", requires_certificate=False)
 
-    def answer(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path = environ["PATH_INFO"]
         if console is not None and (path == "/" or path.startswith("/console")):
             return console(environ, start_response)
         try:
-            visible = registry if guard is None else visible_metrics(registry, _reader(guard, environ, is_required=at.tls is not None))
+            visible = (
+                registry if guard is None else visible_metrics(registry, _identify_reader(guard, environ, is_required=at.tls is not None))
+            )
         except (NotIdentified, NotAllowed) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
@@ -97,7 +99,7 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
             if context is None:
                 finish(cast("socket.socket", request))
                 return
-            with contextlib.suppress(OSError), _secured(context, cast("socket.socket", request)) as secured:
+            with contextlib.suppress(OSError), _wrap_tls(context, cast("socket.socket", request)) as secured:
                 finish(secured)
 
         def handle_error(self, request: object, client_address: object) -> None:
@@ -105,21 +107,21 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
             if not isinstance(sys.exc_info()[1], OSError):
                 super().handle_error(cast("socket.socket", request), client_address)
 
-    server = MetricsServer(_listening(at, answer, Server))
+    server = MetricsServer(_bind(at, application, Server))
     try:
         yield server
     finally:
         server.close()
 
 
-def _listening(at: MetricsEndpoint, answer: WSGIApplication, server: type[WSGIServer]) -> WSGIServer:
+def _bind(at: MetricsEndpoint, application: WSGIApplication, server: type[WSGIServer]) -> WSGIServer:
     """Bind the first free port in the range. If none is free, raise the first port's PortTaken."""
     taken: PortTaken | None = None
     for port in range(at.port, min(at.port + at.ports, 1 << 16)):
         try:
             address = check_free(at.host, port, flag="--metrics-port")
             server.address_family = family_of(address)
-            return make_server(address, port, answer, server, _QuietHandler)
+            return make_server(address, port, application, server, _QuietHandler)
         except PortTaken as error:
             taken = taken or error
         except OSError as error:  # the port was taken after the check
@@ -127,17 +129,17 @@ def _listening(at: MetricsEndpoint, answer: WSGIApplication, server: type[WSGISe
     raise taken or ValueError(f"ports must be 1 or more (got {at.ports})")
 
 
-def _secured(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSocket:
+def _wrap_tls(context: ssl.SSLContext, connection: socket.socket) -> ssl.SSLSocket:
     """Run the TLS handshake. Raises OSError if the client does not use TLS or its certificate is untrusted."""
     connection.settimeout(SCRAPE_TIMEOUT_S)
     return context.wrap_socket(connection, server_side=True)
 
 
-def _reader(guard: BrowserGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
+def _identify_reader(guard: BrowserGuard, environ: WSGIEnvironment, *, is_required: bool) -> Caller | None:
     """Identify the reader of /metrics. On failure raise NotIdentified or NotAllowed if an identity `is_required`, else return None."""
     try:
-        reader = guard.who(browser_of(environ))
-        guard.check(reader, READING)
+        reader = guard.identify(browser_of(environ))
+        guard.check(reader, READ_METHOD)
     except (NotIdentified, NotAllowed):
         if is_required:
             raise
@@ -147,14 +149,14 @@ def _reader(guard: BrowserGuard, environ: WSGIEnvironment, *, is_required: bool)
 
 def _head(application: WSGIApplication, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
     """Respond to HEAD with the headers of GET and no body."""
-    begun: list[tuple[str, list[tuple[str, str]]]] = []
+    responses: list[tuple[str, list[tuple[str, str]]]] = []
 
     def begin(status: str, headers: list[tuple[str, str]], *_: object) -> Callable[[bytes], object]:
-        begun.append((status, headers))
+        responses.append((status, headers))
         return len
 
     length = sum(map(len, application({**environ, "REQUEST_METHOD": "GET"}, begin)))
-    status, headers = begun[0]
+    status, headers = responses[0]
     start_response(status, [*headers, ("Content-Length", str(length))])
     return []
 

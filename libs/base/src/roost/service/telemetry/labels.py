@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-MOST_LABELS: Final = 64
+MAX_LABELS: Final = 64
 OTHER: Final = "other"
 
 
@@ -12,13 +12,13 @@ class BoundedLabels:
     """Gives the first MAX_LABELS names their own label value permanently, and maps all later names to `other`."""
 
     def __init__(self) -> None:
-        self._own: set[str] = set()
+        self._known: set[str] = set()
 
-    def of(self, name: str) -> str:
+    def label_for(self, name: str) -> str:
         """Return the label value for `name`."""
-        if name in self._own:
+        if name in self._known:
             return name
-        if len(self._own) < MOST_LABELS:
-            self._own.add(name)
+        if len(self._known) < MAX_LABELS:
+            self._known.add(name)
             return name
         return OTHER

@@ -16,7 +16,7 @@ from typing import Final
 from roost.service.files import PRIVATE, open_file
 
 MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
-APPENDED: Final = os.O_WRONLY | os.O_APPEND
+APPEND_FLAGS: Final = os.O_WRONLY | os.O_APPEND
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
 
 
@@ -26,7 +26,7 @@ class LogSink:
     def __init__(self, path: Path | None = None, *, stderr_fd: int | None = None) -> None:
         self._stderr_fd = sys.__stderr__.fileno() if stderr_fd is None and sys.__stderr__ is not None else stderr_fd or 2
         self._path = path
-        self._fd = self._stderr_fd if path is None else open_file(path, APPENDED, PRIVATE)
+        self._fd = self._stderr_fd if path is None else open_file(path, APPEND_FLAGS, PRIVATE)
         self._lines: queue.Queue[str | threading.Event] = queue.Queue(MAX_WAITING_LINES)
         self._is_failing = False
         self._lost = 0
@@ -65,33 +65,33 @@ class LogSink:
 
     def _write_out(self, line: bytes) -> None:
         try:
-            self._follow()
+            self._reopen_if_rotated()
             _write_all(self._fd, line)
         except OSError as error:
             self._failed_writes += 1
-            self._say_once(error)
-            self._last_resort(line)
+            self._report_failure_once(error)
+            self._write_stderr(line)
         else:
             if self._is_failing:
                 self._is_failing = False
-                self._last_resort(f"log_file: {self._path} is writable again\n".encode())
+                self._write_stderr(f"log_file: {self._path} is writable again\n".encode())
 
-    def _follow(self) -> None:
+    def _reopen_if_rotated(self) -> None:
         """Reopen the file if it was moved or deleted, e.g. by logrotate. Raises OSError if it cannot be created."""
-        if self._path is None or _stands_at(self._path, self._fd):
+        if self._path is None or _is_same_file(self._path, self._fd):
             return
-        fd = open_file(self._path, APPENDED, PRIVATE)
+        fd = open_file(self._path, APPEND_FLAGS, PRIVATE)
         os.close(self._fd)
         self._fd = fd
 
-    def _say_once(self, error: OSError) -> None:
+    def _report_failure_once(self, error: OSError) -> None:
         if not self._is_failing:
             self._is_failing = True
-            self._last_resort(
+            self._write_stderr(
                 f"log_file: {self._path or 'stderr'} cannot be written: {error.strerror}; logging to stderr until it recovers\n".encode()
             )
 
-    def _last_resort(self, line: bytes) -> None:
+    def _write_stderr(self, line: bytes) -> None:
         if self._path is None:
             return
         try:
@@ -108,7 +108,7 @@ def _write_all(fd: int, content: bytes) -> None:
         content = content[os.write(fd, content) :]
 
 
-def _stands_at(path: Path, fd: int) -> bool:
+def _is_same_file(path: Path, fd: int) -> bool:
     """Return whether `path` still refers to the open file. Assume that it does if `stat` is not possible."""
     try:
         return os.path.samestat(path.stat(), os.fstat(fd))

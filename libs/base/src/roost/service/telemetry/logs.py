@@ -10,7 +10,7 @@ from typing import Final, cast
 import structlog
 from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
 
-from roost.service.process.standard_streams import keep_standard_streams
+from roost.service.process.standard_streams import reopen_closed_streams
 from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.telemetry.log_sink import LogSink
 
@@ -21,7 +21,7 @@ _CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # libraries 
 
 def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | None) -> None:
     """Set up logging, adding `service` to every line. Exits 2 if `log_file` cannot be opened."""
-    keep_standard_streams()
+    reopen_closed_streams()
     try:
         sink = LogSink(log_file)
     except OSError as error:

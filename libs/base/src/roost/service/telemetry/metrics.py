@@ -57,7 +57,7 @@ class MethodMetrics:
         self._method = method
         self._by_code: dict[str, CounterSeries] = {}
 
-    def ended(self, code: str, seconds: float) -> None:
+    def record_call(self, code: str, seconds: float) -> None:
         """Record a completed call with the status name `code`."""
         series = self._by_code.get(code)
         if series is None:
@@ -80,7 +80,7 @@ class ServiceMetrics:
         self._lag = Histogram(
             "roost_event_loop_lag_seconds", "How late the event loop woke up a timer.", registry=registry, buckets=_LAG_BUCKETS
         )
-        self._pauses = _CollectorPauses(registry)
+        self._pauses = _GcPauses(registry)
         registry.register(_LogErrors())
         registry.register(_ConfigFiles())
         ProcessCollector(registry=registry)
@@ -100,12 +100,12 @@ class ServiceMetrics:
             gc.callbacks.remove(self._pauses)
 
 
-class _CollectorPauses:
+class _GcPauses:
     """A `gc` callback that times collections. It takes no lock, because the interrupted thread may hold a metric's lock."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        about = "How long the garbage collector stopped the process."
-        self._pauses = FastHistogram("roost_gc_pause_seconds", about, registry, bounds=_LAG_BUCKETS).series()
+        help_text = "How long the garbage collector stopped the process."
+        self._pauses = FastHistogram("roost_gc_pause_seconds", help_text, registry, bounds=_LAG_BUCKETS).series()
         self._began_at = time.perf_counter()
 
     def __call__(self, phase: str, _: Mapping[str, int]) -> None:

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
 ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
-LAST_SPANS_S: Final = 2.0  # how long shutdown waits for the last spans to be exported
+FLUSH_TIMEOUT_S: Final = 2.0  # how long shutdown waits for the last spans to be exported
 _TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 _NS: Final = 1_000_000_000
 log = get_logger()
 
 traceparent: ContextVar[str] = ContextVar("traceparent", default="")  # of the request being handled
-Facts = Mapping[str, str | int | float]
+SpanAttributes = Mapping[str, str | int | float]
 
 
 def enter_trace(headers: Iterable[tuple[str | bytes, str | bytes]]) -> None:
@@ -50,15 +50,15 @@ class OpenSpan:
         context = span.get_span_context()
         self.traceparent = f"00-{context.trace_id:032x}-{context.span_id:016x}-01"
 
-    def note(self, event: str, facts: Facts) -> None:
+    def add_event(self, event: str, attributes: SpanAttributes) -> None:
         """Add an event to the span at the current time."""
-        self._span.add_event(event, facts)
+        self._span.add_event(event, attributes)
 
-    def end(self, problem: str = "", facts: Facts | None = None, *, at_s: float | None = None) -> None:
+    def end(self, problem: str = "", attributes: SpanAttributes | None = None, *, at_s: float | None = None) -> None:
         """End the span. A non-empty `problem` marks it as failed. `at_s` is Unix time in seconds, and defaults to now."""
         from opentelemetry.trace import StatusCode  # noqa: PLC0415 - there is a span, so it is installed
 
-        self._span.set_attributes(facts or {})
+        self._span.set_attributes(attributes or {})
         if problem:
             self._span.set_status(StatusCode.ERROR, problem)
         self._span.end(None if at_s is None else int(at_s * _NS))
@@ -70,18 +70,18 @@ class Spans:
     def __init__(self, tracer: Tracer | None = None) -> None:
         self._tracer = tracer
 
-    def wants(self, parent: str) -> bool:
+    def is_sampled(self, parent: str) -> bool:
         """Return whether child spans of `parent` are exported."""
         return self._tracer is not None and _TRACEPARENT.fullmatch(parent) is not None and int(parent[-2:], 16) & 1 == 1
 
-    def begin(self, name: str, parent: str, *, at_s: float | None = None, is_served: bool = False) -> OpenSpan | None:
+    def begin(self, name: str, parent: str, *, at_s: float | None = None, is_server: bool = False) -> OpenSpan | None:
         """Start a span, or return None if it is not sampled. An empty `parent` starts a new trace. `is_server` sets SpanKind.SERVER."""
-        if self._tracer is None or (parent and not self.wants(parent)):
+        if self._tracer is None or (parent and not self.is_sampled(parent)):
             return None
         from opentelemetry.trace import SpanKind  # noqa: PLC0415 - there is a tracer, so it is installed
 
         began = None if at_s is None else int(at_s * _NS)
-        kind = SpanKind.SERVER if is_served else SpanKind.INTERNAL
+        kind = SpanKind.SERVER if is_server else SpanKind.INTERNAL
         span = self._tracer.start_span(name, _context(parent), kind=kind, start_time=began)
         return OpenSpan(span) if span.is_recording() else None
 
@@ -92,12 +92,12 @@ def _context(parent: str) -> OtelContext:
 
     if not parent:
         return Context()
-    above = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=True, trace_flags=TraceFlags(TraceFlags.SAMPLED))
-    return set_span_in_context(NonRecordingSpan(above), Context())
+    parent_context = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), is_remote=True, trace_flags=TraceFlags(TraceFlags.SAMPLED))
+    return set_span_in_context(NonRecordingSpan(parent_context), Context())
 
 
 @contextmanager
-def exporting(service: str) -> Iterator[Spans]:
+def export_spans(service: str) -> Iterator[Spans]:
     """Export the spans of `service` for the duration of the block, if an OTLP endpoint is set in the environment."""
     if not any(os.environ.get(name) for name in ENDPOINTS):
         yield Spans()
@@ -119,4 +119,4 @@ def exporting(service: str) -> Iterator[Spans]:
     finally:
         closing = threading.Thread(target=provider.shutdown, name="last spans", daemon=True)
         closing.start()
-        closing.join(LAST_SPANS_S)
+        closing.join(FLUSH_TIMEOUT_S)

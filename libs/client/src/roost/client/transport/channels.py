@@ -25,13 +25,13 @@ class CannotConnect(Exception):
 async def connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
     """Wait until the channel is connected. Raises CannotConnect after 1 failed attempt, whereas a gRPC call would retry."""
     try:
-        if await _settled(channel, timeout_s) is not grpc.ChannelConnectivity.READY:
+        if await _wait_until_settled(channel, timeout_s) is not grpc.ChannelConnectivity.READY:
             raise CannotConnect("is unreachable")
     except TimeoutError as error:
         raise CannotConnect("did not accept a connection in time", is_timeout=True) from error
 
 
-async def _settled(channel: grpc.aio.Channel, timeout_s: float) -> grpc.ChannelConnectivity:
+async def _wait_until_settled(channel: grpc.aio.Channel, timeout_s: float) -> grpc.ChannelConnectivity:
     state = channel.get_state(try_to_connect=True)
     if state in _SETTLED:  # fast path: setting a timer would dominate the cost
         return state
@@ -43,7 +43,7 @@ async def _settled(channel: grpc.aio.Channel, timeout_s: float) -> grpc.ChannelC
 
 
 @dataclass(slots=True)
-class _Kept:
+class _CachedChannel:
     channel: grpc.aio.Channel
     users: int = 0
 
@@ -54,44 +54,44 @@ class ChannelCache:
     def __init__(self, open_channel: Callable[[str], grpc.aio.Channel], *, capacity: int = CAPACITY) -> None:
         self._open_channel = open_channel
         self._capacity = capacity
-        self._kept: OrderedDict[str, _Kept] = OrderedDict()
+        self._entries: OrderedDict[str, _CachedChannel] = OrderedDict()
 
     @asynccontextmanager
     async def lease(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
         """Lease the channel to `address`. The cache does not evict it before the block ends."""
-        kept = self._kept.get(address)
+        kept = self._entries.get(address)
         if kept is None:
-            kept = self._kept[address] = _Kept(self._open_channel(address))
-        self._kept.move_to_end(address)
+            kept = self._entries[address] = _CachedChannel(self._open_channel(address))
+        self._entries.move_to_end(address)
         kept.users += 1
         try:
             await self._close_surplus()
             yield kept.channel
         finally:
             kept.users -= 1
-            if kept.users == 0 and self._kept.get(address) is not kept:
+            if kept.users == 0 and self._entries.get(address) is not kept:
                 await kept.channel.close()
             await self._close_surplus()
 
     def forget(self, address: str) -> None:
         """Drop a failed channel, so that the next lease reconnects without backoff. Call it inside a lease, which then closes it."""
-        self._kept.pop(address, None)
+        self._entries.pop(address, None)
 
     async def close(self) -> None:
         """Close all channels, which ends any running calls."""
-        kept, self._kept = self._kept, OrderedDict()
+        kept, self._entries = self._entries, OrderedDict()
         for one in kept.values():
             await one.channel.close()
 
     async def _close_surplus(self) -> None:
-        while len(self._kept) > self._capacity:
-            idle = next((address for address, kept in self._kept.items() if kept.users == 0), None)
+        while len(self._entries) > self._capacity:
+            idle = next((address for address, kept in self._entries.items() if kept.users == 0), None)
             if idle is None:
                 return
-            await self._kept.pop(idle).channel.close()
+            await self._entries.pop(idle).channel.close()
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     def __repr__(self) -> str:
-        return f"<ChannelCache {len(self)}/{self._capacity}, {sum(kept.users > 0 for kept in self._kept.values())} in use>"
+        return f"<ChannelCache {len(self)}/{self._capacity}, {sum(kept.users > 0 for kept in self._entries.values())} in use>"

@@ -15,14 +15,14 @@ from roost.client.errors import CallTimedOut, ClusterUnreachable, Failure
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
 from roost.client.transport.targets import Target
 from roost.cluster.errors import NotLeading, ServerStopping
-from roost.cluster.worker_state import MAX_WHY
+from roost.cluster.worker_state import MAX_FAILURE_TEXT
 from roost.flow.config import REACH_TIMEOUT_S
 from roost.flow.schedulers import SchedulerPool
 from roost.service.auth.delegation import delegation_metadata
 from roost.service.errors import DETAILS_KEY, from_rpc_error
 
-ANOTHER_ANSWERS = (ServerStopping, NotLeading)  # errors specific to one scheduler; another may accept the request
-LOOK_PATIENCE_S = 1.0  # a scheduler serves a read in milliseconds, or tens of ms with thousands of workers
+TRY_NEXT_ERRORS = (ServerStopping, NotLeading)  # errors specific to one scheduler; another may accept the request
+READ_ATTEMPT_TIMEOUT_S = 1.0  # a scheduler serves a read in milliseconds, or tens of ms with thousands of workers
 DIAGNOSIS_S = 1.0  # time limit for diagnosing a failed connection
 WATCH_CALL_S = 300.0  # a watch call is renewed after this long
 
@@ -56,14 +56,14 @@ def is_token_rejected(error: grpc.aio.AioRpcError) -> bool:
     return error.code() is grpc.StatusCode.UNAUTHENTICATED
 
 
-def why(error: grpc.aio.AioRpcError) -> str:
+def describe_transport_error(error: grpc.aio.AioRpcError) -> str:
     """Return a short description of a transport error: the last of its chained causes."""
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return "did not respond in time"
-    return (error.details() or error.code().name).rpartition("last error: ")[2][:MAX_WHY]
+    return (error.details() or error.code().name).rpartition("last error: ")[2][:MAX_FAILURE_TEXT]
 
 
-async def why_not_connected(target: Target, failed: CannotConnect) -> str:
+async def diagnose_connection(target: Target, failed: CannotConnect) -> str:
     """Diagnose a failed connection with a plain TCP connect, since gRPC's own errors are verbose and slow to arrive."""
     try:
         async with asyncio.timeout(DIAGNOSIS_S):
@@ -95,14 +95,14 @@ async def accepts_connections(address: str) -> bool:
 def failure_of(target: Target, error: grpc.aio.AioRpcError) -> Failure:
     """Return the failure to record before trying the next target. Raises the error if other targets would reject the call too."""
     if is_transport_failure(error):
-        return Failure(str(target), why(error))
-    refusal = from_rpc_error(error)
-    if isinstance(refusal, ANOTHER_ANSWERS):
-        return Failure(str(target), str(refusal))
-    raise refusal from error
+        return Failure(str(target), describe_transport_error(error))
+    rejection = from_rpc_error(error)
+    if isinstance(rejection, TRY_NEXT_ERRORS):
+        return Failure(str(target), str(rejection))
+    raise rejection from error
 
 
-class NotAnswered(Exception):
+class TargetUnavailable(Exception):
     """One target was unreachable, timed out or is stopping. Another target may still respond."""
 
     def __init__(self, failure: Failure) -> None:
@@ -113,9 +113,9 @@ class NotAnswered(Exception):
 class ClusterCaller:
     """Sends each call to the first scheduler that responds. Calls `on_failure` whenever one does not."""
 
-    def __init__(self, deciders: SchedulerPool[Target], channels: ChannelCache, fallen: Callable[[], None] = lambda: None) -> None:
-        self._fallen = fallen
-        self._deciders = deciders
+    def __init__(self, schedulers: SchedulerPool[Target], channels: ChannelCache, on_failure: Callable[[], None] = lambda: None) -> None:
+        self._on_failure = on_failure
+        self._schedulers = schedulers
         self._channels = channels
 
     async def call(
@@ -125,7 +125,7 @@ class ClusterCaller:
         *,
         timeout_s: float,
         is_repeatable: bool = True,
-        patience_s: float = LOOK_PATIENCE_S,
+        attempt_timeout_s: float = READ_ATTEMPT_TIMEOUT_S,
         on_behalf_of: str = "",
     ) -> Response:
         """Make a unary call and return the first response. Raises the server's error, ClusterUnreachable or CallTimedOut.
@@ -137,24 +137,24 @@ class ClusterCaller:
         failures: list[Failure] = []
         metadata = delegation_metadata(on_behalf_of)
         deadline = self._now() + timeout_s
-        order = self._deciders.order()
+        order = self._schedulers.order()
         for position, target in enumerate(order):
             left_s = max(0.001, deadline - self._now())
             others = len(order) - position - 1
-            share_s = min(patience_s, left_s / (others + 1)) if others and is_repeatable else left_s
+            share_s = min(attempt_timeout_s, left_s / (others + 1)) if others and is_repeatable else left_s
             try:
-                return await self._ask(target, rpc, request, timeout_s=share_s, is_repeatable=is_repeatable, metadata=metadata)
-            except NotAnswered as error:
+                return await self._call_target(target, rpc, request, timeout_s=share_s, is_repeatable=is_repeatable, metadata=metadata)
+            except TargetUnavailable as error:
                 failures.append(error.failure)
-                self._deciders.failed(target, self._now())
-                self._fallen()
+                self._schedulers.record_failure(target, self._now())
+                self._on_failure()
         raise ClusterUnreachable(failures)
 
     @staticmethod
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    async def _ask(
+    async def _call_target(
         self,
         target: Target,
         rpc: Unary[Request, Response],
@@ -167,45 +167,45 @@ class ClusterCaller:
         """Call one target. Raises the server's error, TargetUnavailable or CallTimedOut."""
         try:
             async with self._connected(target, timeout_s) as channel:
-                answer = await rpc(channel)(request, timeout=timeout_s, metadata=metadata or None)
+                response = await rpc(channel)(request, timeout=timeout_s, metadata=metadata or None)
         except CannotConnect as error:
-            raise NotAnswered(Failure(str(target), await why_not_connected(target, error))) from error
+            raise TargetUnavailable(Failure(str(target), await diagnose_connection(target, error))) from error
         except grpc.aio.AioRpcError as error:
-            raise NotAnswered(self._failure(target, error, timeout_s=timeout_s, is_repeatable=is_repeatable)) from error
-        self._deciders.answered(target, self._now())
-        return answer
+            raise TargetUnavailable(self._failure(target, error, timeout_s=timeout_s, is_repeatable=is_repeatable)) from error
+        self._schedulers.record_success(target, self._now())
+        return response
 
     async def stream(self, rpc: Stream[Request, Response], request: Request, *, timeout_s: float) -> AsyncGenerator[Response, None]:
         """Stream responses from the first target that responds, for at most `timeout_s`. Raises like `call`."""
         failures: list[Failure] = []
-        for target in self._deciders.order():
-            is_answering = False
+        for target in self._schedulers.order():
+            has_responded = False
             try:
-                async with aclosing(self._answers_of(target, rpc, request, timeout_s)) as answers:
-                    async for answer in answers:
-                        is_answering = True
-                        yield answer
+                async with aclosing(self._stream_target(target, rpc, request, timeout_s)) as responses:
+                    async for response in responses:
+                        has_responded = True
+                        yield response
             except CannotConnect as error:
-                failures.append(Failure(str(target), await why_not_connected(target, error)))
+                failures.append(Failure(str(target), await diagnose_connection(target, error)))
             except grpc.aio.AioRpcError as error:
-                if is_answering and (error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or is_token_rejected(error)):
+                if has_responded and (error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or is_token_rejected(error)):
                     return
                 failures.append(self._failure(target, error, timeout_s=timeout_s, is_repeatable=True))
-                if is_answering:
+                if has_responded:
                     break
             else:
                 return
         raise ClusterUnreachable(failures)
 
-    async def _answers_of(
+    async def _stream_target(
         self, target: Target, rpc: Stream[Request, Response], request: Request, timeout_s: float
     ) -> AsyncGenerator[Response, None]:
         async with self._connected(target, REACH_TIMEOUT_S) as channel:
             call = rpc(channel)(request, timeout=timeout_s)
             try:
-                async for answer in call:
-                    self._deciders.answered(target, self._now())
-                    yield answer
+                async for response in call:
+                    self._schedulers.record_success(target, self._now())
+                    yield response
             finally:
                 call.cancel()
 
@@ -223,12 +223,12 @@ class ClusterCaller:
                 if is_transport_failure(error):
                     self._channels.forget(address)
                 else:
-                    self._deciders.answered(target, self._now())  # a rejection proves that the scheduler is alive
+                    self._schedulers.record_success(target, self._now())  # a rejection proves that the scheduler is alive
                 raise
 
     def _failure(self, target: Target, error: grpc.aio.AioRpcError, *, timeout_s: float, is_repeatable: bool) -> Failure:
         """Return the failure to record before trying the next target. Raises if no other target should be tried."""
-        is_time = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and is_transport_failure(error)
-        if is_time and not is_repeatable:
+        is_timeout = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and is_transport_failure(error)
+        if is_timeout and not is_repeatable:
             raise CallTimedOut(f"the call to {target}", timeout_s) from error
         return failure_of(target, error)

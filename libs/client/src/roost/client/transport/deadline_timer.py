@@ -19,14 +19,14 @@ class DeadlineTimer:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: asyncio.Task[object] | None = None
-        self._rings_at = self._until = 0.0
+        self._fires_at = self._until = 0.0
         self._cancelled_before = 0
-        self._is_over = False
+        self._has_expired = False
 
     def until(self, when: float) -> DeadlineTimer:
         """Set the deadline, on the loop's clock. A wait inside the returned context manager raises TimeoutError at that time."""
         self._until = when
-        if self._timer is None or self._rings_at > when:
+        if self._timer is None or self._fires_at > when:
             self._set(when)
         return self
 
@@ -36,9 +36,9 @@ class DeadlineTimer:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         task, self._waiting = self._waiting, None
-        if task is None or not self._is_over:
+        if task is None or not self._has_expired:
             return
-        self._is_over = False
+        self._has_expired = False
         is_ours = task.uncancel() <= self._cancelled_before  # otherwise the task was also cancelled from outside
         task = None  # break the cycle task -> exception -> frame -> task
         if is_ours and isinstance(error, asyncio.CancelledError):
@@ -47,9 +47,9 @@ class DeadlineTimer:
     def _set(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._rings_at = self._loop.call_at(when, self._ring), when
+        self._timer, self._fires_at = self._loop.call_at(when, self._on_timer), when
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if self._waiting is None:
             return
@@ -59,8 +59,8 @@ class DeadlineTimer:
             self._on_expiry(self._interrupt)
 
     def _interrupt(self) -> None:
-        if self._waiting is not None and not self._is_over:
-            self._is_over = True
+        if self._waiting is not None and not self._has_expired:
+            self._has_expired = True
             self._waiting.cancel()
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ import grpc
 
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
 from roost.client.transport.targets import Target
-from roost.flow.config import PATIENCE_S
+from roost.flow.config import SCHEDULER_FAILOVER_S
 from roost.flow.schedulers import SchedulerPool
 
 CHECK: Final = "/grpc.health.v1.Health/Check"
@@ -22,14 +22,14 @@ SERVING: Final = b"\x08\x01"  # HealthCheckResponse
 class SchedulerProber:
     """Runs a background probing task while any scheduler is marked as failed."""
 
-    def __init__(self, deciders: SchedulerPool[Target], channels: ChannelCache) -> None:
-        self._deciders = deciders
+    def __init__(self, schedulers: SchedulerPool[Target], channels: ChannelCache) -> None:
+        self._schedulers = schedulers
         self._channels = channels
         self._probing: asyncio.Task[None] | None = None
 
-    def look(self) -> None:
+    def ensure_probing(self) -> None:
         """Start probing if a scheduler has failed and no probing task is running."""
-        if self._deciders.next_probe() is not None and (self._probing is None or self._probing.done()):
+        if self._schedulers.next_probe() is not None and (self._probing is None or self._probing.done()):
             self._probing = asyncio.create_task(self._probe(), name="scheduler probes")
 
     async def close(self) -> None:
@@ -39,16 +39,16 @@ class SchedulerProber:
 
     async def _probe(self) -> None:
         clock = asyncio.get_running_loop().time
-        while (at := self._deciders.next_probe()) is not None:
+        while (at := self._schedulers.next_probe()) is not None:
             await asyncio.sleep(max(0.0, at - clock()))
-            await asyncio.gather(*map(self._ask, self._deciders.to_probe(clock())))
+            await asyncio.gather(*map(self._probe_target, self._schedulers.to_probe(clock())))
 
-    async def _ask(self, target: Target) -> None:
+    async def _probe_target(self, target: Target) -> None:
         clock = asyncio.get_running_loop().time
         if await self._is_serving(target):
-            self._deciders.answered(target, clock())
+            self._schedulers.record_success(target, clock())
         else:
-            self._deciders.failed(target, clock())
+            self._schedulers.record_failure(target, clock())
 
     async def _is_serving(self, target: Target) -> bool:
         """Return whether the scheduler reports SERVING. It does not while warming up or stopping."""
@@ -56,8 +56,8 @@ class SchedulerProber:
         async with self._channels.lease(address) as channel:
             check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(CHECK)
             try:
-                await connect(channel, PATIENCE_S)
-                return await check(SCHEDULER, timeout=PATIENCE_S) == SERVING
+                await connect(channel, SCHEDULER_FAILOVER_S)
+                return await check(SCHEDULER, timeout=SCHEDULER_FAILOVER_S) == SERVING
             except CannotConnect:
                 self._channels.forget(address)  # the next probe reconnects
                 return False

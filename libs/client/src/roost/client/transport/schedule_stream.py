@@ -18,7 +18,7 @@ from roost.client.codec import decision_from_wire
 from roost.client.errors import Failure
 from roost.client.results import Decision, Progress
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
-from roost.client.transport.cluster_caller import ANOTHER_ANSWERS, failure_of, is_token_rejected, why_not_connected
+from roost.client.transport.cluster_caller import TRY_NEXT_ERRORS, diagnose_connection, failure_of, is_token_rejected
 from roost.client.transport.targets import Target
 from roost.cluster.errors import RoostError
 from roost.flow.config import REACH_TIMEOUT_S
@@ -30,7 +30,7 @@ from roost.v1.scheduler_pb2_grpc import SchedulerStub
 
 MAX_IN_FLIGHT: Final = 900  # per stream; a scheduler stops reading at 1,000 queued requests
 
-Word = Decided[Decision] | SchedulerRejected | Unreachable | Progress
+ScheduleUpdate = Decided[Decision] | SchedulerRejected | Unreachable | Progress
 StreamCall = grpc.aio.StreamStreamCall[scheduler_pb2.ScheduleStreamRequest, scheduler_pb2.ScheduleStreamResponse]
 
 
@@ -45,10 +45,10 @@ class PendingSchedule:
         self._request = request
         self._stream = stream
         self._number = number
-        self._words: deque[Word] = deque()
-        self._news: asyncio.Future[None] | None = None
-        self._is_forgiven = False
-        self._heard_before = stream.heard
+        self._updates: deque[ScheduleUpdate] = deque()
+        self._wakeup: asyncio.Future[None] | None = None
+        self._was_extended = False
+        self._received_before = stream.received
 
     def dry_run(self, target: Target, excluded: frozenset[str]) -> PendingSchedule:
         """Query `target` for where the same request would go without the `excluded` workers. Nothing is reserved or queued."""
@@ -56,110 +56,110 @@ class PendingSchedule:
         request.CopyFrom(self._request)
         request.dry_run, request.allow_queueing = True, False
         request.excluded_workers[:] = sorted(excluded)
-        return self._stream.pool.ask(target, request)
+        return self._stream.pool.submit(target, request)
 
-    def forgive(self) -> bool:
-        was_forgiven, self._is_forgiven = self._is_forgiven, True
-        return not was_forgiven
+    def grant_extension(self) -> bool:
+        was_extended, self._was_extended = self._was_extended, True
+        return not was_extended
 
-    def was_silent(self) -> None:
+    def handle_timeout(self) -> None:
         """Handle a timeout. If the whole stream was silent, retire its connection, which a firewall may have dropped while idle."""
-        if self._stream.heard == self._heard_before:
-            self._stream.doubt()
+        if self._stream.received == self._received_before:
+            self._stream.retire()
 
-    def tell(self, word: Word) -> None:
-        self._words.append(word)
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+    def deliver(self, update: ScheduleUpdate) -> None:
+        self._updates.append(update)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
-    async def __anext__(self) -> Word:
+    async def __anext__(self) -> ScheduleUpdate:
         """Wait for the next update. Cancelling the wait loses no update."""
-        while not self._words:
-            self._news = asyncio.get_running_loop().create_future()
-            await self._news
-        return self._words.popleft()
+        while not self._updates:
+            self._wakeup = asyncio.get_running_loop().create_future()
+            await self._wakeup
+        return self._updates.popleft()
 
     async def aclose(self) -> None:
-        self._stream.leave(self._number)
+        self._stream.withdraw(self._number)
 
 
 class _Stream:
     """One stream to a scheduler, with its in-flight requests by number and its unsent messages."""
 
-    def __init__(self, pool: ScheduleStreams, target: Target, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
+    def __init__(self, pool: ScheduleStreams, target: Target, channels: ChannelCache, on_sidecars: Callable[[Sequence[str]], None]) -> None:
         self.pool = pool
         self._target = target
         self._channels = channels
-        self._learn = learn
+        self._on_sidecars = on_sidecars
         self._numbers = itertools.count(1)
-        self._questions: dict[int, PendingSchedule] = {}
+        self._pending: dict[int, PendingSchedule] = {}
         self._unsent: deque[scheduler_pb2.ScheduleStreamRequest] = deque()
         self._has_unsent = asyncio.Event()
-        self._is_doubted = False
-        self.heard = 0  # responses received so far
-        self.life = asyncio.create_task(self._live(), name=f"schedule stream to {target}")
+        self._is_retired = False
+        self.received = 0  # responses received so far
+        self.task = asyncio.create_task(self._run(), name=f"schedule stream to {target}")
 
     @property
-    def has_room(self) -> bool:
-        return not (self._is_doubted or self.life.done()) and len(self._questions) < MAX_IN_FLIGHT and len(self._unsent) < MAX_IN_FLIGHT
+    def has_capacity(self) -> bool:
+        return not (self._is_retired or self.task.done()) and len(self._pending) < MAX_IN_FLIGHT and len(self._unsent) < MAX_IN_FLIGHT
 
-    def ask(self, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
+    def submit(self, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
         number = next(self._numbers)
-        question = self._questions[number] = PendingSchedule(self, number, request)
+        pending = self._pending[number] = PendingSchedule(self, number, request)
         self._send(scheduler_pb2.ScheduleStreamRequest(request=request, number=number))
-        return question
+        return pending
 
-    def leave(self, number: int) -> None:
+    def withdraw(self, number: int) -> None:
         """Withdraw a request, unless its final response has already arrived."""
-        if self._questions.pop(number, None) is not None and not self.life.done():
+        if self._pending.pop(number, None) is not None and not self.task.done():
             self._send(scheduler_pb2.ScheduleStreamRequest(number=number, withdrawn=True))
-        if self._is_doubted and not self._questions:
-            self.life.cancel()
+        if self._is_retired and not self._pending:
+            self.task.cancel()
 
-    def doubt(self) -> None:
+    def retire(self) -> None:
         """Accept no more requests, and end the stream once the current ones are done."""
-        if not self._is_doubted:
-            self._is_doubted = True
+        if not self._is_retired:
+            self._is_retired = True
             self._channels.forget(str(self._target))
 
     def _send(self, message: scheduler_pb2.ScheduleStreamRequest) -> None:
         self._unsent.append(message)
         self._has_unsent.set()
 
-    async def _live(self) -> None:
+    async def _run(self) -> None:
         """Run the stream until it fails, then pass the cause to all waiting requests."""
-        last: Word = Unreachable(Failure(str(self._target), "it ended the stream"))
+        last: ScheduleUpdate = Unreachable(Failure(str(self._target), "it ended the stream"))
         try:
             async with self._channels.lease(str(self._target)) as channel:
                 try:
                     await connect(channel, REACH_TIMEOUT_S)
-                    await self._converse(SchedulerStub(channel).ScheduleStream())
+                    await self._read_responses(SchedulerStub(channel).ScheduleStream())
                 except (CannotConnect, grpc.aio.AioRpcError):
                     self._channels.forget(str(self._target))
                     raise
         except CannotConnect as error:
-            last = Unreachable(Failure(str(self._target), await why_not_connected(self._target, error)))
+            last = Unreachable(Failure(str(self._target), await diagnose_connection(self._target, error)))
         except grpc.aio.AioRpcError as error:
             try:
                 last = Unreachable(failure_of(self._target, error))
-            except RoostError as refusal:
-                may_be_rotated = self.heard > 0 and is_token_rejected(error)
-                last = Unreachable(Failure(str(self._target), str(refusal))) if may_be_rotated else SchedulerRejected(refusal)
+            except RoostError as rejection:
+                may_be_rotated = self.received > 0 and is_token_rejected(error)
+                last = Unreachable(Failure(str(self._target), str(rejection))) if may_be_rotated else SchedulerRejected(rejection)
         finally:
-            questions, self._questions = self._questions, {}
-            for question in questions.values():
-                question.tell(last)
+            unfinished, self._pending = self._pending, {}
+            for pending in unfinished.values():
+                pending.deliver(last)
 
-    async def _converse(self, call: StreamCall) -> None:
-        writing = asyncio.create_task(self._keep_writing(call), name=f"schedule stream writer to {self._target}")
+    async def _read_responses(self, call: StreamCall) -> None:
+        writing = asyncio.create_task(self._write_requests(call), name=f"schedule stream writer to {self._target}")
         try:
-            while isinstance(answer := await call.read(), scheduler_pb2.ScheduleStreamResponse):
-                self._hear(answer)
+            while isinstance(response := await call.read(), scheduler_pb2.ScheduleStreamResponse):
+                self._handle_response(response)
         finally:
             writing.cancel()
             call.cancel()
 
-    async def _keep_writing(self, call: StreamCall) -> None:
+    async def _write_requests(self, call: StreamCall) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader reports the cause
             while True:
                 while self._unsent:
@@ -167,57 +167,61 @@ class _Stream:
                 self._has_unsent.clear()
                 await self._has_unsent.wait()
 
-    def _hear(self, answer: scheduler_pb2.ScheduleStreamResponse) -> None:
-        self.heard += 1
-        kind = answer.WhichOneof("result")
+    def _handle_response(self, response: scheduler_pb2.ScheduleStreamResponse) -> None:
+        self.received += 1
+        kind = response.WhichOneof("result")
         if kind == "sidecars":
-            self._learn(answer.sidecars.addresses)
+            self._on_sidecars(response.sidecars.addresses)
             return
-        number = answer.number or self._number_of(answer.request_id)
+        number = response.number or self._number_of(response.request_id)
         if kind == "waiting":
-            question = self._questions.get(number)
-            word: Word = Progress(Phase.QUEUED, answer.waiting.ahead, 0.0, answer.waiting.eta_s)
+            pending = self._pending.get(number)
+            update: ScheduleUpdate = Progress(Phase.QUEUED, response.waiting.ahead, 0.0, response.waiting.eta_s)
         else:
-            question = self._questions.pop(number, None)
-            word = self._refused(answer.refusal) if kind == "refusal" else Decided(decision_from_wire(answer.response))
-        if question is not None:
-            question.tell(word)
+            pending = self._pending.pop(number, None)
+            update = self._decode_rejection(response.refusal) if kind == "refusal" else Decided(decision_from_wire(response.response))
+        if pending is not None:
+            pending.deliver(update)
 
-    def _refused(self, wire: scheduler_pb2.Refusal) -> SchedulerRejected | Unreachable:
+    def _decode_rejection(self, wire: scheduler_pb2.Refusal) -> SchedulerRejected | Unreachable:
         """Decode a rejection. A scheduler that is stopping or not the leader counts as unreachable, so that another is tried."""
-        refusal = from_refusal(wire)
-        return Unreachable(Failure(str(self._target), str(refusal))) if isinstance(refusal, ANOTHER_ANSWERS) else SchedulerRejected(refusal)
+        rejection = from_refusal(wire)
+        return (
+            Unreachable(Failure(str(self._target), str(rejection)))
+            if isinstance(rejection, TRY_NEXT_ERRORS)
+            else SchedulerRejected(rejection)
+        )
 
     def _number_of(self, request_id: str) -> int:
         """Find a request's number by its id, because older schedulers do not echo the number."""
-        return next((number for number, question in self._questions.items() if question.request_id == request_id), 0)
+        return next((number for number, pending in self._pending.items() if pending.request_id == request_id), 0)
 
 
 class ScheduleStreams:
     """The open scheduling streams, by scheduler. `on_sidecars` receives the sidecar addresses that schedulers advertise."""
 
-    def __init__(self, channels: ChannelCache, learn: Callable[[Sequence[str]], None]) -> None:
+    def __init__(self, channels: ChannelCache, on_sidecars: Callable[[Sequence[str]], None]) -> None:
         self._channels = channels
-        self._learn = learn
+        self._on_sidecars = on_sidecars
         self._streams: dict[Target, list[_Stream]] = {}
 
-    def ask(self, target: Target, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
+    def submit(self, target: Target, request: scheduler_pb2.ScheduleRequest) -> PendingSchedule:
         """Send a scheduling request immediately. The caller must close the result."""
         streams = self._streams.setdefault(target, [])
-        stream = next((stream for stream in streams if stream.has_room), None)
+        stream = next((stream for stream in streams if stream.has_capacity), None)
         if stream is None:
-            streams[:] = [stream for stream in streams if not stream.life.done()]
-            stream = _Stream(self, target, self._channels, self._learn)
+            streams[:] = [stream for stream in streams if not stream.task.done()]
+            stream = _Stream(self, target, self._channels, self._on_sidecars)
             streams.append(stream)
-        return stream.ask(request)
+        return stream.submit(request)
 
     async def close(self) -> None:
         """End all streams, and notify the requests that are still waiting."""
-        lives = [stream.life for streams in self._streams.values() for stream in streams]
-        for life in lives:
-            life.cancel()
-        if lives:
-            await asyncio.wait(lives)
+        tasks = [stream.task for streams in self._streams.values() for stream in streams]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
 
     def __repr__(self) -> str:
         return f"<ScheduleStreams to {len(self._streams)} schedulers>"

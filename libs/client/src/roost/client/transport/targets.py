@@ -54,7 +54,7 @@ def parse_targets(texts: Sequence[str] | str) -> tuple[Target, ...]:
     return targets
 
 
-def parse_deciders(texts: Sequence[str] | str) -> SchedulerPool[Target]:
+def parse_schedulers(texts: Sequence[str] | str) -> SchedulerPool[Target]:
     """Parse plain addresses and `roost://COORDINATORS/SIDECARS` URLs (two comma-separated lists). Raises InvalidField."""
     coordinators: list[str] = []
     sidecars: list[str] = []

@@ -28,10 +28,10 @@ KEY: Final = b"/roost/leader"  # the default of --etcd-key
 OFFSET_SUFFIX: Final = b"/term-offset"
 LEASE_S: Final = 2  # how long followers wait for a silent leader; etcd's minimum TTL
 MARGIN_S: Final = 0.2  # the leader steps down this much early, for in-flight decisions and clock drift
-TURN_S: Final = 0.4
-LOOK_S: Final = 0.1  # polls are read-only, unlike rounds
-ANSWER_S: Final = 0.5  # initial timeout of one etcd call
-MAX_ANSWER_S: Final = LEASE_S - MARGIN_S  # a later response cannot extend the term
+ROUND_S: Final = 0.4
+POLL_S: Final = 0.1  # polls are read-only, unlike rounds
+CALL_TIMEOUT_S: Final = 0.5  # initial timeout of one etcd call
+MAX_CALL_TIMEOUT_S: Final = LEASE_S - MARGIN_S  # a later response cannot extend the term
 
 log = get_logger()
 
@@ -51,7 +51,7 @@ class Election:
     ) -> None:
         self._key = key
         self._offset_key = key + OFFSET_SUFFIX
-        self._timeout_s = ANSWER_S
+        self._timeout_s = CALL_TIMEOUT_S
         self._timeouts = 0  # consecutive
         self._acquired = (0, 0)  # lease and revision of the key when this coordinator last led
         self._servers = servers
@@ -60,7 +60,7 @@ class Election:
         self._tls = tls
         self._clock = clock
         self._lease = 0
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
     async def run(self) -> None:
         """Campaign until cancelled, then resign immediately."""
@@ -68,24 +68,24 @@ class Election:
             async with open_channel(server, tls=self._tls, has_retries=False) as channel:
                 try:
                     while True:
-                        await self._turn(channel)
-                        await self._rest(channel)
+                        await self._run_round(channel)
+                        await self._wait_for_next_round(channel)
                 except grpc.aio.AioRpcError as error:
-                    self._say(f"{server}: {error.code().name} {error.details()}")
+                    self._warn_once(f"{server}: {error.code().name} {error.details()}")
                     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                         self._timed_out()
                 except asyncio.CancelledError:
-                    await self._give_way(channel)
+                    await self._resign(channel)
                     raise
-            await asyncio.sleep(TURN_S / len(self._servers))
+            await asyncio.sleep(ROUND_S / len(self._servers))
 
-    async def _turn(self, channel: grpc.aio.Channel) -> None:
-        asked_at = self._clock()
-        lasts_s = await self._kept_alive_s(channel)
+    async def _run_round(self, channel: grpc.aio.Channel) -> None:
+        requested_at = self._clock()
+        ttl_s = await self._renew_lease(channel)
         holder, term = await self._put_if(channel, 0, etcd_pb2.PutRequest(key=self._key, value=self._name, lease=self._lease))
-        self._said.clear()
+        self._logged.clear()
         self._timeouts = 0
-        self._timeout_s = min(MAX_ANSWER_S, max(ANSWER_S, 2 * (self._clock() - asked_at)))
+        self._timeout_s = min(MAX_CALL_TIMEOUT_S, max(CALL_TIMEOUT_S, 2 * (self._clock() - requested_at)))
         is_new = (holder.lease, holder.create_revision) != self._acquired
         highest = self._leadership.highest_term
         is_raised = holder.lease == self._lease and (term <= highest if is_new else term < highest)
@@ -96,7 +96,7 @@ class Election:
             if is_new or is_raised or not self._leadership.is_leading:
                 log.info("leading", term=term)
             self._acquired = holder.lease, holder.create_revision
-            self._leadership.lead(term, asked_at + lasts_s - MARGIN_S)
+            self._leadership.lead(term, requested_at + ttl_s - MARGIN_S)
         else:
             self._leadership.observe(term)
             self._leadership.follow(holder.value.decode(errors="replace"))
@@ -105,25 +105,25 @@ class Election:
         """Double the call timeout once every server has missed it: etcd, or this machine, is slow rather than down."""
         self._timeouts += 1
         if self._timeouts % len(self._servers) == 0:
-            self._timeout_s = min(MAX_ANSWER_S, 2 * self._timeout_s)
+            self._timeout_s = min(MAX_CALL_TIMEOUT_S, 2 * self._timeout_s)
 
-    async def _rest(self, channel: grpc.aio.Channel) -> None:
+    async def _wait_for_next_round(self, channel: grpc.aio.Channel) -> None:
         """Sleep until the next round. A follower returns early if the leader key becomes free."""
-        for _ in range(round(TURN_S / LOOK_S)):
-            await asyncio.sleep(LOOK_S)
+        for _ in range(round(ROUND_S / POLL_S)):
+            await asyncio.sleep(POLL_S)
             if not self._leadership.is_leading and await self._is_free(channel):
                 return
 
-    async def _kept_alive_s(self, channel: grpc.aio.Channel) -> float:
+    async def _renew_lease(self, channel: grpc.aio.Channel) -> float:
         """Renew the lease, or get a new one if it has expired. Return its TTL in seconds."""
         stub = etcd_pb2_grpc.LeaseStub(channel)
         if self._lease:
             call = stub.LeaseKeepAlive(timeout=self._timeout_s)
             await call.write(etcd_pb2.LeaseKeepAliveRequest(ID=self._lease))
-            answer = await call.read()
+            response = await call.read()
             call.cancel()
-            if isinstance(answer, etcd_pb2.LeaseKeepAliveResponse) and answer.TTL > 0:
-                return float(answer.TTL)
+            if isinstance(response, etcd_pb2.LeaseKeepAliveResponse) and response.TTL > 0:
+                return float(response.TTL)
         granted = await stub.LeaseGrant(etcd_pb2.LeaseGrantRequest(TTL=LEASE_S), timeout=self._timeout_s)
         self._lease = granted.ID
         return float(granted.TTL)
@@ -133,24 +133,24 @@ class Election:
         guard = etcd_pb2.Compare(target=etcd_pb2.Compare.CREATE, result=etcd_pb2.Compare.EQUAL, key=self._key, create_revision=revision)
         reads = [_read(self._key), _read(self._offset_key)]
         request = etcd_pb2.TxnRequest(compare=[guard], success=[etcd_pb2.RequestOp(request_put=put), *reads], failure=reads)
-        answer = await etcd_pb2_grpc.KVStub(channel).Txn(request, timeout=self._timeout_s)
-        holder, offset = (next(iter(each.response_range.kvs), etcd_pb2.KeyValue()) for each in answer.responses[-2:])
+        response = await etcd_pb2_grpc.KVStub(channel).Txn(request, timeout=self._timeout_s)
+        holder, offset = (next(iter(each.response_range.kvs), etcd_pb2.KeyValue()) for each in response.responses[-2:])
         return holder, holder.create_revision + (int(offset.value) if offset.value.isdigit() else 0)
 
     async def _is_free(self, channel: grpc.aio.Channel) -> bool:
-        answer = await etcd_pb2_grpc.KVStub(channel).Txn(etcd_pb2.TxnRequest(success=[_read(self._key)]), timeout=self._timeout_s)
-        return not answer.responses[0].response_range.kvs
+        response = await etcd_pb2_grpc.KVStub(channel).Txn(etcd_pb2.TxnRequest(success=[_read(self._key)]), timeout=self._timeout_s)
+        return not response.responses[0].response_range.kvs
 
-    async def _give_way(self, channel: grpc.aio.Channel) -> None:
+    async def _resign(self, channel: grpc.aio.Channel) -> None:
         self._leadership.follow("")
         if self._lease:
             with suppress(grpc.aio.AioRpcError):
-                await etcd_pb2_grpc.LeaseStub(channel).LeaseRevoke(etcd_pb2.LeaseRevokeRequest(ID=self._lease), timeout=ANSWER_S)
+                await etcd_pb2_grpc.LeaseStub(channel).LeaseRevoke(etcd_pb2.LeaseRevokeRequest(ID=self._lease), timeout=CALL_TIMEOUT_S)
 
-    def _say(self, why: str) -> None:
+    def _warn_once(self, why: str) -> None:
         """Log each distinct error once, until etcd responds again."""
-        if why not in self._said:
-            self._said.add(why)
+        if why not in self._logged:
+            self._logged.add(why)
             log.warning("etcd_not_reached", why=why)
 
 

@@ -29,8 +29,8 @@ from roost.service.telemetry.logs import get_logger
 
 LEASE_S: Final = 8  # how long followers wait for a silent leader
 MARGIN_S: Final = 0.5  # the leader steps down this much early, for in-flight decisions and clock drift
-TURN_S: Final = 0.8
-ANSWER_S: Final = 3.0  # timeout of one API call; a term outlasts 2 timeouts in a row
+ROUND_S: Final = 0.8
+CALL_TIMEOUT_S: Final = 3.0  # timeout of one API call; a term outlasts 2 timeouts in a row
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the pod's service account mount
 
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -49,18 +49,18 @@ class ApiServer:
         """The URL of the Leases in the pod's namespace. Raises OSError."""
         return f"{self.url}/apis/coordination.k8s.io/v1/namespaces/{(self.account / 'namespace').read_text().strip()}/leases"
 
-    def ask(self, method: str, url: str, body: Table | None = None) -> tuple[int, Table]:
+    def call(self, method: str, url: str, body: Table | None = None) -> tuple[int, Table]:
         """Send a request and return the HTTP status and JSON body. Blocking. Raises OSError, ValueError."""
         headers = {"Authorization": f"Bearer {(self.account / 'token').read_text().strip()}", "Content-Type": "application/json"}
         request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers, method=method)  # noqa: S310 - ours
         trusted = ssl.create_default_context(cafile=self.account / "ca.crt") if url.startswith("https:") else None
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trusted))
         try:
-            with opener.open(request, timeout=ANSWER_S) as answer:
-                return answer.status, table(json.load(answer))
-        except urllib.error.HTTPError as refusal:
-            with refusal:
-                return refusal.code, {}
+            with opener.open(request, timeout=CALL_TIMEOUT_S) as response:
+                return response.status, table(json.load(response))
+        except urllib.error.HTTPError as http_error:
+            with http_error:
+                return http_error.code, {}
         except http.client.HTTPException as error:
             raise ValueError(f"the API server's response is incomplete: {error!r}") from error
 
@@ -84,28 +84,28 @@ class LeaseElection:
         self._clock = clock
         self._seen: Table = {}
         self._seen_at = clock()
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
     async def run(self) -> None:
         """Campaign until cancelled, then resign immediately."""
         try:
             while True:
-                next_turn_at = self._clock() + TURN_S
+                next_round_at = self._clock() + ROUND_S
                 try:
-                    await self.turn()
-                    self._said.clear()
+                    await self.run_round()
+                    self._logged.clear()
                 except (OSError, ValueError) as error:
-                    self._say(str(error) or type(error).__name__)
-                await asyncio.sleep(max(0.0, next_turn_at - self._clock()))
+                    self._warn_once(str(error) or type(error).__name__)
+                await asyncio.sleep(max(0.0, next_round_at - self._clock()))
         finally:
-            await self._give_way()
+            await self._resign()
 
-    async def turn(self) -> None:
+    async def run_round(self) -> None:
         """Renew the Lease, acquire it if it is free, or follow its holder. Raises OSError, ValueError."""
-        status, lease = await self._ask("GET", f"/{self._lease}")
+        status, lease = await self._call("GET", f"/{self._lease}")
         is_missing = status == HTTPStatus.NOT_FOUND
         if not is_missing:
-            check(status)
+            check_status(status)
             if lease != self._seen:
                 self._seen, self._seen_at = lease, self._clock()
         spec = table(self._seen.get("spec"))  # the holder of a deleted Lease still leads until that Lease would have expired
@@ -114,52 +114,57 @@ class LeaseElection:
         if holder not in ("", self._name) and self._clock() < self._seen_at + float(str(spec.get("leaseDurationSeconds") or LEASE_S)):
             self._leadership.follow(holder)
             return
-        asked_at = self._clock()
+        requested_at = self._clock()
         if is_missing:
-            new = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": self._lease}, "spec": self._taken({})}
-            self._heed(*await self._ask("POST", "", new), asked_at)
+            new = {
+                "apiVersion": "coordination.k8s.io/v1",
+                "kind": "Lease",
+                "metadata": {"name": self._lease},
+                "spec": self._acquired_spec({}),
+            }
+            self._handle_write(*await self._call("POST", "", new), requested_at)
             return
         is_renewed = holder == self._name and self._leadership.is_leading and _term_of(spec) >= self._leadership.highest_term
-        wanted = {**spec, "renewTime": written(datetime.now(UTC))} if is_renewed else self._taken(spec)
-        self._heed(*await self._ask("PUT", f"/{self._lease}", {**lease, "spec": wanted}), asked_at)
+        wanted = {**spec, "renewTime": format_time(datetime.now(UTC))} if is_renewed else self._acquired_spec(spec)
+        self._handle_write(*await self._call("PUT", f"/{self._lease}", {**lease, "spec": wanted}), requested_at)
 
-    def _taken(self, before: Table) -> Table:
+    def _acquired_spec(self, before: Table) -> Table:
         now = max(datetime.now(UTC), EPOCH + timedelta(microseconds=self._leadership.highest_term + 1))
         changes = before.get("leaseTransitions")
         return {
             "holderIdentity": self._name,
             "leaseDurationSeconds": LEASE_S,
-            "acquireTime": written(now),
-            "renewTime": written(now),
+            "acquireTime": format_time(now),
+            "renewTime": format_time(now),
             "leaseTransitions": changes + 1 if isinstance(changes, int) else 0,
         }
 
-    def _heed(self, status: int, lease: Table, asked_at: float) -> None:
+    def _handle_write(self, status: int, lease: Table, requested_at: float) -> None:
         """Process the response to this coordinator's Lease write, and lead if it succeeded."""
         if status == HTTPStatus.CONFLICT:  # a rival's write, or a late one of ours: the next round finds out
             return
-        check(status)
+        check_status(status)
         self._seen, self._seen_at = lease, self._clock()
         term = _term_of(table(lease.get("spec")))
         if not self._leadership.is_leading or term > self._leadership.highest_term:
             log.info("leading", term=term)
-        self._leadership.lead(term, asked_at + LEASE_S - MARGIN_S)
+        self._leadership.lead(term, requested_at + LEASE_S - MARGIN_S)
 
-    async def _ask(self, method: str, path: str, body: Table | None = None) -> tuple[int, Table]:
-        return await asyncio.to_thread(lambda: self._server.ask(method, self._server.leases + path, body))
+    async def _call(self, method: str, path: str, body: Table | None = None) -> tuple[int, Table]:
+        return await asyncio.to_thread(lambda: self._server.call(method, self._server.leases + path, body))
 
-    async def _give_way(self) -> None:
+    async def _resign(self) -> None:
         was_leading = self._leadership.is_leading
         self._leadership.follow("")
         spec = table(self._seen.get("spec"))
         if was_leading or spec.get("holderIdentity") == self._name:
             with suppress(OSError, ValueError):  # followers then wait for the Lease to expire
-                await self._ask("PUT", f"/{self._lease}", {**self._seen, "spec": {**spec, "holderIdentity": ""}})
+                await self._call("PUT", f"/{self._lease}", {**self._seen, "spec": {**spec, "holderIdentity": ""}})
 
-    def _say(self, why: str) -> None:
+    def _warn_once(self, why: str) -> None:
         """Log each distinct error once, until the API server responds again."""
-        if why not in self._said:
-            self._said.add(why)
+        if why not in self._logged:
+            self._logged.add(why)
             log.warning("lease_not_reached", why=why)
 
 
@@ -169,7 +174,7 @@ def _term_of(spec: Table) -> int:
     return (datetime.fromisoformat(acquired) - EPOCH) // timedelta(microseconds=1) if isinstance(acquired, str) else 0
 
 
-def check(status: int) -> None:
+def check_status(status: int) -> None:
     """Raise ValueError for an HTTP error status."""
     if status == HTTPStatus.FORBIDDEN:
         raise ValueError("the service account may not get, create and update leases (coordination.k8s.io)")
@@ -177,6 +182,6 @@ def check(status: int) -> None:
         raise ValueError(f"the API server returned {status}")
 
 
-def written(time: datetime) -> str:
+def format_time(time: datetime) -> str:
     """Format a time as a Kubernetes MicroTime."""
     return time.strftime("%Y-%m-%dT%H:%M:%S.%fZ")

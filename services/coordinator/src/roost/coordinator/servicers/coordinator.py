@@ -13,11 +13,11 @@ from roost.coordinator.connections import Connections, Downward
 from roost.coordinator.plane import CentralPlane
 from roost.service.admin.operations import Operations
 from roost.service.admin.servicer import OperatorServicer
-from roost.service.admin.worker_session import Upward
-from roost.service.auth.callers import check_speaks_for
+from roost.service.admin.worker_session import WorkerMessage
+from roost.service.auth.callers import check_worker_identity
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.codec.workers import check_address, state_from_wire
-from roost.service.rpc.eager import prompt
+from roost.service.rpc.eager import eager
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import open_writer
 from roost.service.scheduler.sidecars import Sidecars
@@ -48,23 +48,23 @@ class CoordinatorServicer(OperatorServicer):
 
         await self._connections.serve(Incoming(request_iterator, partial(self._upward, ReportReader())), write)
 
-    @prompt
+    @eager
     async def ReportLoad(self, request: coordinator_pb2.ReportLoadRequest, context: ReportContext) -> coordinator_pb2.ReportLoadResponse:
         try:
             state = state_from_wire(request.report)
         except InvalidField:
             self._plane.bad_report()
             raise
-        check_speaks_for(state.node_id)
+        check_worker_identity(state.node_id)
         return coordinator_pb2.ReportLoadResponse(accepted=self._plane.report(state, is_streamed=False))
 
-    def _upward(self, reports: ReportReader, request: coordinator_pb2.ConnectRequest) -> Upward:
+    def _upward(self, reports: ReportReader, request: coordinator_pb2.ConnectRequest) -> WorkerMessage:
         try:
             message = upward_from_wire(request, reports)
             if request.sidecar_address:
                 check_address(request.sidecar_address, "sidecar_address")
                 check_address(request.sidecar_peer_address, "sidecar_peer_address")
-                self._sidecars.tell(request.report.node_id, request.sidecar_address, request.sidecar_peer_address)
+                self._sidecars.register(request.report.node_id, request.sidecar_address, request.sidecar_peer_address)
         except InvalidField:
             self._plane.bad_report()
             raise

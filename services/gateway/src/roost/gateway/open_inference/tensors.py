@@ -44,7 +44,7 @@ class TextRequest:
     is_streamed: bool
     is_raw: bool
     wants_final: bool
-    before: str = ""
+    output_prefix: str = ""
 
 
 def read_request(request: wire.ModelInferRequest) -> TextRequest:
@@ -63,7 +63,7 @@ def read_request(request: wire.ModelInferRequest) -> TextRequest:
         prompt=prompt,
         options=read_sampling(json_object(_text(values, SAMPLING), SAMPLING) if SAMPLING in values else _parameters(request)),
         is_streamed=is_streamed,
-        before=prompt if has_input else "",
+        output_prefix=prompt if has_input else "",
         is_raw=is_raw,
         wants_final=request.parameters[FINAL_WANTED].bool_param if FINAL_WANTED in request.parameters else False,
     )
@@ -101,8 +101,8 @@ def _text(values: Mapping[str, bytes], name: str) -> str:
 
 def _parameters(request: wire.ModelInferRequest) -> Mapping[str, object]:
     """Return the sampling options among the request's parameters, which clients use instead of a `sampling_parameters` tensor."""
-    told = {name: request.parameters[name] for name in request.parameters.keys() & _NAMES}
-    return {name: getattr(one, one.WhichOneof("parameter_choice") or "", None) for name, one in told.items()}
+    parameters = {name: request.parameters[name] for name in request.parameters.keys() & _NAMES}
+    return {name: getattr(one, one.WhichOneof("parameter_choice") or "", None) for name, one in parameters.items()}
 
 
 def read_sampling(values: Mapping[str, object]) -> GenerateOptions:
@@ -139,7 +139,7 @@ def _number(given: Mapping[str, object], name: str) -> float:
     return number
 
 
-def answer(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.ModelInferResponse:
+def text_response(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.ModelInferResponse:
     """Encode `text` as `text_output`, in the same form as the request."""
     written = text.encode("utf-8", "replace")
     response = wire.ModelInferResponse(model_name=request.model_name, model_version="1", id=request.id)
@@ -151,7 +151,7 @@ def answer(request: wire.ModelInferRequest, text: str, *, is_raw: bool) -> wire.
     return response
 
 
-def final(request: wire.ModelInferRequest) -> wire.ModelInferResponse:
+def final_response(request: wire.ModelInferRequest) -> wire.ModelInferResponse:
     """Build the empty response that marks the end of a request."""
     response = wire.ModelInferResponse(model_name=request.model_name, model_version="1", id=request.id)
     response.parameters[FINAL].bool_param = True

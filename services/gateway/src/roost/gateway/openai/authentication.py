@@ -9,7 +9,7 @@ from starlette.types import Scope
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.gateway.http_server import CERTIFICATE_NAMES
 from roost.gateway.openai.naming import header
-from roost.service.auth.callers import Caller, of_certificate, token_in
+from roost.service.auth.callers import Caller, caller_from_certificate, parse_bearer_token
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
 from roost.service.auth.tokens import PREFIX, KnownTokens
@@ -37,12 +37,12 @@ class HttpAuthenticator:
             if (found := self._tokens.caller(authorization)) is not None:
                 return _authorized(found), authorization
             # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
-            if token_in(authorization).startswith(PREFIX):
+            if parse_bearer_token(authorization).startswith(PREFIX):
                 raise NotIdentified
         names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
         if names is None:
             raise NotIdentified
-        return _authorized(of_certificate(names, self._terms.trust_domain) or Caller(Role.CLIENT)), ""
+        return _authorized(caller_from_certificate(names, self._terms.trust_domain) or Caller(Role.CLIENT)), ""
 
     def check_token(self, authorization: str) -> None:
         """Raise NotIdentified if the token has been revoked, NotAllowed if its role may no longer run requests."""

@@ -32,7 +32,7 @@ from roost.gateway.openai.responses import read_response
 from roost.gateway.openai.together import together
 from roost.gateway.openai.unpacking import unpacked
 from roost.gateway.openai.ways import WAYS, way_meant
-from roost.service.process.request_memory import let_go
+from roost.service.process.request_memory import clear_tracebacks
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.tracing import enter_trace
 
@@ -105,7 +105,7 @@ class TextDoor:
             await self._until_left(answering, receive)
 
     def _holding(self, size_bytes: int, copies: int = COPIES) -> AbstractContextManager[None]:
-        return self._generations.held.holding(copies * size_bytes)
+        return self._generations.request_memory.holding(copies * size_bytes)
 
     @staticmethod
     async def _until_left(answering: asyncio.Future[None], receive: Receive) -> None:
@@ -135,7 +135,7 @@ class TextDoor:
             if not question.is_streamed:
                 await _tell_whole(writing, answer)
         except RoostError as error:
-            let_go(error)
+            clear_tracebacks(error)
             await answer.refuse(refusal_of(error))
         except Exception:  # noqa: BLE001 - the border of the process: a bug costs one request
             get_logger().exception("request_broke", request_id=answer.request_id)
@@ -147,7 +147,7 @@ class TextDoor:
             question = self._read(read_body(body))
             return question, _asked(scope, question, request_id)
         except RoostError as error:
-            self._generations.turn_away(PROTOCOL, request_id, error)
+            self._generations.log_rejection(PROTOCOL, request_id, error)
             raise
 
 

@@ -15,7 +15,7 @@ from roost.gateway.openai.authentication import HttpAuthenticator
 from roost.gateway.openai.naming import header, request_id_of
 from roost.gateway.openai.pages import AllowedOrigins
 from roost.gateway.openai.refusals import refusal_of
-from roost.service.auth.callers import caller, token_in
+from roost.service.auth.callers import caller, parse_bearer_token
 from roost.service.process.addresses import join
 from roost.service.telemetry.logs import get_logger
 
@@ -102,7 +102,7 @@ class _ResponseProgress:
 
 def _log_rejection(scope: Scope, error: NotIdentified | NotAllowed) -> None:
     """Log the event and fields that gRPC rejections have. Neither the token nor the query string is logged."""
-    unidentified = "unknown token" if token_in(header(scope, b"authorization")) else "nobody"
+    unidentified = "unknown token" if parse_bearer_token(header(scope, b"authorization")) else "nobody"
     get_logger().warning(
         "call_refused",
         method=f"{scope['method']} {scope['path']}"[:MAX_LOGGED_CHARACTERS],

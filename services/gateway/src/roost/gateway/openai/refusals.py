@@ -13,7 +13,7 @@ import grpc
 from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
 from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NotIdentified, RoostError, UnknownModel
 from roost.cluster.names import MAX_MODEL_NAME
-from roost.service.errors import MAX_TEXT_BYTES, cut, retry_after_s, status_of
+from roost.service.errors import MAX_TEXT_BYTES, retry_after_s, status_of, truncate_utf8
 
 _INVALID: Final = "invalid_request_error"
 _SERVER: Final = "server_error"
@@ -84,4 +84,4 @@ def refusal_of(error: RoostError) -> Refusal:
     is_too_long = isinstance(error, InvalidField) and _TOO_LONG in error.problem  # by this code agents shorten their conversation
     code = "context_length_exceeded" if is_too_long else _CODES.get(type(error), error.reason.lower())
     param = error.field[:MAX_MODEL_NAME] if isinstance(error, InvalidField) else "model" if isinstance(error, UnknownModel) else None
-    return Refusal(status, kind, code, cut(str(error), MAX_TEXT_BYTES), param, retry_after_s(error))
+    return Refusal(status, kind, code, truncate_utf8(str(error), MAX_TEXT_BYTES), param, retry_after_s(error))

@@ -18,11 +18,11 @@ from roost.gateway.openai.refusals import Refusal, refusal_of
 from roost.v1 import endpoint_picking_pb2 as wire
 from roost.v1.endpoint_picking_pb2_grpc import ExternalProcessorServicer
 
-CHOSEN: Final = "x-gateway-destination-endpoint"
-SUBSET: Final = ("envoy.lb.subset_hint", f"{CHOSEN}-subset")
-MOST_IN_A_PART: Final = 62_000  # Envoy's limit on body bytes per message
+DESTINATION_HEADER: Final = "x-gateway-destination-endpoint"
+SUBSET: Final = ("envoy.lb.subset_hint", f"{DESTINATION_HEADER}-subset")
+MAX_CHUNK_BYTES: Final = 62_000  # Envoy's limit on body bytes per message
 _OVERWRITE: Final = 2  # HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD, so that a client cannot set the header itself
-_AS_THEY_CAME: Final = {
+_PASS_THROUGH: Final = {
     "response_headers": wire.ProcessingResponse(response_headers=wire.HeadersResponse()),
     "response_trailers": wire.ProcessingResponse(response_trailers=wire.TrailersResponse()),
 }
@@ -31,7 +31,7 @@ Context = aio.ServicerContext[object, object]
 
 
 @dataclass(slots=True)
-class _Held:
+class _BufferedRequest:
     """A request that is buffered until its body is complete. `head` is None before its headers arrive and after it is forwarded."""
 
     head: wire.ProcessingRequest | None = None
@@ -48,54 +48,56 @@ class EndpointPicker(ExternalProcessorServicer):
     async def Process(
         self, request_iterator: AsyncIterator[wire.ProcessingRequest], context: Context
     ) -> AsyncIterator[wire.ProcessingResponse]:
-        held = _Held()
+        buffered = _BufferedRequest()
         try:
             async for part in request_iterator:
-                for answer in await self._answers(part, held):
-                    yield answer
+                for response in await self._process_message(part, buffered):
+                    yield response
         except RoostError as error:  # respond to the proxy's client; a gRPC error would look like a picker outage
-            yield _refused(refusal_of(error))
+            yield _error_response(refusal_of(error))
 
-    async def _answers(self, part: wire.ProcessingRequest, held: _Held) -> Sequence[wire.ProcessingResponse]:
+    async def _process_message(self, part: wire.ProcessingRequest, buffered: _BufferedRequest) -> Sequence[wire.ProcessingResponse]:
         """Process one ext_proc message. Requests are buffered until the body names the model; responses pass through unchanged."""
         match part.WhichOneof("request"):
             case "request_headers":
                 if part.request_headers.end_of_stream:
                     return [wire.ProcessingResponse(request_headers=wire.HeadersResponse())]
-                held.head = part
+                buffered.head = part
             case "request_body":
-                held.body += part.request_body.body
-                if len(held.body) > self._max_body_bytes:
+                buffered.body += part.request_body.body
+                if len(buffered.body) > self._max_body_bytes:
                     raise InvalidField("body", f"exceeds the limit of {self._max_body_bytes} bytes")
                 if part.request_body.end_of_stream:
-                    return await self._sent_on(held, is_last=True)
+                    return await self._forward(buffered, is_last=True)
             case "request_trailers":
-                return [*await self._sent_on(held, is_last=False), wire.ProcessingResponse(request_trailers=wire.TrailersResponse())]
+                return [*await self._forward(buffered, is_last=False), wire.ProcessingResponse(request_trailers=wire.TrailersResponse())]
             case "response_body":
                 body = part.response_body
                 return [wire.ProcessingResponse(response_body=_part(body.body, is_last=body.end_of_stream))]
             case "response_headers" | "response_trailers" as kind:
-                return [_AS_THEY_CAME[kind]]
+                return [_PASS_THROUGH[kind]]
         return []
 
-    async def _sent_on(self, held: _Held, *, is_last: bool) -> Sequence[wire.ProcessingResponse]:
+    async def _forward(self, buffered: _BufferedRequest, *, is_last: bool) -> Sequence[wire.ProcessingResponse]:
         """Forward the buffered request, with its destination in both a header and dynamic metadata, since proxies read either."""
-        if held.head is None:
+        if buffered.head is None:
             return []
-        headers = {header.key: header.raw_value.decode("latin-1") or header.value for header in held.head.request_headers.headers.headers}
+        headers = {
+            header.key: header.raw_value.decode("latin-1") or header.value for header in buffered.head.request_headers.headers.headers
+        }
         priority = headers.get("x-roost-priority", "")
         picked = await self._endpoints.pick(
-            read_model(bytes(held.body)),
+            read_model(bytes(buffered.body)),
             request_id=headers.get("x-request-id", "")[:MAX_REQUEST_ID] or uuid.uuid4().hex,
             priority=int(priority[:4]) if priority.isdecimal() else 0,
-            allowed=_subset(held.head.metadata_context),
+            allowed=_subset(buffered.head.metadata_context),
         )
-        held.head = None
+        buffered.head = None
         chosen, metadata = wire.CommonResponse(clear_route_cache=True), struct_pb2.Struct()
         if picked:
-            _set(chosen.header_mutation, CHOSEN, ",".join(picked))
-            metadata.update({"envoy.lb": {CHOSEN: ",".join(picked)}})
-        parts = [held.body[begin : begin + MOST_IN_A_PART] for begin in range(0, len(held.body), MOST_IN_A_PART)]
+            _set(chosen.header_mutation, DESTINATION_HEADER, ",".join(picked))
+            metadata.update({"envoy.lb": {DESTINATION_HEADER: ",".join(picked)}})
+        parts = [buffered.body[begin : begin + MAX_CHUNK_BYTES] for begin in range(0, len(buffered.body), MAX_CHUNK_BYTES)]
         return [
             wire.ProcessingResponse(request_headers=wire.HeadersResponse(response=chosen), dynamic_metadata=metadata),
             *(
@@ -119,7 +121,7 @@ def _part(body: bytes, *, is_last: bool) -> wire.BodyResponse:
     return wire.BodyResponse(response=wire.CommonResponse(body_mutation=wire.BodyMutation(streamed_response=streamed)))
 
 
-def _refused(refusal: Refusal) -> wire.ProcessingResponse:
+def _error_response(refusal: Refusal) -> wire.ProcessingResponse:
     headers = wire.HeaderMutation()
     for name, value in ((b"content-type", b"application/json"), *refusal.headers()):
         _set(headers, name.decode(), value.decode())

@@ -12,8 +12,8 @@ from grpc import aio
 from roost.client import Completed, Event, RoostClient, Token
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.errors import InvalidField
-from roost.gateway.codec import Asking, asked_from_wire, event_to_wire
-from roost.gateway.errors import COPIES, passed_on, passing_on
+from roost.gateway.codec import InferenceRequestMessage, event_to_wire, gateway_request_from_wire
+from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.generations import Generations
 from roost.gateway.openai.answering import numbers_of
 from roost.service.codec.workers import catalogue_model_to_wire
@@ -48,22 +48,22 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
 
     async def Embed(self, request: inference_pb2.EmbedRequest, context: Context) -> inference_pb2.EmbedResponse:
         enter_trace(context.invocation_metadata() or ())
-        answer = inference_pb2.EmbedResponse()
+        response = inference_pb2.EmbedResponse()
         async with aclosing(self._run(request)) as events:
             async for event in events:
                 if isinstance(event, Token):
-                    answer.embeddings.add(values=numbers_of(json.loads(event.delta)["embedding"]))
+                    response.embeddings.add(values=numbers_of(json.loads(event.delta)["embedding"]))
                 elif isinstance(event, Completed):
-                    answer.prompt_tokens = event.usage.prompt_tokens
-        return answer
+                    response.prompt_tokens = event.usage.prompt_tokens
+        return response
 
-    async def _run(self, request: Asking) -> AsyncGenerator[Event, None]:
-        with self._generations.held.holding(COPIES * request.ByteSize()):
-            async with aclosing(passed_on(self._generations.run(asked_from_wire(request)))) as events:
+    async def _run(self, request: InferenceRequestMessage) -> AsyncGenerator[Event, None]:
+        with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
+            async with aclosing(with_translated_errors(self._generations.run(gateway_request_from_wire(request)))) as events:
                 async for event in events:
                     yield event
 
-    async def _events(self, request: Asking) -> AsyncGenerator[inference_pb2.TextEvent, None]:
+    async def _events(self, request: InferenceRequestMessage) -> AsyncGenerator[inference_pb2.TextEvent, None]:
         async with aclosing(self._run(request)) as events:
             async for event in events:
                 if (wire := event_to_wire(event)) is not None:
@@ -74,7 +74,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
     ) -> inference_pb2.InferenceListModelsResponse:
         if request.limit > MAX_MODELS:
             raise InvalidField("limit", f"must be 1-{MAX_MODELS}, or 0 for {PAGE} (got {request.limit})")
-        with passing_on():
+        with translate_errors():
             models = [model for model in await self._client.models() if model.model.name > request.after]
         page = models[: request.limit or PAGE]
         return inference_pb2.InferenceListModelsResponse(

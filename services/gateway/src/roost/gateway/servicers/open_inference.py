@@ -13,16 +13,16 @@ from grpc import aio
 from roost.client import ModelSnapshot, RoostClient, Token
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.names import nearest_names
-from roost.gateway.errors import COPIES, passed_on, passing_on
+from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.generations import GatewayRequest, Generations
-from roost.gateway.open_inference.tensors import TextRequest, answer, final, metadata, read_request
+from roost.gateway.open_inference.tensors import TextRequest, final_response, metadata, read_request, text_response
 from roost.service.auth.delegation import authenticated_operator
 from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import open_inference_pb2 as wire
 from roost.v1.open_inference_pb2_grpc import GRPCInferenceServiceServicer
 
 PROTOCOL: Final = "open-inference"
-MAX_AT_ONCE: Final = 256  # per stream; further requests wait in the connection
+MAX_CONCURRENT_REQUESTS: Final = 256  # per stream; further requests wait in the connection
 MAX_UNREAD: Final = 64  # responses buffered per stream
 
 Context = aio.ServicerContext[object, object]
@@ -41,7 +41,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         return wire.ServerLiveResponse(live=True)
 
     async def ServerReady(self, request: wire.ServerReadyRequest, context: Context) -> wire.ServerReadyResponse:
-        with passing_on():
+        with translate_errors():
             return wire.ServerReadyResponse(ready=(await self._client.state()).active_workers > 0)
 
     async def ServerMetadata(self, request: wire.ServerMetadataRequest, context: Context) -> wire.ServerMetadataResponse:
@@ -51,11 +51,11 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         return wire.ModelReadyResponse(ready=request.name in await self._models())
 
     async def ModelMetadata(self, request: wire.ModelMetadataRequest, context: Context) -> wire.ModelMetadataResponse:
-        return metadata(await self._known(request.name))
+        return metadata(await self._require_model(request.name))
 
     async def ModelConfig(self, request: wire.ModelConfigRequest, context: Context) -> wire.ModelConfigResponse:
         policy = wire.ModelTransactionPolicy(decoupled=True)
-        name = await self._known(request.name)
+        name = await self._require_model(request.name)
         return wire.ModelConfigResponse(config=wire.ModelConfig(name=name, backend="roost", model_transaction_policy=policy))
 
     async def RepositoryIndex(self, request: wire.RepositoryIndexRequest, context: Context) -> wire.RepositoryIndexResponse:
@@ -66,22 +66,22 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
         )
 
     async def RepositoryModelLoad(self, request: wire.RepositoryModelLoadRequest, context: Context) -> wire.RepositoryModelLoadResponse:
-        with passing_on():
+        with translate_errors():
             await self._client.load_model(request.model_name, on_behalf_of=authenticated_operator())
         return wire.RepositoryModelLoadResponse()
 
     async def RepositoryModelUnload(
         self, request: wire.RepositoryModelUnloadRequest, context: Context
     ) -> wire.RepositoryModelUnloadResponse:
-        with passing_on():
+        with translate_errors():
             await self._client.unload_model(request.model_name, on_behalf_of=authenticated_operator())
         return wire.RepositoryModelUnloadResponse()
 
     async def _models(self) -> dict[str, ModelSnapshot]:
-        with passing_on():
+        with translate_errors():
             return {name: model for model in await self._client.models() for name in model.names}
 
-    async def _known(self, name: str) -> str:
+    async def _require_model(self, name: str) -> str:
         models = await self._models()
         if name not in models:
             raise UnknownModel(name, nearest_names(name, models))
@@ -91,59 +91,59 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def ModelInfer(self, request: wire.ModelInferRequest, context: Context) -> wire.ModelInferResponse:
         enter_trace(context.invocation_metadata() or ())
-        asked = read_request(request)
-        async with aclosing(self._texts(request, asked)) as texts:
-            return answer(request, asked.before + "".join([text async for text in texts]), is_raw=asked.is_raw)
+        parsed = read_request(request)
+        async with aclosing(self._texts(request, parsed)) as texts:
+            return text_response(request, parsed.output_prefix + "".join([text async for text in texts]), is_raw=parsed.is_raw)
 
     async def ModelStreamInfer(
         self, request_iterator: AsyncIterable[wire.ModelInferRequest], context: Context
     ) -> AsyncIterator[wire.ModelStreamInferResponse]:
         """Serve a stream's requests concurrently, tagging responses by id. A failed request gets an error and does not end the stream."""
         enter_trace(context.invocation_metadata() or ())
-        answers: asyncio.Queue[wire.ModelStreamInferResponse | None] = asyncio.Queue(MAX_UNREAD)
-        places = asyncio.Semaphore(MAX_AT_ONCE)
+        outbox: asyncio.Queue[wire.ModelStreamInferResponse | None] = asyncio.Queue(MAX_UNREAD)
+        slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
         async def serve(request: wire.ModelInferRequest) -> None:
             try:
-                async with aclosing(self._answers(request)) as responses:
+                async with aclosing(self._stream_responses(request)) as responses:
                     async for response in responses:
-                        await answers.put(wire.ModelStreamInferResponse(infer_response=response))
+                        await outbox.put(wire.ModelStreamInferResponse(infer_response=response))
             except RoostError as error:
                 failed = wire.ModelInferResponse(model_name=request.model_name, id=request.id)
-                await answers.put(wire.ModelStreamInferResponse(error_message=str(error), infer_response=failed))
+                await outbox.put(wire.ModelStreamInferResponse(error_message=str(error), infer_response=failed))
             finally:
-                places.release()
+                slots.release()
 
         async def serve_all() -> None:
             async with asyncio.TaskGroup() as tasks:
                 async for request in request_iterator:
-                    await places.acquire()
+                    await slots.acquire()
                     tasks.create_task(serve(request))
-            await answers.put(None)
+            await outbox.put(None)
 
         async with asyncio.TaskGroup() as group:
             serving = group.create_task(serve_all())
             try:
-                while (response := await answers.get()) is not None:
+                while (response := await outbox.get()) is not None:
                     yield response
             finally:
                 serving.cancel()
 
-    async def _answers(self, request: wire.ModelInferRequest) -> AsyncGenerator[wire.ModelInferResponse, None]:
-        asked = read_request(request)
-        async with aclosing(self._texts(request, asked)) as texts:
-            if asked.is_streamed:
+    async def _stream_responses(self, request: wire.ModelInferRequest) -> AsyncGenerator[wire.ModelInferResponse, None]:
+        parsed = read_request(request)
+        async with aclosing(self._texts(request, parsed)) as texts:
+            if parsed.is_streamed:
                 async for text in texts:
-                    yield answer(request, text, is_raw=asked.is_raw)
+                    yield text_response(request, text, is_raw=parsed.is_raw)
             else:
-                yield answer(request, asked.before + "".join([text async for text in texts]), is_raw=asked.is_raw)
-        if asked.wants_final:
-            yield final(request)
+                yield text_response(request, parsed.output_prefix + "".join([text async for text in texts]), is_raw=parsed.is_raw)
+        if parsed.wants_final:
+            yield final_response(request)
 
-    async def _texts(self, request: wire.ModelInferRequest, asked: TextRequest) -> AsyncGenerator[str, None]:
-        call = GatewayRequest(PROTOCOL, request.model_name, asked.prompt, request.id[:128] or uuid.uuid4().hex, asked.options)
-        with self._generations.held.holding(COPIES * request.ByteSize()):
-            async with aclosing(passed_on(self._generations.run(call))) as events:
+    async def _texts(self, request: wire.ModelInferRequest, parsed: TextRequest) -> AsyncGenerator[str, None]:
+        call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
+        with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
+            async with aclosing(with_translated_errors(self._generations.run(call))) as events:
                 async for event in events:
                     if isinstance(event, Token) and event.text:
                         yield event.text

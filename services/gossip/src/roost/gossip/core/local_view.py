@@ -20,7 +20,7 @@ from roost.gossip.protocol.messages import Status
 from roost.gossip.protocol.state.hot_state import Load
 from roost.placement.config import SchedulerConfig
 from roost.placement.cost.demand import Rates
-from roost.placement.inputs import Fact, Forgotten, Gossiped, LivenessJudged, RemoteDemand
+from roost.placement.inputs import Forgotten, Gossiped, LivenessJudged, RemoteDemand, SchedulerInput
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.queueing.dispatcher import AGING_S
 
@@ -30,7 +30,7 @@ ARRIVAL_S = 0.1
 RESERVATION_BOUND_S = 3.0  # by then a load record includes the request, or the request never arrived
 
 
-def sidecar_terms(
+def sidecar_scheduler_config(
     decider: str, policy: str, *, beside: str = "", aging_s: float = AGING_S, plans: tuple[str, ...] = DEFAULT_PLANS
 ) -> SchedulerConfig:
     """Return the scheduler config for a sidecar. `beside` is the ID of the sidecar's own worker."""
@@ -38,15 +38,15 @@ def sidecar_terms(
         decider,
         policy,
         is_view_shared=True,
-        beside=beside,
-        can_tell=True,
+        local_worker=beside,
+        can_send_commands=True,
         reservation_bound_s=RESERVATION_BOUND_S,
         aging_s=aging_s,
         plans=plans,
     )
 
 
-Hear = Callable[[Fact, float], bool]
+EventSink = Callable[[SchedulerInput, float], bool]
 """Passes an event to the scheduler and its observers, and returns whether the event changed anything."""
 
 
@@ -61,7 +61,7 @@ class RecordSource(Protocol):
 
 
 @dataclass(slots=True)
-class _Other:
+class _RemoteMember:
     """The state kept for one other member.
 
     `report` is None if the member has no worker or its records are unreadable. `has_catalogue_in_view` means the scheduler already has its
@@ -69,13 +69,13 @@ class _Other:
     """
 
     status: Status
-    hearing: RemoteWorker
-    told: RemoteReport | None = None
-    told_at: float = 0.0
+    records: RemoteWorker
+    report: RemoteReport | None = None
+    reported_at: float = 0.0
     loading_since: Mapping[str, float] = field(default_factory=dict)
-    asked: Rates = ()
-    is_told_anew: bool = True
-    is_shown: bool = False
+    demand: Rates = ()
+    has_new_records: bool = True
+    has_catalogue_in_view: bool = False
 
 
 _LIVENESS = {Status.ALIVE: Liveness.LIVE, Status.SUSPECT: Liveness.SUSPECT, Status.DEAD: Liveness.DEAD}
@@ -89,62 +89,62 @@ class LocalView:
 
     def __init__(
         self,
-        hear: Hear,
+        emit: EventSink,
         entries: Mapping[str, WorkerEntry],
-        spread: RecordSource,
+        source: RecordSource,
         counters: Counters,
         *,
         read: ReadRecord,
         wall_offset_s: float,
     ) -> None:
         self._read_record = read
-        self._hear = hear
+        self._emit = emit
         self._entries = entries
-        self._spread = spread
+        self._source = source
         self._counters = counters
         self._wall_offset_s = wall_offset_s
-        self._others: dict[str, _Other] = {}
+        self._others: dict[str, _RemoteMember] = {}
         # Dicts used as ordered sets, to keep simulations deterministic.
         self._changed: dict[str, None] = {}  # members whose load changed
-        self._changed_lives: dict[str, None] = {}  # members whose liveness or cold keys changed
+        self._changed_members: dict[str, None] = {}  # members whose liveness or cold keys changed
 
     # --- recording events ---
 
-    def happened(self, event: Event) -> None:
+    def handle_node_event(self, event: Event) -> None:
         """Record a node event, to be applied at the next refresh."""
         match event:
             case HotChanged(names):
                 self._changed.update(dict.fromkeys(names))
             case ColdChanged(name):
-                self._other(name, Status.ALIVE).is_told_anew = True
-                self._changed_lives[name] = None
-            case MemberChanged(happening, member):
-                other = self._other(member.name, member.status)
+                self._get_or_add(name, Status.ALIVE).has_new_records = True
+                self._changed_members[name] = None
+            case MemberChanged(transition, member):
+                other = self._get_or_add(member.name, member.status)
                 other.status = member.status
-                other.is_told_anew = other.is_told_anew or happening in (MemberTransition.JOINED, MemberTransition.RESTARTED)
-                self._changed_lives[member.name] = None
+                other.has_new_records = other.has_new_records or transition in (MemberTransition.JOINED, MemberTransition.RESTARTED)
+                self._changed_members[member.name] = None
             case _:
                 pass
 
-    def _other(self, name: str, status: Status) -> _Other:
+    def _get_or_add(self, name: str, status: Status) -> _RemoteMember:
         if name not in self._others:
-            self._others[name] = _Other(status, RemoteWorker(name, self._read_record))
+            self._others[name] = _RemoteMember(status, RemoteWorker(name, self._read_record))
         return self._others[name]
 
     # --- updating the scheduler ---
 
     def refresh(self, now: float) -> None:
         """Pass all pending changes to the scheduler."""
-        self.refresh_lives(now)
+        self.refresh_members(now)
         if self._changed:
             changed, self._changed = self._changed, {}
             for name in changed:
                 self._update(name, now)
 
-    def refresh_lives(self, now: float) -> None:
+    def refresh_members(self, now: float) -> None:
         """Pass pending liveness and model changes to the scheduler. Load changes wait, because they are frequent and rarely read."""
-        if self._changed_lives:
-            changed, self._changed_lives = self._changed_lives, {}
+        if self._changed_members:
+            changed, self._changed_members = self._changed_members, {}
             for name in changed:
                 self._changed.pop(name, None)
                 self._update(name, now)
@@ -162,59 +162,59 @@ class LocalView:
         if other.status is Status.LEFT:
             self._drop(name, now)
             return
-        if other.is_told_anew:
+        if other.has_new_records:
             self._read(name, other, now)
-        self._tell_asked(name, other, now)
-        if other.told is None:
-            self._hear(LivenessJudged(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_GRAVITY)), now)
+        self._update_demand(name, other, now)
+        if other.report is None:
+            self._emit(LivenessJudged(name, max(Liveness.SUSPECT, _LIVENESS[other.status], key=_SEVERITY)), now)
             return
-        self._show(name, other, other.told, now)
+        self._update_worker(name, other, other.report, now)
 
-    def _tell_asked(self, name: str, other: _Other, now: float) -> None:
+    def _update_demand(self, name: str, other: _RemoteMember, now: float) -> None:
         """Pass on the member's request rates. A dead member's rates are cleared, because its clients use other sidecars."""
-        asked = () if other.told is None or other.status is Status.DEAD else other.told.asked
-        if asked != other.asked:
-            other.asked = asked
-            self._hear(RemoteDemand(name, asked), now)
+        demand = () if other.report is None or other.status is Status.DEAD else other.report.demand
+        if demand != other.demand:
+            other.demand = demand
+            self._emit(RemoteDemand(name, demand), now)
 
-    def _read(self, name: str, other: _Other, now: float) -> None:
-        other.is_told_anew = False
+    def _read(self, name: str, other: _RemoteMember, now: float) -> None:
+        other.has_new_records = False
         try:
-            told = other.hearing.told(self._spread.keys_of(name))
+            report = other.records.update(self._source.keys_of(name))
         except InvalidField:
             self._counters.count("records_invalid")
-            told = None
-        models = {} if other.told is None else other.told.state.models
-        if told is None or told.state.models != models:
-            other.told_at = now
-            loading = {} if told is None else {name: status for name, status in told.state.models.items() if status.ready_in_s}
+            report = None
+        models = {} if other.report is None else other.report.state.models
+        if report is None or report.state.models != models:
+            other.reported_at = now
+            loading = {} if report is None else {name: status for name, status in report.state.models.items() if status.ready_in_s}
             since = other.loading_since
             other.loading_since = {name: since[name] if models.get(name) == status else now for name, status in loading.items()}
-        other.told, other.is_shown = told, other.is_shown and _has_same_catalogue(other.told, told)
+        other.report, other.has_catalogue_in_view = report, other.has_catalogue_in_view and _has_same_catalogue(other.report, report)
 
-    def _show(self, name: str, other: _Other, told: RemoteReport, now: float) -> None:
+    def _update_worker(self, name: str, other: _RemoteMember, report: RemoteReport, now: float) -> None:
         """Combine the member's records and load into a worker state, and pass it to the scheduler."""
-        liveness = max(_LIVENESS[other.status], told.liveness, key=_GRAVITY)
+        liveness = max(_LIVENESS[other.status], report.liveness, key=_SEVERITY)
         if liveness is not Liveness.LIVE and name in self._entries:  # a late record must not revive the worker
-            self._hear(LivenessJudged(name, liveness), now)
+            self._emit(LivenessJudged(name, liveness), now)
             return
-        load, age_s = self._spread.load_of(name, now) or (Load(is_draining=True), now - other.told_at)
+        load, age_s = self._source.load_of(name, now) or (Load(is_draining=True), now - other.reported_at)
         written_at = now - age_s
-        state = told.with_load(
+        state = report.with_load(
             load,
             timestamp=max(0.0, written_at + self._wall_offset_s),
             loading_for_s={name: now - since for name, since in other.loading_since.items()},
-            has_catalogue=not (other.is_shown and name in self._entries),
+            has_catalogue=not (other.has_catalogue_in_view and name in self._entries),
         )
         try:
-            other.is_shown = self._hear(Gossiped(state, liveness, written_at, written_at - ARRIVAL_S), now)
+            other.has_catalogue_in_view = self._emit(Gossiped(state, liveness, written_at, written_at - ARRIVAL_S), now)
         except NoCapacity:
             self._counters.count("view_full")
-            other.is_shown = False
+            other.has_catalogue_in_view = False
 
     def _drop(self, name: str, now: float) -> None:
         del self._others[name]
-        self._hear(Forgotten(name), now)
+        self._emit(Forgotten(name), now)
 
     def __repr__(self) -> str:
         return f"<LocalView {len(self._others)} others, {len(self._changed)} changed>"
@@ -227,4 +227,4 @@ def _has_same_catalogue(before: RemoteReport | None, after: RemoteReport | None)
 
 
 _ORDER = {Liveness.LIVE: 0, Liveness.SUSPECT: 1, Liveness.DEAD: 2}
-_GRAVITY: Callable[[Liveness], int] = _ORDER.__getitem__
+_SEVERITY: Callable[[Liveness], int] = _ORDER.__getitem__

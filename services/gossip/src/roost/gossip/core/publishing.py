@@ -13,16 +13,16 @@ from collections.abc import Set as AbstractSet
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
 from roost.gossip.core.in_use import ModelsInUse
 from roost.gossip.core.records import (
-    ASKED,
     CATALOGUE,
     COUNTERS,
+    DEMAND,
     MODEL,
     SIDECAR,
     TIMING,
     Record,
     SidecarRecord,
-    asked_records,
-    is_worth_telling,
+    demand_records,
+    is_significant_change,
     records_of,
 )
 from roost.gossip.protocol.counters import Counters
@@ -30,11 +30,11 @@ from roost.gossip.protocol.state.cold_state import ColdLimit
 from roost.placement.cost.demand import Demand
 
 Changes = Mapping[str, bytes | None]
-Said = tuple[WorkerState, Liveness]
+ReportWithLiveness = tuple[WorkerState, Liveness]
 COUNTERS_EVERY_S = 5.0  # cache counters are only displayed; scheduling does not use them
 TIMINGS_EVERY_S = 2.0  # after the first measurement; a mean of a few requests moves by 10% several times a second
-ASKED_EVERY_S = 2.0  # request rates are averaged over 30 s
-LEAST_ASKED_PER_S = 0.01  # about the rate that remains 60 s after a single request
+DEMAND_EVERY_S = 2.0  # request rates are averaged over 30 s
+MIN_DEMAND_PER_S = 0.01  # about the rate that remains 60 s after a single request
 
 
 class Publisher:
@@ -44,85 +44,87 @@ class Publisher:
         self._publish = publish
         self._write = write
         self._counters = counters
-        self._told: dict[str, Record] = {}
+        self._published: dict[str, Record] = {}
         self._catalogue: tuple[CatalogueModel, ...] | None = None
         self._epoch = 0
-        self._last: Said | None = None
+        self._last: ReportWithLiveness | None = None
         self._counted_at = -math.inf
         self._counts: CacheCounters | None = None  # as last published
         self._timed_at = -math.inf
         self._timings: Mapping[str, ModelTiming] | None = None  # as last published
         self.sidecar = SidecarRecord()  # empty until the gRPC server has started
-        self._asked_at = -math.inf
+        self._demand_published_at = -math.inf
         self._models_in_use = ModelsInUse()
         self._in_use: AbstractSet[str] = frozenset()
 
-    def introduce(self, sidecar: SidecarRecord) -> None:
+    def publish_addresses(self, sidecar: SidecarRecord) -> None:
         """Publish this sidecar's gRPC addresses."""
         self.sidecar = sidecar
-        self._tell({SIDECAR: sidecar})
+        self._apply({SIDECAR: sidecar})
 
-    def tell(self, state: WorkerState, liveness: Liveness, now: float) -> None:
+    def publish_worker(self, state: WorkerState, liveness: Liveness, now: float) -> None:
         """Publish the changed records. If they exceed the size limit, drop timings first, then the catalogue, then the resident models."""
         if state.catalogue is not None or state.epoch != self._epoch:
             self._catalogue, self._epoch, self._last = state.catalogue, state.epoch, None
-        before, self._in_use = self._in_use, self._models_in_use.of(state, now)
+        before, self._in_use = self._in_use, self._models_in_use.update(state, now)
         is_recount_due = now - self._counted_at >= COUNTERS_EVERY_S and (self._last is None or self._counts != state.cache)
         is_retiming_due = now - self._timed_at >= TIMINGS_EVERY_S and self._timings != state.timings
         is_due = is_recount_due or is_retiming_due or self._in_use != before
-        if self._last is not None and not is_due and _is_alike(self._last, (state, liveness)):
+        if self._last is not None and not is_due and _has_same_records(self._last, (state, liveness)):
             return
         wanted = records_of(state, liveness, self._catalogue, self._in_use)
-        if is_recount_due or COUNTERS not in self._told:
+        if is_recount_due or COUNTERS not in self._published:
             self._counted_at, self._counts = now, state.cache
         else:
-            wanted[COUNTERS] = self._told[COUNTERS]
+            wanted[COUNTERS] = self._published[COUNTERS]
         if is_retiming_due or self._last is None:
             self._timed_at, self._timings = now, state.timings
         else:
-            wanted.update({key: told for key, told in self._told.items() if key in wanted and _is_measured(told)})
+            wanted.update({key: published for key, published in self._published.items() if key in wanted and _is_measured(published)})
         self._last = state, liveness
-        for left_out in ((), (TIMING,), (TIMING, CATALOGUE), (TIMING, CATALOGUE, MODEL)):
-            kept = {key: value for key, value in wanted.items() if not key.startswith(left_out)} if left_out else wanted
+        for dropped in ((), (TIMING,), (TIMING, CATALOGUE), (TIMING, CATALOGUE, MODEL)):
+            kept = {key: value for key, value in wanted.items() if not key.startswith(dropped)} if dropped else wanted
             try:
-                self._tell(self._changes_to(kept))
+                self._apply(self._changes_to(kept))
             except ColdLimit:
                 self._counters.count("publish_too_large")
                 continue
             return
 
-    def tell_asked(self, demand: Demand, now: float) -> None:
+    def publish_demand(self, demand: Demand, now: float) -> None:
         """Publish this sidecar's request rate per model, at most once every DEMAND_EVERY_S."""
-        if now - self._asked_at < ASKED_EVERY_S:
+        if now - self._demand_published_at < DEMAND_EVERY_S:
             return
-        self._asked_at = now
-        told = [key for key in self._told if key.startswith(ASKED)]
+        self._demand_published_at = now
+        published = [key for key in self._published if key.startswith(DEMAND)]
         try:
-            self._tell(self._changes(told, asked_records(demand.own_rates(now, LEAST_ASKED_PER_S))))
+            self._apply(self._changes(published, demand_records(demand.local_rates(now, MIN_DEMAND_PER_S))))
         except ColdLimit:
             self._counters.count("publish_too_large")
 
     def _changes_to(self, wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
-        return self._changes([key for key in self._told if key != SIDECAR and not key.startswith(ASKED)], wanted)
+        return self._changes([key for key in self._published if key != SIDECAR and not key.startswith(DEMAND)], wanted)
 
-    def _changes(self, told: Sequence[str], wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
+    def _changes(self, published: Sequence[str], wanted: Mapping[str, Record]) -> Mapping[str, Record | None]:
         """Return the changes that replace the given published keys with `wanted`. None marks a deletion."""
-        changed = {key: value for key, value in wanted.items() if key not in self._told or is_worth_telling(self._told[key], value)}
-        gone = [key for key in told if key not in wanted]
+        changed = {
+            key: value for key, value in wanted.items() if key not in self._published or is_significant_change(self._published[key], value)
+        }
+        gone = [key for key in published if key not in wanted]
         return {**dict.fromkeys(gone), **changed}
 
-    def _tell(self, changes: Mapping[str, Record | None]) -> None:
+    def _apply(self, changes: Mapping[str, Record | None]) -> None:
         if not changes:
             return
         self._publish({key: None if record is None else self._write(record) for key, record in changes.items()})
         for key, value in changes.items():
             if value is None:
-                del self._told[key]
+                del self._published[key]
             else:
-                self._told[key] = value
+                self._published[key] = value
 
     def __repr__(self) -> str:
-        return f"<Publisher {len(self._told)} records of epoch {self._epoch}>"
+        return f"<Publisher {len(self._published)} records of epoch {self._epoch}>"
 
 
 def _is_measured(record: Record) -> bool:
@@ -130,7 +132,7 @@ def _is_measured(record: Record) -> bool:
     return isinstance(record, ModelTiming) and record.service_time_s > 0
 
 
-def _is_alike(one: Said, other: Said) -> bool:
+def _has_same_records(one: ReportWithLiveness, other: ReportWithLiveness) -> bool:
     """Return whether two reports produce the same cold records. Most reports differ only in load."""
     (before, liveness), (after, liveness_after) = one, other
     return (

@@ -33,16 +33,16 @@ MODEL: Final = "m/"
 TIMING: Final = "t/"
 CATALOGUE: Final = "c/"
 FAILING: Final = "f/"
-ASKED: Final = "d/"
+DEMAND: Final = "d/"
 
-MAX_TOLD_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of an owner's key limit
-MAX_TOLD_TIMINGS: Final = 64
-MAX_TOLD_FAILING: Final = 32
-MAX_TOLD_WHY: Final = 80  # characters, so at most 320 of a record's 512 bytes
-MAX_TOLD_CATALOGUE: Final = 256  # a larger catalogue is not published, and the worker is assumed able to load any known model
-MAX_TOLD_ASKED: Final = 64  # the most requested models
+MAX_PUBLISHED_MODELS: Final = 500  # per worker; with timings, failures and as many tombstones, about half of an owner's key limit
+MAX_PUBLISHED_TIMINGS: Final = 64
+MAX_PUBLISHED_FAILURES: Final = 32
+MAX_FAILURE_TEXT: Final = 80  # characters, so at most 320 of a record's 512 bytes
+MAX_PUBLISHED_CATALOGUE: Final = 256  # a larger catalogue is not published, and the worker is assumed able to load any known model
+MAX_PUBLISHED_DEMAND: Final = 64  # the most requested models
 TIMING_STEP: Final = 1.1  # republish a timing when it changes by this factor
-ASKED_STEP: Final = 1.5  # republish a request rate when it changes by this factor; low rates vary by 10% from noise alone
+DEMAND_STEP: Final = 1.5  # republish a request rate when it changes by this factor; low rates vary by 10% from noise alone
 MAX_RATE_PER_S: Final = 1e6  # far more than a sidecar can serve
 
 
@@ -108,7 +108,7 @@ def records_of(
     state: WorkerState, liveness: Liveness, catalogue: tuple[CatalogueModel, ...] | None, in_use: AbstractSet[str] = frozenset()
 ) -> dict[str, Record]:
     """Split a worker's state into records by key. A dead worker has no resident models. `in_use` comes from `ModelsInUse`."""
-    told = catalogue if catalogue is not None and len(catalogue) <= MAX_TOLD_CATALOGUE else None
+    published = catalogue if catalogue is not None and len(catalogue) <= MAX_PUBLISHED_CATALOGUE else None
     records: dict[str, Record] = {
         WORKER: WorkerRecord(
             liveness,
@@ -117,40 +117,40 @@ def records_of(
             state.memory_capacity_bytes,
             state.slots,
             state.gpu_source,
-            None if told is None else len(told),
+            None if published is None else len(published),
             state.http_address,
             state.peer_address,
         )
     }
     if state.cache is not None:
         records[COUNTERS] = CountersRecord(state.cache)
-    records.update((CATALOGUE + model.name, model) for model in told or ())
+    records.update((CATALOGUE + model.name, model) for model in published or ())
     if liveness is not Liveness.DEAD:
-        records.update((MODEL + status.name, residency(status, in_use)) for status in _foremost(state))
-        records.update((FAILING + name, each) for name, each in _failing(state))
+        records.update((MODEL + status.name, published_status(status, in_use)) for status in _models_to_publish(state))
+        records.update((FAILING + name, each) for name, each in _failures_to_publish(state))
     timings = [name for name in state.timings if name in state.models] + [name for name in state.timings if name not in state.models]
-    records.update((TIMING + name, state.timings[name]) for name in timings[:MAX_TOLD_TIMINGS])
+    records.update((TIMING + name, state.timings[name]) for name in timings[:MAX_PUBLISHED_TIMINGS])
     return records
 
 
-def _foremost(state: WorkerState) -> list[ModelStatus]:
+def _models_to_publish(state: WorkerState) -> list[ModelStatus]:
     """Return up to MAX_PUBLISHED_MODELS resident models, ready ones first."""
-    return sorted(state.models.values(), key=lambda status: (not status.is_ready, status.name))[:MAX_TOLD_MODELS]
+    return sorted(state.models.values(), key=lambda status: (not status.is_ready, status.name))[:MAX_PUBLISHED_MODELS]
 
 
-def _failing(state: WorkerState) -> list[tuple[str, ModelFailure]]:
+def _failures_to_publish(state: WorkerState) -> list[tuple[str, ModelFailure]]:
     """Return the most recent model failures that affect scheduling, up to MAX_PUBLISHED_FAILURES."""
-    last = [(name, each) for name, each in state.failing.items() if strikes(each)][-MAX_TOLD_FAILING:]
-    return [(name, replace(each, why=each.why[:MAX_TOLD_WHY])) for name, each in last]
+    last = [(name, each) for name, each in state.failing.items() if strikes(each)][-MAX_PUBLISHED_FAILURES:]
+    return [(name, replace(each, why=each.why[:MAX_FAILURE_TEXT])) for name, each in last]
 
 
-def residency(status: ModelStatus, in_use: AbstractSet[str]) -> ModelStatus:
+def published_status(status: ModelStatus, in_use: AbstractSet[str]) -> ModelStatus:
     """Return a model's status as published. Request counts change too fast for gossip, so `in_flight` is reduced to 0 or 1."""
     ready_in_s, in_flight = round(status.ready_in_s, 1), int(status.name in in_use)
     return ModelStatus(status.name, status.phase, status.size_bytes, in_flight, ready_in_s=ready_in_s, is_pinned=status.is_pinned)
 
 
-def is_worth_telling(before: Record, after: Record) -> bool:
+def is_significant_change(before: Record, after: Record) -> bool:
     """Return whether a record changed enough to republish. Load progress and small changes in measurements do not count."""
     if before is after or before == after:
         return False
@@ -164,7 +164,7 @@ def is_worth_telling(before: Record, after: Record) -> bool:
             or before.service_samples < after.service_samples >= ENOUGH_SAMPLES
         )
     if isinstance(before, DemandRecord) and isinstance(after, DemandRecord):
-        return not before.rate_per_s / ASKED_STEP <= after.rate_per_s <= before.rate_per_s * ASKED_STEP
+        return not before.rate_per_s / DEMAND_STEP <= after.rate_per_s <= before.rate_per_s * DEMAND_STEP
     if isinstance(before, ModelFailure) and isinstance(after, ModelFailure):
         return strikes(before) != strikes(after)
     return True
@@ -174,7 +174,7 @@ def _has_moved(before: float, after: float) -> bool:
     return not before / TIMING_STEP <= after <= before * TIMING_STEP
 
 
-def asked_records(rates: Mapping[str, float]) -> dict[str, Record]:
+def demand_records(rates: Mapping[str, float]) -> dict[str, Record]:
     """Return demand records for the most requested models."""
-    most = sorted(rates, key=lambda model: (-rates[model], model))[:MAX_TOLD_ASKED]
-    return {ASKED + model: DemandRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}
+    most = sorted(rates, key=lambda model: (-rates[model], model))[:MAX_PUBLISHED_DEMAND]
+    return {DEMAND + model: DemandRecord(min(rates[model], MAX_RATE_PER_S)) for model in most}

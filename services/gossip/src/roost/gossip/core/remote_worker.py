@@ -12,8 +12,8 @@ from roost.cluster.names import check_model_name
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
     MAX_FAILING,
+    MIN_READY_IN_S,
     NOTHING_FAILS,
-    SOONEST_READY_S,
     CatalogueModel,
     Liveness,
     ModelFailure,
@@ -22,11 +22,11 @@ from roost.cluster.worker_state import (
     WorkerState,
 )
 from roost.gossip.core.records import (
-    ASKED,
     CATALOGUE,
     COUNTERS,
+    DEMAND,
     FAILING,
-    MAX_TOLD_ASKED,
+    MAX_PUBLISHED_DEMAND,
     MODEL,
     TIMING,
     WORKER,
@@ -48,7 +48,7 @@ _KINDS: Final[dict[str, type]] = {
     TIMING: ModelTiming,
     CATALOGUE: CatalogueModel,
     FAILING: ModelFailure,
-    ASKED: DemandRecord,
+    DEMAND: DemandRecord,
 }
 
 
@@ -58,7 +58,7 @@ class RemoteReport:
 
     state: WorkerState
     liveness: Liveness
-    asked: Rates = ()
+    demand: Rates = ()
 
     def with_load(self, load: Load, *, timestamp: float, loading_for_s: Mapping[str, float], has_catalogue: bool = True) -> WorkerState:
         """Return the worker's state combined with a load record written at `timestamp`.
@@ -68,10 +68,10 @@ class RemoteReport:
         """
         state = self.state
         # requests queued despite a free slot must be waiting for a model load
-        held_up = load.queue_depth if load.busy_slots < state.slots else 0
+        waiting_for_load = load.queue_depth if load.busy_slots < state.slots else 0
         return WorkerState(  # `replace` is 3 times slower
             state.node_id,
-            _nearer(state.models, loading_for_s, held_up) if loading_for_s else state.models,
+            _advance_loads(state.models, loading_for_s, waiting_for_load) if loading_for_s else state.models,
             load.queue_depth,
             load.gpu_utilization,
             timestamp,
@@ -93,12 +93,12 @@ class RemoteReport:
         )
 
 
-def _nearer(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
+def _advance_loads(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
     """Advance each running load by `by_s` seconds. Gossip has no per-model queue lengths, so split the `waiting` requests evenly."""
-    nearer, queued = dict(models), waiting // len(by_s)
+    advanced, queued = dict(models), waiting // len(by_s)
     for name, seconds in by_s.items():
-        nearer[name] = replace(models[name], queued=queued, ready_in_s=max(SOONEST_READY_S, models[name].ready_in_s - seconds))
-    return nearer
+        advanced[name] = replace(models[name], queued=queued, ready_in_s=max(MIN_READY_IN_S, models[name].ready_in_s - seconds))
+    return advanced
 
 
 class RemoteWorker:
@@ -113,9 +113,9 @@ class RemoteWorker:
         self._keys: Mapping[str, bytes] = {}
         self._tables: dict[str, dict[str, Record]] = {prefix: {} for prefix in _KINDS}
         self._catalogue: tuple[CatalogueModel, ...] = ()
-        self._asked: Rates = ()
+        self._demand: Rates = ()
 
-    def told(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
+    def update(self, keys: Mapping[str, bytes]) -> RemoteReport | None:
         """Apply the sidecar's complete set of keys and return its report, or None if it has no worker. Raises InvalidField."""
         changed = self._changed_tables(keys)
         self._keys = dict(keys)
@@ -123,11 +123,11 @@ class RemoteWorker:
         if CATALOGUE in changed:
             catalogue = cast("dict[str, CatalogueModel]", changed[CATALOGUE])
             self._catalogue = tuple([catalogue[name] for name in sorted(catalogue)])
-        if ASKED in changed:
-            asked = cast("dict[str, DemandRecord]", changed[ASKED])
-            self._asked = tuple([(model, each.rate_per_s) for model, each in asked.items()][:MAX_TOLD_ASKED])
+        if DEMAND in changed:
+            demand = cast("dict[str, DemandRecord]", changed[DEMAND])
+            self._demand = tuple([(model, each.rate_per_s) for model, each in demand.items()][:MAX_PUBLISHED_DEMAND])
         worker = self._tables[WORKER].get("")
-        return RemoteReport(self._state(worker), worker.presence, self._asked) if isinstance(worker, WorkerRecord) else None
+        return RemoteReport(self._state(worker), worker.presence, self._demand) if isinstance(worker, WorkerRecord) else None
 
     def _changed_tables(self, keys: Mapping[str, bytes]) -> dict[str, dict[str, Record]]:
         """Return updated copies of the tables whose keys changed. Raises InvalidField."""
@@ -150,7 +150,7 @@ class RemoteWorker:
     def _state(self, worker: WorkerRecord) -> WorkerState:
         models, failing = cast("dict[str, ModelStatus]", self._tables[MODEL]), cast("dict[str, ModelFailure]", self._tables[FAILING])
         counters = self._tables[COUNTERS].get("")
-        is_whole = worker.catalogue_models == len(self._catalogue)  # otherwise some catalogue records have not arrived yet
+        is_complete = worker.catalogue_models == len(self._catalogue)  # otherwise some catalogue records have not arrived yet
         return WorkerState(
             self._node_id,
             models,
@@ -163,7 +163,7 @@ class RemoteWorker:
             slots=worker.slots or 1,
             timings=cast("dict[str, ModelTiming]", self._tables[TIMING]),
             gpu_source=worker.gpu_source,
-            catalogue=self._catalogue if is_whole else None,
+            catalogue=self._catalogue if is_complete else None,
             failing=dict(islice(failing.items(), MAX_FAILING)) if failing else NOTHING_FAILS,
             cache=counters.counters if isinstance(counters, CountersRecord) else None,
         )

@@ -41,7 +41,7 @@ class SwimParameters:
     tombstone_s: float = 86_400.0
     leave_linger_s: float = 1.0  # 5 gossip rounds, so that the leave message is sent before the process exits
     is_lifeguard_enabled: bool = True  # disabled only to measure its benefit
-    is_doubting: bool = True  # immediately probe a member that does not respond to a digest
+    probes_on_missed_digest: bool = True  # immediately probe a member that does not respond to a digest
 
     def __post_init__(self) -> None:
         if not 0 < self.probe_timeout_s < self.probe_interval_s:
@@ -65,9 +65,9 @@ class StateParameters:
     max_interval_s: float = 1.0  # upper limit when the bandwidth budget lengthens the interval
     fanout: int = 2
     bytes_per_s: float = 24_000.0  # budget for all datagrams that this node sends
-    answer_s: float = 0.1  # probe a member after this long without a digest response; a false alarm costs one ping
-    fewest_told: int = 6  # minimum number of members that a new local record is pushed to, at 80 bytes each
-    all_told: int = 20  # up to this cluster size, push to every member while the budget allows
+    digest_timeout_s: float = 0.1  # probe a member after this long without a digest response; a false alarm costs one ping
+    min_push_fanout: int = 6  # minimum number of members that a new local record is pushed to, at 80 bytes each
+    full_push_members: int = 20  # up to this cluster size, push to every member while the budget allows
     push_records: int = 90  # records pushed per round when the full digest does not fit in a packet
     sampled_owners: int = 150
     min_publish_s: float = 0.05  # minimum average gap between load records; matches the worker's report interval
@@ -76,16 +76,16 @@ class StateParameters:
     publish_ahead_s: float = 0.3  # burst allowance; changes come in pairs, as one request ends and the next starts
     heartbeat_s: float = 5.0  # republish an unchanged load this often
     tombstone_s: float = 120.0  # 4 push/pull rounds; a member that was away for longer fetches the complete state
-    membership_room_bytes: int = 140  # reserved in every state packet for 4 membership broadcasts
+    membership_reserve_bytes: int = 140  # reserved in every state packet for 4 membership broadcasts
     clock_window_s: float = 300.0  # the minimum observed delay expires after this long, to allow for clock drift
 
     def publish_gap_s(self, members: int) -> float:
         """Return the minimum gap between load records. Small clusters have spare bandwidth and publish more often."""
         return max(self.min_publish_s, min(self.max_publish_s, self.publish_s_per_member * members))
 
-    def first_told(self, members: int) -> int:
+    def push_fanout(self, members: int) -> int:
         """Return how many members a new record is pushed to while the budget allows. The count falls above `full_push_members`."""
-        return max(self.fewest_told, self.all_told**2 // max(1, members))
+        return max(self.min_push_fanout, self.full_push_members**2 // max(1, members))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

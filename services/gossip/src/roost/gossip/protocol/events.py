@@ -38,7 +38,7 @@ class MemberTransition(enum.Enum):
 class MemberChanged:
     """Another member's status or epoch changed."""
 
-    happening: MemberTransition
+    transition: MemberTransition
     member: Peer
 
 
@@ -66,7 +66,7 @@ class ClusterJoined:
 
 
 @dataclass(frozen=True, slots=True)
-class SeedsSilent:
+class SeedsUnreachable:
     """No seed has responded for several seconds. The node keeps retrying."""
 
     seeds: tuple[Address, ...]
@@ -91,7 +91,7 @@ class LeaveCompleted:
     """The leave message has been broadcast, and the process may exit."""
 
 
-Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsSilent | HotChanged | ColdChanged | LeaveCompleted
+Event = MemberChanged | NameConflict | EpochRaised | ClusterJoined | SeedsUnreachable | HotChanged | ColdChanged | LeaveCompleted
 
 
 @value

@@ -24,11 +24,11 @@ class Identity:
         self.is_leaving = False
         self.has_left = False
 
-    def outbid(self, incarnation: int) -> None:
+    def raise_incarnation(self, incarnation: int) -> None:
         """Raise this node's incarnation above both its current value and `incarnation`, to refute a claim."""
         self.incarnation = min(MAX_INCARNATION, max(self.incarnation, incarnation) + 1)
 
-    def be_reborn(self, epoch: int) -> None:
+    def start_epoch(self, epoch: int) -> None:
         """Start a new epoch without restarting the process."""
         self.epoch = min(MAX_EPOCH, epoch)
         self.incarnation = 0

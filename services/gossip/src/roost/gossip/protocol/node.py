@@ -46,14 +46,14 @@ from roost.gossip.protocol.messages import (
 from roost.gossip.protocol.outbox import Outbox
 from roost.gossip.protocol.push_pull import JOIN, PUSH_PULL, RECONNECT, PushPulls
 from roost.gossip.protocol.rng import GossipRng
-from roost.gossip.protocol.state.anti_entropy import COLLECT, DOUBT, HOT, STATE, AntiEntropy
+from roost.gossip.protocol.state.anti_entropy import COLLECT, DIGEST_TIMEOUT, HOT, STATE, AntiEntropy
 from roost.gossip.protocol.state.hot_state import Load, restore
 from roost.gossip.protocol.state.rate_limit import RateLimiter
 from roost.gossip.protocol.streams import Streams
 from roost.gossip.protocol.timers import TimerKey, Timers
 from roost.gossip.protocol.wire import Codec, D, Rejected
 
-REBIRTH_SPREAD = 1_000  # range of the random epoch increase; epochs are milliseconds, so the clock catches up within 1 s
+EPOCH_JITTER = 1_000  # range of the random epoch increase; epochs are milliseconds, so the clock catches up within 1 s
 
 
 class Node(Generic[D]):
@@ -69,16 +69,20 @@ class Node(Generic[D]):
         self.timers = Timers()
         self.rumours = Rumours(config.bounds.rumours, codec.frame_size)
         self.members = Members(config.bounds, tombstone_s=config.swim.tombstone_s)
-        room = codec.room(config.name)
-        self._overhead = config.bounds.datagram_bytes - room
+        payload_bytes = codec.payload_bytes(config.name)
+        self._overhead = config.bounds.datagram_bytes - payload_bytes
         self.outbox = Outbox(
-            room=room, capacity=config.bounds.outbox_frames, frame_size=codec.frame_size, rumours=self.rumours, counters=self.counters
+            payload_bytes=payload_bytes,
+            capacity=config.bounds.outbox_frames,
+            frame_size=codec.frame_size,
+            rumours=self.rumours,
+            counters=self.counters,
         )
         self._streams = Streams(config.bounds.streams, self.timers, self.counters)
         context = NodeContext(config, rng, self.identity, self.members, self.timers, self.outbox, self._streams, self.counters, self._emit)
-        self.pace = RateLimiter(config.state, now)
-        self.state = AntiEntropy(context, self.pace, self._doubt, now)
-        self.swim = Swim(context, self.rumours, self.state, self._be_reborn)
+        self.rate_limiter = RateLimiter(config.state, now)
+        self.state = AntiEntropy(context, self.rate_limiter, self._probe_now, now)
+        self.swim = Swim(context, self.rumours, self.state, self._raise_epoch)
         self._push_pulls = PushPulls(context, self.swim, self.state)
         self._on_timer = self._timer_table()
         self.swim.start(now)
@@ -126,8 +130,8 @@ class Node(Generic[D]):
         if packet.sender == self.identity.name:
             self.counters.count("packets_of_my_name")
             return
-        self.members.addressees.learn(addr, packet.sender)
-        self._notice(packet.sender, packet.epoch, addr, now)
+        self.members.recipients.learn(addr, packet.sender)
+        self._observe_sender(packet.sender, packet.epoch, addr, now)
         for frame in packet.frames:
             self._receive_frame(frame, packet, addr, now)
 
@@ -140,7 +144,7 @@ class Node(Generic[D]):
             return None
         body = message.body
         if isinstance(body, PushPull):
-            return self._encode_stream(self._push_pulls.answer(body, message.sender, now), now, message.sender)
+            return self._encode_stream(self._push_pulls.handle_request(body, message.sender, now), now, message.sender)
         if isinstance(body, StreamPing) and body.target == self.identity.name:
             return self._encode_stream(StreamAck(body.request), now, message.sender)
         if isinstance(body, ColdPush):
@@ -152,21 +156,21 @@ class Node(Generic[D]):
 
     def receive_stream_reply(self, request: int, data: D, now: float) -> None:
         """Process the response to the StreamRequest numbered `request`."""
-        asked = self._streams.settle(request)
-        message = self._decode_stream(data, now) if asked is not None and not self.identity.has_left else None
-        if asked is None or message is None:
+        pending = self._streams.complete(request)
+        message = self._decode_stream(data, now) if pending is not None and not self.identity.has_left else None
+        if pending is None or message is None:
             return
         body = message.body
         if body_request(body) != request:
             self.counters.count("streams_unexpected")
-        elif isinstance(body, PushPullReply) and isinstance(asked.body, PushPull):
-            self._push_pulls.receive_reply(asked, body, message.sender, now)
-        elif isinstance(body, StreamAck) and isinstance(asked.body, StreamPing) and message.sender == asked.body.target:
+        elif isinstance(body, PushPullReply) and isinstance(pending.body, PushPull):
+            self._push_pulls.receive_reply(pending, body, message.sender, now)
+        elif isinstance(body, StreamAck) and isinstance(pending.body, StreamPing) and message.sender == pending.body.target:
             self.swim.probing.receive_stream_ack(request)
 
     def stream_failed(self, request: int) -> None:
         """Record that the StreamRequest numbered `request` failed or timed out."""
-        if self._streams.settle(request) is not None:
+        if self._streams.complete(request) is not None:
             self.counters.count("streams_failed")
 
     def handle_timer(self, now: float) -> None:
@@ -187,13 +191,13 @@ class Node(Generic[D]):
             return []
         datagrams: list[Datagram[D]] = []
         silent, limit = (self.swim.silent_addresses(), self.swim.rumour_limit) if len(self.rumours) else (set(), 0)
-        for parcel in self.outbox.flush(limit, silent):
-            size = parcel.size_bytes + self._overhead
-            self.pace.spend(size)
+        for batch in self.outbox.flush(limit, silent):
+            size = batch.size_bytes + self._overhead
+            self.rate_limiter.spend(size)
             self.counters.count("datagrams_out")
             self.counters.count("bytes_out", size)
-            packet = Packet(self.identity.name, self.identity.epoch, parcel.frames)
-            datagrams.append(Datagram(parcel.address, self._codec.encode(packet, now, self.members.addressees.at(parcel.address))))
+            packet = Packet(self.identity.name, self.identity.epoch, batch.frames)
+            datagrams.append(Datagram(batch.address, self._codec.encode(packet, now, self.members.recipients.name_at(batch.address))))
         return datagrams
 
     def stream_requests(self, now: float) -> list[StreamRequest[D]]:
@@ -202,12 +206,12 @@ class Node(Generic[D]):
             return []
         return [
             StreamRequest(
-                asked.request,
-                asked.address,
-                self._encode_stream(asked.body, now, self.members.addressees.at(asked.address)),
-                asked.timeout_s,
+                pending.request,
+                pending.address,
+                self._encode_stream(pending.body, now, self.members.recipients.name_at(pending.address)),
+                pending.timeout_s,
             )
-            for asked in self._streams.drain()
+            for pending in self._streams.drain()
         ]
 
     def next_event(self) -> Event | None:
@@ -250,7 +254,7 @@ class Node(Generic[D]):
         return {
             PROBE[0]: lambda _, now: probing.begin_probe(now),
             "probe_timeout": lambda key, now: probing.probe_indirectly(int(key[1]), now),
-            "verdict": lambda key, now: probing.judge(int(key[1]), now),
+            "verdict": lambda key, now: probing.fail_probe(int(key[1]), now),
             GOSSIP[0]: lambda _, now: swim.gossip(now),
             PRUNE[0]: lambda _, now: swim.prune(now),
             LEAVE[0]: lambda _, __: swim.complete_leave(),
@@ -258,7 +262,7 @@ class Node(Generic[D]):
             "relay": lambda key, now: probing.end_relay(int(key[1]), now),
             "stream": lambda key, _: self.stream_failed(int(key[1])),
             STATE[0]: lambda _, now: state.round(now),
-            DOUBT[0]: lambda _, now: state.doubt_the_silent(now),
+            DIGEST_TIMEOUT[0]: lambda _, now: state.probe_unresponsive(now),
             HOT[0]: lambda _, now: state.write_load(now),
             COLLECT[0]: lambda _, now: state.collect_tombstones(now),
             JOIN[0]: lambda _, now: push_pulls.try_seeds(now),
@@ -267,15 +271,15 @@ class Node(Generic[D]):
             RECONNECT[0]: lambda _, now: push_pulls.reconnect(now),
         }
 
-    def _notice(self, sender: str, epoch: int, addr: Address, now: float) -> None:
+    def _observe_sender(self, sender: str, epoch: int, addr: Address, now: float) -> None:
         """Record that the sender is responsive, and check for a new epoch. A new epoch at a new address triggers a push/pull."""
-        self.state.heard(sender)
+        self.state.record_response(sender)
         member = self.members.get(sender)
         if member is None or epoch <= member.epoch:
             return
         if addr == member.address:
             self.swim.receive_claim(Alive(sender, addr, epoch, 0), now)
-        elif not self.swim.is_second(sender, addr):
+        elif not self.swim.is_conflicting(sender, addr):
             self._push_pulls.exchange_with(addr, now)
 
     def _receive_frame(self, frame: Frame, packet: Packet, addr: Address, now: float) -> None:
@@ -303,17 +307,17 @@ class Node(Generic[D]):
         if is_needed and (member := self.members.get(sender)) is not None and member.status is not Status.LEFT:
             self._push_pulls.exchange_with(member.address, now)
 
-    def _doubt(self, name: str, now: float) -> None:
-        self.swim.probing.doubt(name, now)
+    def _probe_now(self, name: str, now: float) -> None:
+        self.swim.probing.probe_now(name, now)
 
-    def _be_reborn(self, after: int, now: float) -> None:
+    def _raise_epoch(self, after: int, now: float) -> None:
         """Take an epoch later than `after`, because the cluster knows a conflicting epoch for this name or the owner ID collided.
 
         The increase is random. An earlier process may have superseded the same epoch, and its records must not be mistaken for this one's.
         """
         old_owner = self.identity.owner
-        self.identity.be_reborn(after + 1 + int(self._rng.random() * REBIRTH_SPREAD))
-        self.state.be_reborn(old_owner, now)
+        self.identity.start_epoch(after + 1 + int(self._rng.random() * EPOCH_JITTER))
+        self.state.change_owner(old_owner, now)
         self.rumours.add(self.identity.alive())
         self._emit(EpochRaised(self.identity.epoch))
 
@@ -335,7 +339,7 @@ class Node(Generic[D]):
         if message.sender != self.identity.name:
             return message
         self.counters.count("packets_of_my_name")
-        return message if self._push_pulls.meet_namesake(message.body) else None
+        return message if self._push_pulls.check_name_conflict(message.body) else None
 
     def __repr__(self) -> str:
         return f"<Node {self.identity} {self.members} {self.swim.health} {self.rumours} next {self.timers.next()}>"

@@ -16,7 +16,7 @@ from roost.gossip.protocol.messages import Frame
 
 
 @value
-class Parcel:
+class FrameBatch:
     """The frames of one datagram and their total size."""
 
     address: Address
@@ -27,8 +27,10 @@ class Parcel:
 class Outbox:
     """Queues frames by address, in order of each address's first use since the last flush."""
 
-    def __init__(self, *, room: int, capacity: int, frame_size: Callable[[Frame], int], rumours: Rumours, counters: Counters) -> None:
-        self.room = room
+    def __init__(
+        self, *, payload_bytes: int, capacity: int, frame_size: Callable[[Frame], int], rumours: Rumours, counters: Counters
+    ) -> None:
+        self.payload_bytes = payload_bytes
         self._capacity = capacity
         self.frame_size = frame_size
         self._rumours = rumours
@@ -49,41 +51,41 @@ class Outbox:
         """Whether no packets are queued."""
         return not self._waiting
 
-    def flush(self, rumour_limit: int, silent: Container[Address] = ()) -> list[Parcel]:
+    def flush(self, rumour_limit: int, silent: Container[Address] = ()) -> list[FrameBatch]:
         """Pack and return all queued frames. A broadcast is sent up to `rumour_limit` times; `silent` addresses do not count."""
         if not self._waiting:
             return []
         waiting, self._waiting, self._count = self._waiting, {}, 0
-        parcels: list[Parcel] = []
+        batches: list[FrameBatch] = []
         has_rumours = len(self._rumours) > 0
         for address, frames in waiting.items():
-            if not has_rumours and 0 < (size := sum(map(self.frame_size, frames))) <= self.room:  # the common case
-                parcels.append(Parcel(address, tuple(frames), size))
+            if not has_rumours and 0 < (size := sum(map(self.frame_size, frames))) <= self.payload_bytes:  # the common case
+                batches.append(FrameBatch(address, tuple(frames), size))
             else:
-                parcels += self._pack(address, frames, rumour_limit, is_silent=address in silent)
-        return parcels
+                batches += self._pack(address, frames, rumour_limit, is_silent=address in silent)
+        return batches
 
-    def _pack(self, address: Address, frames: list[Frame], rumour_limit: int, *, is_silent: bool) -> list[Parcel]:
-        parcels: list[Parcel] = []
+    def _pack(self, address: Address, frames: list[Frame], rumour_limit: int, *, is_silent: bool) -> list[FrameBatch]:
+        batches: list[FrameBatch] = []
         current: list[Frame] = []
-        left = self.room
+        left = self.payload_bytes
         for frame in frames:
             size = self.frame_size(frame)
-            if size > self.room:
+            if size > self.payload_bytes:
                 self._counters.count("frame_too_large")
                 continue
             if size > left:
-                parcels.append(self._close(address, current, left, rumour_limit, is_silent=is_silent))
-                current, left = [], self.room
+                batches.append(self._finish_batch(address, current, left, rumour_limit, is_silent=is_silent))
+                current, left = [], self.payload_bytes
             current.append(frame)
             left -= size
-        last = self._close(address, current, left, rumour_limit, is_silent=is_silent)
-        return [*parcels, last] if last.frames else parcels
+        last = self._finish_batch(address, current, left, rumour_limit, is_silent=is_silent)
+        return [*batches, last] if last.frames else batches
 
-    def _close(self, address: Address, frames: list[Frame], left: int, rumour_limit: int, *, is_silent: bool) -> Parcel:
+    def _finish_batch(self, address: Address, frames: list[Frame], left: int, rumour_limit: int, *, is_silent: bool) -> FrameBatch:
         rumours = self._rumours.take(left, rumour_limit, is_silent=is_silent)
-        size = self.room - left + sum(map(self.frame_size, rumours))
-        return Parcel(address, (*frames, *rumours), size)
+        size = self.payload_bytes - left + sum(map(self.frame_size, rumours))
+        return FrameBatch(address, (*frames, *rumours), size)
 
     def __len__(self) -> int:
         return self._count

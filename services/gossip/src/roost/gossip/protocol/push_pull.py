@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.context import NodeContext
-from roost.gossip.protocol.events import ClusterJoined, SeedsSilent
+from roost.gossip.protocol.events import ClusterJoined, SeedsUnreachable
 from roost.gossip.protocol.membership.swim import RESEED, Swim
 from roost.gossip.protocol.messages import (
     Alive,
@@ -35,7 +35,7 @@ PUSH_PULL: TimerKey = ("push_pull", 0)
 RECONNECT: TimerKey = ("reconnect", 0)
 
 _SEEDS_AT_ONCE = 8  # seeds contacted per attempt, chosen at random from a longer list
-_TRIES_UNTIL_TOLD = 4  # about 7 s: longer than a cluster needs to form when all members start together
+_TRIES_BEFORE_WARNING = 4  # about 7 s: longer than a cluster needs to form when all members start together
 _MAX_SEEDS = 1_024
 _EXTRA_EXCHANGE_S = 1.0  # minimum gap between extra push/pulls for cold states that do not fit in a datagram
 
@@ -80,10 +80,10 @@ class PushPulls:
         """Contact the seeds, and schedule the next attempt with exponential backoff."""
         rng = self._context.rng
         self._tries += 1
-        if self._tries == _TRIES_UNTIL_TOLD:
-            self._context.emit(SeedsSilent(self._seeds))
+        if self._tries == _TRIES_BEFORE_WARNING:
+            self._context.emit(SeedsUnreachable(self._seeds))
         for seed in sample(self._seeds, _SEEDS_AT_ONCE, rng):
-            self._ask(seed, Purpose.JOIN, now)
+            self._start_exchange(seed, Purpose.JOIN, now)
         self._timers.set(JOIN, now + jittered(self._retry_s, rng, 0.5))
         self._retry_s = min(self._parameters.max_join_retry_s, 2 * self._retry_s)
 
@@ -94,7 +94,7 @@ class PushPulls:
             return
         self._timers.set(RESEED, now + jittered(self._swim.reseed_interval_s, self._context.rng))
         for seed in sample(self._unreached() or self._seeds, 1, self._context.rng):
-            self._ask(seed, Purpose.JOIN, now)
+            self._start_exchange(seed, Purpose.JOIN, now)
 
     def _unreached(self) -> tuple[Address, ...]:
         """Return the seeds that match no reachable member's address. This includes all DNS names."""
@@ -106,13 +106,13 @@ class PushPulls:
         scale = interval_scale(self._swim.cluster_size, self._parameters.push_pull_threshold)
         self._timers.set(PUSH_PULL, now + jittered(self._parameters.push_pull_interval_s * scale, self._context.rng))
         for member in self._members.pick(1, self._context.rng):
-            self._ask(member.address, Purpose.PUSH_PULL, now)
+            self._start_exchange(member.address, Purpose.PUSH_PULL, now)
 
     def exchange_with(self, address: Address, now: float) -> None:
         """Run an extra, rate-limited push/pull with `address`."""
         if now >= self._extra_after:
             self._extra_after = now + _EXTRA_EXCHANGE_S
-            self._ask(address, Purpose.PUSH_PULL, now)
+            self._start_exchange(address, Purpose.PUSH_PULL, now)
 
     def reconnect(self, now: float) -> None:
         """Contact a random dead member, with a probability such that the cluster tries each one about once per interval (as in Serf)."""
@@ -120,32 +120,32 @@ class PushPulls:
         self._timers.set(RECONNECT, now + jittered(self._parameters.reconnect_interval_s, rng))
         dead = self._members.dead()
         if dead and rng.random() * self._swim.cluster_size < len(dead):
-            self._ask(dead[rng.randrange(len(dead))].address, Purpose.PUSH_PULL, now)
+            self._start_exchange(dead[rng.randrange(len(dead))].address, Purpose.PUSH_PULL, now)
 
-    def _ask(self, address: Address, purpose: Purpose, now: float) -> None:
+    def _start_exchange(self, address: Address, purpose: Purpose, now: float) -> None:
         streams = self._context.streams
         request = streams.next_request()
         body = PushPull(request, self._rows(), self._state.records(), versions_of(self._state.cold))
-        streams.ask(PendingExchange(request, purpose, address, body, self._parameters.stream_timeout_s), now)
+        streams.submit(PendingExchange(request, purpose, address, body, self._parameters.stream_timeout_s), now)
 
     # --- requests and responses ---
 
-    def answer(self, asked: PushPull, sender: str, now: float) -> PushPullReply:
+    def handle_request(self, request: PushPull, sender: str, now: float) -> PushPullReply:
         """Merge the requester's state and return this node's. A requester with this node's name gets only this node's entry."""
         if sender == self._me.name:
-            return PushPullReply(asked.request, (self._me.entry(),), (), (), ())
-        self._merge(asked.members, sender, now)
-        self._state.receive_records(asked.hot, now)
-        theirs = dict(asked.cold)
-        room = self._context.config.bounds.stream_bytes // 2
+            return PushPullReply(request.request, (self._me.entry(),), (), (), ())
+        self._merge(request.members, sender, now)
+        self._state.receive_records(request.hot, now)
+        theirs = dict(request.cold)
+        max_bytes = self._context.config.bounds.stream_bytes // 2
         cold = self._state.cold
         held = [(owner, theirs.get(owner, 0)) for owner, _ in versions_of(cold)]
-        deltas, _ = deltas_after(cold, held, room, self._context.outbox.frame_size)
+        deltas, _ = deltas_after(cold, held, max_bytes, self._context.outbox.frame_size)
         wanted = lacking(cold, theirs, self._context.members.owners)
-        rows = (*self._rows(), *self._grave_of(asked.members, sender))
-        return PushPullReply(asked.request, rows, self._state.records(), deltas, wanted)
+        rows = (*self._rows(), *self._tombstone_entry(request.members, sender))
+        return PushPullReply(request.request, rows, self._state.records(), deltas, wanted)
 
-    def receive_reply(self, asked: PendingExchange, reply: PushPullReply, sender: str, now: float) -> None:
+    def receive_reply(self, pending: PendingExchange, reply: PushPullReply, sender: str, now: float) -> None:
         """Merge a push/pull response, and push the cold deltas that it requests."""
         if sender == self._me.name:
             return  # a name conflict, which was already reported
@@ -153,22 +153,22 @@ class PushPulls:
         self._state.receive_records(reply.hot, now)
         for delta in reply.deltas:
             self._state.receive_delta(delta)
-        room = self._context.config.bounds.stream_bytes // 2
-        deltas, _ = deltas_after(self._state.cold, reply.wanted, room, self._context.outbox.frame_size)
+        max_bytes = self._context.config.bounds.stream_bytes // 2
+        deltas, _ = deltas_after(self._state.cold, reply.wanted, max_bytes, self._context.outbox.frame_size)
         if deltas:
             streams = self._context.streams
             request = streams.next_request()
             push: StreamBody = ColdPush(request, deltas)
-            streams.ask(PendingExchange(request, Purpose.COLD_PUSH, asked.address, push, self._parameters.stream_timeout_s), now)
+            streams.submit(PendingExchange(request, Purpose.COLD_PUSH, pending.address, push, self._parameters.stream_timeout_s), now)
         if not self._members.reachable_count:
             return  # the responder is leaving or knows no live member, so keep trying the seeds
-        if asked.purpose is Purpose.JOIN and self._timers.deadline(JOIN) is not None:
+        if pending.purpose is Purpose.JOIN and self._timers.deadline(JOIN) is not None:
             self._timers.cancel(JOIN)
-            self._context.emit(ClusterJoined(asked.address))
+            self._context.emit(ClusterJoined(pending.address))
         if self._seeds and self._timers.deadline(JOIN) is None and self._timers.deadline(RESEED) is None:
             self._timers.set(RESEED, now + jittered(self._swim.reseed_interval_s, self._context.rng))
 
-    def meet_namesake(self, body: StreamBody) -> bool:
+    def check_name_conflict(self, body: StreamBody) -> bool:
         """Handle a message sent under this node's name. Report a conflict and return True if it is a push/pull from another address."""
         if not isinstance(body, PushPull | PushPullReply):
             return False
@@ -182,12 +182,12 @@ class PushPulls:
         rows = (MemberEntry(m.name, m.address, m.epoch, m.incarnation, m.status) for m in self._members)
         return (self._me.entry(), *rows)
 
-    def _grave_of(self, rows: Sequence[MemberEntry], sender: str) -> tuple[MemberEntry, ...]:
+    def _tombstone_entry(self, rows: Sequence[MemberEntry], sender: str) -> tuple[MemberEntry, ...]:
         """Return the sender's tombstone, if it has one. The sender must learn which epoch ended in order to rejoin with a later one."""
-        grave = self._members.tombstone(sender)
-        if grave is None or self._members.get(sender) is not None:
+        tombstone = self._members.tombstone(sender)
+        if tombstone is None or self._members.get(sender) is not None:
             return ()
-        epoch, _, incarnation, status = grave
+        epoch, _, incarnation, status = tombstone
         return tuple(MemberEntry(sender, row.address, epoch, incarnation, Status(status)) for row in rows if row.name == sender)[:1]
 
     def _merge(self, rows: Sequence[MemberEntry], sender: str, now: float) -> None:
@@ -204,10 +204,10 @@ class PushPulls:
         elif row.status is Status.ALIVE:
             swim.receive_claim(Alive(row.name, row.address, row.epoch, row.incarnation), now)
         elif row.status is Status.LEFT:
-            swim.receive_claim(Left(row.name, row.epoch, row.incarnation), now, is_hearsay=True)
+            swim.receive_claim(Left(row.name, row.epoch, row.incarnation), now, is_second_hand=True)
         elif row.status is Status.DEAD and row.name != me.name and self._members.get(row.name) is None:
             self._context.counters.count("claims_unknown")
         else:
             if row.status is Status.SUSPECT and row.name != me.name:
                 swim.receive_claim(Alive(row.name, row.address, row.epoch, row.incarnation), now)
-            swim.receive_claim(accusation, now, is_hearsay=True)
+            swim.receive_claim(accusation, now, is_second_hand=True)

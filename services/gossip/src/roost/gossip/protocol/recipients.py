@@ -11,18 +11,18 @@ from roost.gossip.protocol.config import Address
 class Recipients:
     """Member names by address, learned from Alive claims and from received packets."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
         self._names: dict[Address, str] = {}
 
     def learn(self, address: Address, name: str) -> None:
         """Record that member `name` is at `address`."""
         self._names.pop(address, None)
-        if len(self._names) >= self._most:
+        if len(self._names) >= self._capacity:
             del self._names[next(iter(self._names))]
         self._names[address] = name
 
-    def at(self, address: Address) -> str:
+    def name_at(self, address: Address) -> str:
         """Return the member name at `address`, or "" if unknown. A packet without a recipient is accepted by any member."""
         return self._names.get(address, "")
 

@@ -52,13 +52,13 @@ class Streams:
         self._requests = self._requests % 0xFFFF_FFFF + 1
         return self._requests
 
-    def ask(self, asked: PendingExchange, now: float) -> None:
+    def submit(self, exchange: PendingExchange, now: float) -> None:
         if len(self._waiting) >= self._capacity:
             self._counters.count("streams_full")
             return
-        self._unsent.append(asked)
-        self._waiting[asked.request] = asked
-        self._timers.set(("stream", asked.request), now + asked.timeout_s + _GRACE_S)
+        self._unsent.append(exchange)
+        self._waiting[exchange.request] = exchange
+        self._timers.set(("stream", exchange.request), now + exchange.timeout_s + _GRACE_S)
 
     @property
     def has_unsent(self) -> bool:
@@ -68,13 +68,13 @@ class Streams:
         unsent, self._unsent = self._unsent, []
         return unsent
 
-    def settle(self, request: int) -> PendingExchange | None:
+    def complete(self, request: int) -> PendingExchange | None:
         """Remove and return a request that has completed or failed. Return None if it is not pending."""
         self._timers.cancel(("stream", request))
         return self._waiting.pop(request, None)
 
-    def is_asking(self, purpose: Purpose) -> bool:
-        return any(asked.purpose is purpose for asked in self._waiting.values())
+    def has_pending(self, purpose: Purpose) -> bool:
+        return any(exchange.purpose is purpose for exchange in self._waiting.values())
 
     def __len__(self) -> int:
         return len(self._waiting)

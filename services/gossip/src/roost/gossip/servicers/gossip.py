@@ -16,7 +16,7 @@ from roost.gossip.local_worker import LocalWorker
 from roost.gossip.plane import GossipPlane
 from roost.service.admin.codec import command_from_wire, command_to_wire, result_from_wire, result_to_wire
 from roost.service.admin.commands import Command
-from roost.service.admin.worker_session import Upward, first_report, serve_stream
+from roost.service.admin.worker_session import WorkerMessage, first_report, serve_stream
 from roost.service.codec.report_deltas import ReportReader
 from roost.service.rpc.incoming import Incoming
 from roost.service.rpc.streams import StopSignal, Write, open_writer, stream_tasks
@@ -44,7 +44,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
     async def Publish(  # type: ignore[override]  # a coroutine, not a generator: see `roost.service.rpc.streams`
         self, request_iterator: AsyncIterable[gossip_pb2.PublishRequest], context: PublishContext
     ) -> None:
-        messages = Incoming(request_iterator, partial(_upward, ReportReader()))
+        messages = Incoming(request_iterator, partial(_decode_worker_message, ReportReader()))
         first = await first_report(messages)
         if first is None:
             return
@@ -89,7 +89,7 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         interval_s = watch_interval(request.interval_s)
         async with stream_tasks() as tasks:
             with self._plane.member_changes.watching():
-                tasks.create_task(self._stop.refuse_when_set())
+                tasks.create_task(self._stop.raise_when_set())
                 await self._watch(interval_s, await open_writer(context))
 
     async def _watch(self, interval_s: float, write: Write[gossip_pb2.WatchMembersResponse]) -> None:
@@ -123,5 +123,5 @@ class GossipServicer(gossip_pb2_grpc.GossipServicer):
         return gossip_pb2.RemoveKeyResponse(saved=self._operator.keys.remove(request.key_id))
 
 
-def _upward(reports: ReportReader, request: gossip_pb2.PublishRequest) -> Upward:
+def _decode_worker_message(reports: ReportReader, request: gossip_pb2.PublishRequest) -> WorkerMessage:
     return result_from_wire(request.result) if request.HasField("result") else reports.read(request.report)

@@ -23,10 +23,10 @@ VERSION = 1
 _DATAGRAM = b"datagram"
 _STREAM = b"stream"
 _LENGTH_AT = 5  # offset of the sender name's length, after version and cluster
-MAX_HEADS = 8_192  # cached headers: enough for all members and their recent epochs
+MAX_CACHED_HEADERS = 8_192  # cached headers: enough for all members and their recent epochs
 
 
-def cluster_mark(cluster: str) -> bytes:
+def cluster_checksum(cluster: str) -> bytes:
     """Return the 4-byte checksum of the cluster name, which identifies unencrypted packets from another cluster."""
     return zlib.crc32(cluster.encode()).to_bytes(4, "big")
 
@@ -39,20 +39,20 @@ class BytesCodec:
     """Encodes packets as bytes, and encrypts them if there is a keyring."""
 
     def __init__(self, cluster: str, *, keyring: Keyring | None = None, bounds: Bounds | None = None) -> None:
-        self._mark = cluster_mark(cluster)
+        self._cluster_checksum = cluster_checksum(cluster)
         self._keyring = keyring
         self._bounds = bounds or Bounds()
-        self._heads: dict[bytes, tuple[str, int]] = {}  # parsed headers; a sender's header is constant within an epoch
-        self._own_head = ("", 0, b"")
+        self._headers: dict[bytes, tuple[str, int]] = {}  # parsed headers; a sender's header is constant within an epoch
+        self._own_header = ("", 0, b"")
 
-    def room(self, sender: str) -> int:
+    def payload_bytes(self, sender: str) -> int:
         return self._bounds.datagram_bytes - header_size(sender) - (SEAL_BYTES if self._keyring is not None else 0)
 
     def frame_size(self, frame: Frame) -> int:
         return frame_size(frame)
 
     def encode(self, packet: Packet, now: float, to: str = "") -> bytes:
-        plain = self._head(packet.sender, packet.epoch) + b"".join(map(encode_frame, packet.frames))
+        plain = self._header(packet.sender, packet.epoch) + b"".join(map(encode_frame, packet.frames))
         return plain if self._keyring is None else self._keyring.seal(plain, _DATAGRAM, now, to)
 
     def decode(self, datagram: bytes, now: float) -> Packet:
@@ -63,7 +63,7 @@ class BytesCodec:
         return Packet(sender, epoch, read_frames(ByteReader(plain, header_size(sender))))
 
     def encode_stream(self, message: StreamMessage, now: float, to: str = "") -> bytes:
-        plain = self._head(message.sender, message.epoch) + encode_body(message.body)
+        plain = self._header(message.sender, message.epoch) + encode_body(message.body)
         return plain if self._keyring is None else self._keyring.seal(plain, _STREAM, now, to)
 
     def decode_stream(self, blob: bytes, now: float) -> StreamMessage:
@@ -81,26 +81,26 @@ class BytesCodec:
             raise ValueError("this cluster is not encrypted; restart it with a key")
         self._keyring.set_keys(keys)
 
-    def _head(self, sender: str, epoch: int) -> bytes:
-        if (sender, epoch) != self._own_head[:2]:
-            self._own_head = sender, epoch, bytes((VERSION,)) + self._mark + name_bytes(sender) + epoch.to_bytes(8, "big")
-        return self._own_head[2]
+    def _header(self, sender: str, epoch: int) -> bytes:
+        if (sender, epoch) != self._own_header[:2]:
+            self._own_header = sender, epoch, bytes((VERSION,)) + self._cluster_checksum + name_bytes(sender) + epoch.to_bytes(8, "big")
+        return self._own_header[2]
 
     def _sender_of(self, plain: bytes) -> tuple[str, int]:
         """Return the sender's name and epoch from a packet header. Raises Rejected."""
         head = plain[: _LENGTH_AT + 9 + plain[_LENGTH_AT]] if len(plain) > _LENGTH_AT else b""
-        known = self._heads.get(head)
+        known = self._headers.get(head)
         if known is None:
-            known = self._read_head(ByteReader(plain))
-            if len(self._heads) >= MAX_HEADS:
-                self._heads.clear()
-            self._heads[head] = known
+            known = self._read_header(ByteReader(plain))
+            if len(self._headers) >= MAX_CACHED_HEADERS:
+                self._headers.clear()
+            self._headers[head] = known
         return known
 
-    def _read_head(self, reader: ByteReader) -> tuple[str, int]:
+    def _read_header(self, reader: ByteReader) -> tuple[str, int]:
         if reader.number(1) != VERSION:
             raise Rejected("version")
-        if reader.take(4) != self._mark:
+        if reader.take(4) != self._cluster_checksum:
             raise Rejected("wrong_cluster")
         return reader.name(), reader.epoch()
 
@@ -111,7 +111,7 @@ class ObjectCodec:
     def __init__(self, bounds: Bounds | None = None) -> None:
         self._bounds = bounds or Bounds()
 
-    def room(self, sender: str) -> int:
+    def payload_bytes(self, sender: str) -> int:
         return self._bounds.datagram_bytes - header_size(sender) - SEAL_BYTES
 
     def frame_size(self, frame: Frame) -> int:

@@ -94,7 +94,7 @@ def address_bytes(address: Address) -> bytes:
     return (b"\x04" if len(packed) == 4 else b"\x06") + packed + address[1].to_bytes(2, "big")
 
 
-def life_bytes(epoch: int, incarnation: int) -> bytes:
+def epoch_and_incarnation_bytes(epoch: int, incarnation: int) -> bytes:
     return struct.pack(">QI", epoch, incarnation)
 
 
@@ -135,7 +135,7 @@ def delta_bytes(delta: ColdDelta) -> bytes:
 
 
 def _accusation(frame: Suspect | Dead) -> bytes:
-    return name_bytes(frame.name) + life_bytes(frame.epoch, frame.incarnation) + name_bytes(frame.accuser)
+    return name_bytes(frame.name) + epoch_and_incarnation_bytes(frame.epoch, frame.incarnation) + name_bytes(frame.accuser)
 
 
 def _sequence(frame: Ack | Nack) -> bytes:
@@ -147,10 +147,10 @@ _FRAME_WRITERS: Mapping[type[Frame], tuple[int, Callable[..., bytes]]] = {
     IndirectPing: (2, lambda f: struct.pack(">I", f.sequence) + name_bytes(f.target) + address_bytes(f.address)),
     Ack: (3, _sequence),
     Nack: (4, _sequence),
-    Alive: (5, lambda f: name_bytes(f.name) + address_bytes(f.address) + life_bytes(f.epoch, f.incarnation)),
+    Alive: (5, lambda f: name_bytes(f.name) + address_bytes(f.address) + epoch_and_incarnation_bytes(f.epoch, f.incarnation)),
     Suspect: (6, _accusation),
     Dead: (7, _accusation),
-    Left: (8, lambda f: name_bytes(f.name) + life_bytes(f.epoch, f.incarnation)),
+    Left: (8, lambda f: name_bytes(f.name) + epoch_and_incarnation_bytes(f.epoch, f.incarnation)),
     HotRecords: (9, _hot_records),
     Digest: (10, _digest),
     Want: (11, _want),
@@ -188,7 +188,7 @@ def read_pairs(reader: ByteReader, n: int) -> tuple[tuple[int, int], ...]:
 
 def _read_want(reader: ByteReader) -> Want:
     hot, cold = reader.packed(_WANTED)
-    if 4 * hot + 8 * cold > reader.left:
+    if 4 * hot + 8 * cold > reader.remaining:
         raise Rejected("malformed")
     return Want(reader.packed(columns("I", hot)), read_pairs(reader, cold) if cold else ())
 
@@ -267,7 +267,7 @@ _FRAME_READERS: Mapping[int, Callable[[ByteReader], Frame]] = {
 
 def read_frames(reader: ByteReader) -> tuple[Frame, ...]:
     frames: list[Frame] = []
-    while reader.left:
+    while reader.remaining:
         kind, length = reader.packed(_FRAME_HEAD)
         body = reader.within(length)
         read = _FRAME_READERS.get(kind)

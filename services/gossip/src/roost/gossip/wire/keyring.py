@@ -44,16 +44,16 @@ def key_id(key: bytes) -> bytes:
     return hashlib.sha256(b"roost gossip key id" + key).digest()[:4]
 
 
-class _Boot:
+class _SenderBoot:
     """The replay window and derived ciphers for one boot of one sender."""
 
-    __slots__ = ("_highest", "_seen", "ciphers", "heard_at")
+    __slots__ = ("_highest", "_seen", "ciphers", "last_seen_at")
 
     def __init__(self) -> None:
         self._highest = 0
         self._seen = 0  # bit i: counter _highest - i was seen
         self.ciphers: dict[bytes, AESGCM] = {}
-        self.heard_at = 0.0
+        self.last_seen_at = 0.0
 
     def is_fresh(self, counter: int) -> bool:
         behind = self._highest - counter
@@ -93,7 +93,7 @@ class Keyring:
         self._name = name
         self._began_at = began_at
         self._keys: dict[bytes, bytes] = {}
-        self._boots: dict[bytes, _Boot] = {}  # least recently seen first
+        self._boots: dict[bytes, _SenderBoot] = {}  # least recently seen first
         self._counter = 0
         self.set_keys(keys)
 
@@ -148,7 +148,7 @@ class Keyring:
         high, low = divmod(self._counter, 2**32)
         wall = int(now + self.wall_offset_s) & 0xFFFF_FFFF
         head = _HEAD.pack(_VERSION_TO_ONE if to else _VERSION, self._sealer_id, self._boot, high, low, wall)
-        return head + self._sealer.encrypt(_nonce(self._counter), plain, head + kind + self._cluster + _addressed(to))
+        return head + self._sealer.encrypt(_nonce(self._counter), plain, head + kind + self._cluster + _recipient_suffix(to))
 
     def open(self, sealed: bytes, kind: bytes, now: float) -> bytes:
         """Decrypt a packet. Raises Rejected with reason malformed, version, wrong_key, skewed, replayed or crowded."""
@@ -167,11 +167,11 @@ class Keyring:
         known = self._boots.get(boot_id)
         if sent_at <= self._began_at or (known is not None and not known.is_fresh(counter)):
             raise Rejected("replayed")
-        boot = known or _Boot()
+        boot = known or _SenderBoot()
         cipher = boot.ciphers.get(name) or self._derive(key, boot_id)
         head, to = sealed[: _HEAD.size], self._name if version == _VERSION_TO_ONE else ""
         try:
-            plain = cipher.decrypt(_nonce(counter), sealed[_HEAD.size :], head + kind + self._cluster + _addressed(to))
+            plain = cipher.decrypt(_nonce(counter), sealed[_HEAD.size :], head + kind + self._cluster + _recipient_suffix(to))
         except InvalidTag:
             raise Rejected("wrong_key") from None
         boot.ciphers[name] = cipher
@@ -179,14 +179,14 @@ class Keyring:
         boot.mark(counter)
         return plain
 
-    def _remember(self, boot_id: bytes, boot: _Boot, wall: float) -> None:
+    def _remember(self, boot_id: bytes, boot: _SenderBoot, wall: float) -> None:
         """Keep the replay window of an authenticated boot. Raises Rejected if the table is full of recently seen boots."""
         if self._boots.pop(boot_id, None) is None and len(self._boots) >= MAX_BOOTS:
-            longest_silent = next(iter(self._boots))
-            if wall - self._boots[longest_silent].heard_at <= 2 * SKEW_S:
+            least_recent = next(iter(self._boots))
+            if wall - self._boots[least_recent].last_seen_at <= 2 * SKEW_S:
                 raise Rejected("crowded")
-            del self._boots[longest_silent]
-        boot.heard_at = wall
+            del self._boots[least_recent]
+        boot.last_seen_at = wall
         self._boots[boot_id] = boot
 
     def _derive(self, key: bytes, boot: bytes) -> AESGCM:
@@ -197,7 +197,7 @@ class Keyring:
         return f"<Keyring {len(self._keys)} keys, sealing with {self._sealer_id.hex()}, {self.boots} boots>"
 
 
-def _addressed(to: str) -> bytes:
+def _recipient_suffix(to: str) -> bytes:
     """Encode the recipient for authentication. The NUL separator, which no name contains, keeps cluster and member names unambiguous."""
     return b"\0" + to.encode() if to else b""
 

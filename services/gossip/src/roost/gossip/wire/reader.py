@@ -22,7 +22,7 @@ class ByteReader:
         self._end = len(data) if end is None else end
 
     @property
-    def left(self) -> int:
+    def remaining(self) -> int:
         return self._end - self._at
 
     def take(self, size: int) -> bytes:

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError, Message
 from roost.cluster.errors import InvalidField
 from roost.cluster.worker_state import CatalogueModel, GpuSource, Liveness, ModelFailure, ModelStatus, ModelTiming
 from roost.gossip.core.records import (
-    ASKED,
     CATALOGUE,
     COUNTERS,
+    DEMAND,
     FAILING,
     MODEL,
     SIDECAR,
@@ -106,15 +106,15 @@ def _from_bytes(key: str, data: bytes) -> Record | None:
 
 
 def _residency(data: bytes, name: str) -> ModelStatus:
-    told = gossip_pb2.ResidencyRecord.FromString(data)
+    message = gossip_pb2.ResidencyRecord.FromString(data)
     return model_from_wire(
         state_pb2.ModelStatus(
             name=name,
-            phase=told.phase,
-            size_bytes=told.size_bytes,
-            pinned=told.pinned,
-            ready_in_s=told.ready_in_s,
-            in_flight=int(told.in_use),
+            phase=message.phase,
+            size_bytes=message.size_bytes,
+            pinned=message.pinned,
+            ready_in_s=message.ready_in_s,
+            in_flight=int(message.in_use),
         )
     )
 
@@ -124,13 +124,13 @@ def _timing(data: bytes, _name: str) -> ModelTiming:
     return ModelTiming(timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
 
 
-def _asked(data: bytes, _name: str) -> DemandRecord:
+def _demand(data: bytes, _name: str) -> DemandRecord:
     return DemandRecord(gossip_pb2.AskedRecord.FromString(data).rate_per_s)
 
 
 def _failing(data: bytes, _name: str) -> ModelFailure:
-    told = gossip_pb2.FailingRecord.FromString(data)
-    return ModelFailure(told.failed_loads, told.lost_calls, told.why, told.silent)
+    message = gossip_pb2.FailingRecord.FromString(data)
+    return ModelFailure(message.failed_loads, message.lost_calls, message.why, message.silent)
 
 
 def _model(data: bytes, name: str) -> CatalogueModel:
@@ -144,8 +144,8 @@ def _worker_of(data: bytes, _name: str) -> WorkerRecord:
 
 
 def _sidecar(data: bytes, _name: str) -> SidecarRecord:
-    told = gossip_pb2.SidecarRecord.FromString(data)
-    return SidecarRecord(told.grpc_address, told.grpc_peer_address)
+    message = gossip_pb2.SidecarRecord.FromString(data)
+    return SidecarRecord(message.grpc_address, message.grpc_peer_address)
 
 
 def _counters(data: bytes, _name: str) -> CountersRecord:
@@ -160,7 +160,7 @@ _READ: Final[Mapping[str, Callable[[bytes, str], Record]]] = {
     TIMING: _timing,
     CATALOGUE: _model,
     FAILING: _failing,
-    ASKED: _asked,
+    DEMAND: _demand,
 }
 
 

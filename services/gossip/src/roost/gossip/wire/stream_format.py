@@ -24,7 +24,7 @@ from roost.gossip.protocol.wire import Rejected
 from roost.gossip.wire.frame_format import (
     address_bytes,
     delta_bytes,
-    life_bytes,
+    epoch_and_incarnation_bytes,
     name_bytes,
     pair_bytes,
     read_delta,
@@ -39,7 +39,9 @@ _DELTA_BYTES = 19  # minimum encoded size
 
 
 def _row(row: MemberEntry) -> bytes:
-    return name_bytes(row.name) + address_bytes(row.address) + life_bytes(row.epoch, row.incarnation) + bytes((row.status,))
+    return (
+        name_bytes(row.name) + address_bytes(row.address) + epoch_and_incarnation_bytes(row.epoch, row.incarnation) + bytes((row.status,))
+    )
 
 
 def _list(items: list[bytes]) -> bytes:

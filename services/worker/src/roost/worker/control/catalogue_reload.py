@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from roost.cluster.errors import ModelInUse
-from roost.service.catalogue_file import CatalogueFile, shown
+from roost.service.catalogue_file import CatalogueFile, truncate_names
 from roost.service.process.startup import CannotStart
 from roost.service.telemetry.logs import get_logger
 from roost.worker.runtime import Runtime
@@ -14,23 +14,23 @@ from roost.worker.runtime import Runtime
 log = get_logger()
 
 
-class CatalogueDiff(Protocol):
+class CatalogueListener(Protocol):
     """A scheduler link that can resend the catalogue."""
 
-    def tell_catalogue(self) -> None: ...
+    def resend_catalogue(self) -> None: ...
 
 
 class CatalogueReload:
     """A callable that reloads the catalogue and clears recorded failures. An invalid file is logged and changes nothing."""
 
-    def __init__(self, file: CatalogueFile, runtime: Runtime, links: Sequence[CatalogueDiff]) -> None:
+    def __init__(self, file: CatalogueFile, runtime: Runtime, links: Sequence[CatalogueListener]) -> None:
         self._file = file
         self._runtime = runtime
         self._links = links
 
     def is_due(self) -> bool:
         """Return whether the file has changed since it was last read."""
-        return self._file.is_changed()
+        return self._file.has_changed()
 
     async def __call__(self) -> None:
         """Reload the catalogue. Unload idle models whose entry changed or was removed; busy ones keep running until they are unloaded."""
@@ -39,22 +39,22 @@ class CatalogueReload:
         except CannotStart as error:
             log.error("catalogue_not_reloaded", why=str(error))  # noqa: TRY400  # a config error needs no traceback
             return
-        busy = [name for name in changes.outdated if not await self._put_out(name)]
-        self._file.take_over(found, keep=self._resident(changes.removed))
-        self._runtime.forget_failures()
+        busy = [name for name in changes.outdated if not await self._try_unload(name)]
+        self._file.apply(found, keep=self._resident(changes.removed))
+        self._runtime.clear_failures()
         if changes:
             for link in self._links:
-                link.tell_catalogue()
+                link.resend_catalogue()
         log.info(
             "catalogue_reloaded",
             models=len(found),
-            added=shown(changes.added),
-            removed=shown(changes.removed),
-            changed=shown(changes.changed),
-            busy=shown(busy),
+            added=truncate_names(changes.added),
+            removed=truncate_names(changes.removed),
+            changed=truncate_names(changes.changed),
+            busy=truncate_names(busy),
         )
 
-    async def _put_out(self, name: str) -> bool:
+    async def _try_unload(self, name: str) -> bool:
         try:
             await self._runtime.unload(name)
         except ModelInUse:

@@ -21,7 +21,7 @@ from roost.worker.tasks import until
 log: Final = get_logger()
 
 
-class _CalledOff(Exception):
+class _CommandCancelled(Exception):
     """The sender cancelled the command."""
 
 
@@ -31,47 +31,47 @@ class CommandHandler:
     def __init__(self, runtime: Runtime, *, clock: Callable[[], float]) -> None:
         self._runtime = runtime
         self._clock = clock
-        self._under_way = 0
-        self._called_off: dict[str, asyncio.Event] = {}
+        self._in_progress = 0
+        self._cancel_events: dict[str, asyncio.Event] = {}
 
-    async def carry_out(self, command: coordinator_pb2.Command) -> coordinator_pb2.CommandResult:
+    async def execute(self, command: coordinator_pb2.Command) -> coordinator_pb2.CommandResult:
         """Execute a command and return its result, with any error encoded in it."""
-        self._under_way += 1
+        self._in_progress += 1
         started = self._clock()
         result = coordinator_pb2.CommandResult(command_id=command.command_id)
         try:
-            is_order = command.WhichOneof("action") != "cancel"  # a cancel frees capacity, so it is exempt from the limit
-            if is_order and self._under_way > MAX_COMMANDS:
+            is_limited = command.WhichOneof("action") != "cancel"  # a cancel frees capacity, so it is exempt from the limit
+            if is_limited and self._in_progress > MAX_COMMANDS:
                 raise NoCapacity(f"{MAX_COMMANDS} commands are already in progress", 1.0)
-            unfinished = await self._unless_called_off(command_from_wire(command))
+            unfinished = await self._run_cancellable(command_from_wire(command))
             if unfinished is not None:
                 result.unfinished = unfinished
-        except _CalledOff:
+        except _CommandCancelled:
             result.code, result.message = code_pb2.CANCELLED, "the sender cancelled the command"
         except RoostError as error:
-            refusal = to_refusal(error)
-            result.code, result.message, result.reason = refusal.code, refusal.message, refusal.reason
+            rejection = to_refusal(error)
+            result.code, result.message, result.reason = rejection.code, rejection.message, rejection.reason
         finally:
-            self._under_way -= 1
+            self._in_progress -= 1
         result.elapsed_s = self._clock() - started
-        tell = log.debug if command.WhichOneof("action") == "hand_on" else log.info  # re-routes are as frequent as requests
-        tell("command_done", command=command.WhichOneof("action"), term=command.term, code=result.code, message=result.message)
+        log_result = log.debug if command.WhichOneof("action") == "hand_on" else log.info  # re-routes are as frequent as requests
+        log_result("command_done", command=command.WhichOneof("action"), term=command.term, code=result.code, message=result.message)
         return result
 
-    async def _unless_called_off(self, command: Command) -> int | None:
+    async def _run_cancellable(self, command: Command) -> int | None:
         """Run the command's action until it finishes or is cancelled. Raises _CommandCancelled or the action's error."""
-        called_off = self._called_off[command.command_id] = asyncio.Event()
+        cancelled = self._cancel_events[command.command_id] = asyncio.Event()
         try:
-            unfinished = await until(called_off, self._do(command.action))
+            unfinished = await until(cancelled, self._run_action(command.action))
         finally:
-            del self._called_off[command.command_id]
-        if called_off.is_set():
+            del self._cancel_events[command.command_id]
+        if cancelled.is_set():
             if isinstance(command.action, LoadModel):
-                self._runtime.call_off(command.action.model)
-            raise _CalledOff
+                self._runtime.cancel_load(command.action.model)
+            raise _CommandCancelled
         return unfinished
 
-    async def _do(self, action: Action) -> int | None:
+    async def _run_action(self, action: Action) -> int | None:
         """Run one action. Return the number of unfinished requests for a drain, else None."""
         match action:
             case LoadModel(model, is_pinned, leaving):
@@ -79,12 +79,12 @@ class CommandHandler:
             case UnloadModel(model, when_free, hands_over):
                 await self._runtime.unload(model, when_free=when_free, hands_over=hands_over)
             case RerouteRequests(model, requests):
-                self._runtime.hand_on(model, requests)
+                self._runtime.reroute(model, requests)
             case UnpinModel(model):
                 self._runtime.unpin(model)
             case Drain(is_resume, grace_s, restarts):
                 return self._runtime.drain(resume=is_resume, grace_s=grace_s, restarts=restarts)
             case Cancel(command_id):
-                if command_id in self._called_off:
-                    self._called_off[command_id].set()
+                if command_id in self._cancel_events:
+                    self._cancel_events[command_id].set()
         return None

@@ -16,7 +16,7 @@ SidecarCall = grpc.aio.StreamStreamCall[gossip_pb2.PublishRequest, gossip_pb2.Pu
 
 
 @dataclass
-class Neighbour:
+class SidecarAddresses:
     """The sidecar's addresses, from its welcome message. The coordinator gives `address` to clients as a fallback scheduler.
 
     `address` is empty until the welcome arrives. `peer_address` is the address for the coordinator, or empty if it is the same.
@@ -42,51 +42,51 @@ class LastTerm:
 class CoordinatorStream:
     """Adapter for `roost.v1.Coordinator.Connect`. Sends the sidecar's addresses once per stream and whenever they change."""
 
-    down = coordinator_pb2.ConnectResponse
+    response_type = coordinator_pb2.ConnectResponse
 
-    def __init__(self, obedience: CommandHandler, sidecar: Neighbour, last_term: LastTerm, number: int = 1) -> None:
+    def __init__(self, handler: CommandHandler, sidecar: SidecarAddresses, last_term: LastTerm, number: int = 1) -> None:
         self.name = "coordinator" if number == 1 else f"coordinator_{number}"
-        self._obedience = obedience
+        self._handler = handler
         self._last_term = last_term
         self._sidecar = sidecar
-        self._told = ("", "")
+        self._sent_addresses = ("", "")
 
     def open(self, channel: grpc.aio.Channel) -> CoordinatorCall:
-        self._told = ("", "")
+        self._sent_addresses = ("", "")
         return coordinator_pb2_grpc.CoordinatorStub(channel).Connect()
 
     def report(self, report: messages_pb2.WorkerLoadReport) -> coordinator_pb2.ConnectRequest:
         sidecar = self._sidecar.address, self._sidecar.peer_address
-        if self._told == sidecar:
+        if self._sent_addresses == sidecar:
             return coordinator_pb2.ConnectRequest(report=report)
-        self._told = sidecar
+        self._sent_addresses = sidecar
         return coordinator_pb2.ConnectRequest(report=report, sidecar_address=sidecar[0], sidecar_peer_address=sidecar[1])
 
-    def takes_changes(self, welcome: coordinator_pb2.ConnectResponse) -> bool:
+    def accepts_deltas(self, welcome: coordinator_pb2.ConnectResponse) -> bool:
         return welcome.welcome.takes_changes
 
-    async def obey(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.ConnectRequest | None:
+    async def handle_message(self, message: coordinator_pb2.ConnectResponse) -> coordinator_pb2.ConnectRequest | None:
         """Execute a command and return its result message. Return None for a welcome."""
         if not message.HasField("command"):
             return None
         try:
             self._last_term.check(message.command.term)
         except StaleCoordinator as error:
-            refusal = to_refusal(error)
-            result = coordinator_pb2.CommandResult(command_id=message.command.command_id, code=refusal.code)
-            result.message, result.reason = refusal.message, refusal.reason
+            rejection = to_refusal(error)
+            result = coordinator_pb2.CommandResult(command_id=message.command.command_id, code=rejection.code)
+            result.message, result.reason = rejection.message, rejection.reason
             return coordinator_pb2.ConnectRequest(result=result)
-        return coordinator_pb2.ConnectRequest(result=await self._obedience.carry_out(message.command))
+        return coordinator_pb2.ConnectRequest(result=await self._handler.execute(message.command))
 
 
 class SidecarStream:
     """Adapter for `roost.v1.Gossip.Publish`."""
 
     name = "sidecar"
-    down = gossip_pb2.PublishResponse
+    response_type = gossip_pb2.PublishResponse
 
-    def __init__(self, obedience: CommandHandler, sidecar: Neighbour) -> None:
-        self._obedience = obedience
+    def __init__(self, handler: CommandHandler, sidecar: SidecarAddresses) -> None:
+        self._handler = handler
         self._sidecar = sidecar
 
     def open(self, channel: grpc.aio.Channel) -> SidecarCall:
@@ -95,12 +95,12 @@ class SidecarStream:
     def report(self, report: messages_pb2.WorkerLoadReport) -> gossip_pb2.PublishRequest:
         return gossip_pb2.PublishRequest(report=report)
 
-    def takes_changes(self, welcome: gossip_pb2.PublishResponse) -> bool:
+    def accepts_deltas(self, welcome: gossip_pb2.PublishResponse) -> bool:
         return welcome.takes_changes
 
-    async def obey(self, message: gossip_pb2.PublishResponse) -> gossip_pb2.PublishRequest | None:
+    async def handle_message(self, message: gossip_pb2.PublishResponse) -> gossip_pb2.PublishRequest | None:
         """Execute a command and return its result message. For a welcome, store the sidecar's addresses and return None."""
         if not message.HasField("command"):
             self._sidecar.address, self._sidecar.peer_address = message.grpc_address, message.grpc_peer_address
             return None
-        return gossip_pb2.PublishRequest(result=await self._obedience.carry_out(message.command))
+        return gossip_pb2.PublishRequest(result=await self._handler.execute(message.command))

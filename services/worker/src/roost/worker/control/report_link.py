@@ -14,11 +14,11 @@ from typing import Generic, Protocol, TypeVar
 import grpc
 
 from roost.cluster.errors import WorkerSuperseded
-from roost.service.codec.report_deltas import CatalogueParts, changes_to_wire
+from roost.service.codec.report_deltas import CatalogueParts, delta_to_wire
 from roost.service.errors import from_rpc_error
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
-from roost.service.tls import TlsFiles, explained
+from roost.service.tls import TlsFiles, explain_connection_error
 from roost.v1 import state_pb2
 from roost.worker.control.reporter import Reporter
 from roost.worker.core.outcomes import Outcomes
@@ -30,8 +30,8 @@ from roost.worker.timeouts import scaled_timeout
 
 WELCOME_TIMEOUT_S = 5.0  # a peer that takes longer to send its welcome counts as unreachable
 WRITE_TIMEOUT_S = 5.0  # a stream that blocks a write for this long counts as broken
-FORGOTTEN_S = 10.0  # schedulers declare a silent worker dead after this long
-GOODBYE_TIMEOUT_S = 1.0  # for the peer to read the final report and close its side
+DECLARED_DEAD_S = 10.0  # schedulers declare a silent worker dead after this long
+CLOSE_TIMEOUT_S = 1.0  # for the peer to read the final report and close its side
 
 Up = TypeVar("Up")
 Down = TypeVar("Down")
@@ -45,17 +45,17 @@ class PeerStream(Protocol[Up, Down]):
     def name(self) -> str: ...
 
     @property
-    def down(self) -> type[Down]: ...
+    def response_type(self) -> type[Down]: ...
 
     def open(self, channel: grpc.aio.Channel) -> grpc.aio.StreamStreamCall[Up, Down]: ...
 
     def report(self, report: state_pb2.WorkerLoadReport) -> Up: ...
 
-    def takes_changes(self, welcome: Down) -> bool:
+    def accepts_deltas(self, welcome: Down) -> bool:
         """Return whether the peer's welcome allows delta reports."""
         ...
 
-    async def obey(self, message: Down) -> Up | None:
+    async def handle_message(self, message: Down) -> Up | None:
         """Handle a message from the peer and return the reply, if any."""
         ...
 
@@ -79,13 +79,13 @@ class _Session(Generic[Up, Down]):
     call: grpc.aio.StreamStreamCall[Up, Down]
     epoch: int
     last: int = 0
-    takes_changes: bool = False
+    accepts_deltas: bool = False
     parts: CatalogueParts = field(default_factory=CatalogueParts)
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     commands: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def write(self, message: Up) -> None:
-        async with self.turn, scaled_timeout(WRITE_TIMEOUT_S):
+        async with self.write_lock, scaled_timeout(WRITE_TIMEOUT_S):
             await self.call.write(message)
 
 
@@ -105,13 +105,13 @@ class ReportPeer:
 class LinkTiming:
     """A link's report schedule, reconnect backoff and monotonic clock (seconds)."""
 
-    pace: ReportSchedule
+    schedule: ReportSchedule
     backoff: ReconnectBackoff
     clock: Callable[[], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class ReportSource:
     """The inputs of a link's reports: change notifications, the report builder and this peer's outcome buffer."""
 
     runtime: Runtime
@@ -122,27 +122,29 @@ class Source:
 class ReportLink(Generic[Up, Down]):
     """Keeps a report stream to one peer open, reconnecting with backoff, and executes the peer's commands."""
 
-    def __init__(self, line: PeerStream[Up, Down], peer: ReportPeer, source: Source, metrics: WorkerMetrics, *, timing: LinkTiming) -> None:
+    def __init__(
+        self, stream: PeerStream[Up, Down], peer: ReportPeer, source: ReportSource, metrics: WorkerMetrics, *, timing: LinkTiming
+    ) -> None:
         self.is_connected = False
         self._channel: grpc.aio.Channel | None = None
         self._changed_at = timing.clock()
         self._is_superseded = False
-        self._line = line
-        self._connected_event, self._lost_event = f"{line.name}_connected", f"{line.name}_lost"
+        self._stream = stream
+        self._connected_event, self._lost_event = f"{stream.name}_connected", f"{stream.name}_lost"
         self._peer = peer
         self._reporter = source.reporter
         self._outcomes = source.outcomes
         self._metrics = metrics
-        self._pace = timing.pace
+        self._schedule = timing.schedule
         self._backoff = timing.backoff
         self._clock = timing.clock
         self._wake = asyncio.Event()
         self._closing = asyncio.Event()
-        self._said = ""
+        self._last_logged = ""
         self._is_catalogue_new = False
-        self._told_epoch = 0
-        source.runtime.subscribe(self._notice)
-        metrics.connected(line.name, is_connected=False)
+        self._known_epoch = 0
+        source.runtime.subscribe(self._on_change)
+        metrics.connected(stream.name, is_connected=False)
 
     async def run(self) -> None:
         """Connect, send reports and execute commands until `close` is called. Reconnect after every failure."""
@@ -150,8 +152,8 @@ class ReportLink(Generic[Up, Down]):
             why = await self._attempt()
             if self._closing.is_set():
                 return
-            self._say(why)
-            if self._outbids():
+            self._log_disconnect(why)
+            if self._try_raise_epoch():
                 continue
             try:
                 async with asyncio.timeout(self._backoff.next_wait_s()):
@@ -160,9 +162,9 @@ class ReportLink(Generic[Up, Down]):
                 continue
 
     @property
-    def brings_requests(self) -> bool:
+    def can_route_here(self) -> bool:
         """Whether the peer may route requests here: it is connected, or was within 10 s and no other worker has taken this name."""
-        return self.is_connected or (not self._is_superseded and self._clock() - self._changed_at < FORGOTTEN_S)
+        return self.is_connected or (not self._is_superseded and self._clock() - self._changed_at < DECLARED_DEAD_S)
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
@@ -174,26 +176,26 @@ class ReportLink(Generic[Up, Down]):
         self._closing.set()
         self._wake.set()
 
-    def tell_catalogue(self) -> None:
+    def resend_catalogue(self) -> None:
         """Trigger a report that includes the catalogue."""
         self._is_catalogue_new = True
-        self._notice()
+        self._on_change()
 
-    def _outbids(self) -> bool:
+    def _try_raise_epoch(self) -> bool:
         """Raise the epoch if the peer rejected this worker in favour of an older process. Return True to reconnect immediately."""
-        told_epoch, self._told_epoch = self._told_epoch, 0
-        has_outbid = self._reporter.outbid(told_epoch)
-        self._is_superseded = told_epoch > 0 and not has_outbid
-        if has_outbid:
+        known_epoch, self._known_epoch = self._known_epoch, 0
+        was_raised = self._reporter.raise_epoch_above(known_epoch)
+        self._is_superseded = known_epoch > 0 and not was_raised
+        if was_raised:
             log.warning(
                 "epoch_raised",
                 epoch=self._reporter.epoch,
-                why=f"the {self._line.name} has an epoch for this worker that is in the future; the clock may have been set back",
+                why=f"the {self._stream.name} has an epoch for this worker that is in the future; the clock may have been set back",
             )
-        return has_outbid
+        return was_raised
 
-    def _notice(self) -> None:
-        if self._pace.changed(self._reporter.failing):
+    def _on_change(self) -> None:
+        if self._schedule.changed(self._reporter.failing):
             self._wake.set()
 
     # --- one stream -------------------------------------------------------------------------------
@@ -203,47 +205,47 @@ class ReportLink(Generic[Up, Down]):
         try:
             async with self._peer.dial() as channel:
                 self._channel = channel
-                return await self._told(self._converse(_Session(self._line.open(channel), self._reporter.epoch)))
+                return await self._end_reason(self._run_session(_Session(self._stream.open(channel), self._reporter.epoch)))
         finally:
             self._set_connected(is_connected=False)
             self._outcomes.stream_lost(self._clock())
 
-    async def _converse(self, session: _Session[Up, Down]) -> str:
+    async def _run_session(self, session: _Session[Up, Down]) -> str:
         """Send a full report, wait for the welcome, then exchange reports and commands until either side closes."""
         try:
             await self._report(session, has_catalogue=True)
             async with scaled_timeout(WELCOME_TIMEOUT_S):
                 first = await session.call.read()
-            if not isinstance(first, self._line.down):
+            if not isinstance(first, self._stream.response_type):
                 return _Ending.BY_PEER.value
             self._backoff.succeeded()
             self._set_connected(is_connected=True)
-            session.takes_changes = self._line.takes_changes(first)
-            return await self._report_and_obey(session, first)
+            session.accepts_deltas = self._stream.accepts_deltas(first)
+            return await self._exchange(session, first)
         finally:
             session.call.cancel()
 
-    async def _report_and_obey(self, session: _Session[Up, Down], first: Down) -> str:
+    async def _exchange(self, session: _Session[Up, Down], first: Down) -> str:
         async with task_scope() as tasks:
-            self._obey(session, tasks, first)
-            reporting = tasks.create_task(self._told(self._keep_reporting(session)), name=f"{self._line.name} reports")
-            obeying = tasks.create_task(self._told(self._keep_obeying(session, tasks)), name=f"{self._line.name} commands")
-            await asyncio.wait({reporting, obeying}, return_when=asyncio.FIRST_COMPLETED)
+            self._spawn_command(session, tasks, first)
+            reporting = tasks.create_task(self._end_reason(self._send_reports(session)), name=f"{self._stream.name} reports")
+            commands_task = tasks.create_task(self._end_reason(self._read_commands(session, tasks)), name=f"{self._stream.name} commands")
+            await asyncio.wait({reporting, commands_task}, return_when=asyncio.FIRST_COMPLETED)
             if self._closing.is_set():  # cancelling a stream drops what it has not yet sent
-                await asyncio.wait({obeying}, timeout=GOODBYE_TIMEOUT_S)
-            ended = [task.result() for task in (reporting, obeying) if task.done() and not task.cancelled()]
-            for task in (reporting, obeying, *session.commands):
+                await asyncio.wait({commands_task}, timeout=CLOSE_TIMEOUT_S)
+            ended = [task.result() for task in (reporting, commands_task) if task.done() and not task.cancelled()]
+            for task in (reporting, commands_task, *session.commands):
                 task.cancel()
         return ended[0] if ended else _Ending.BROKEN.value
 
     # --- reports ---
 
-    async def _keep_reporting(self, session: _Session[Up, Down]) -> str:
+    async def _send_reports(self, session: _Session[Up, Down]) -> str:
         while not self._closing.is_set():
             self._wake.clear()
             if self._reporter.epoch != session.epoch:  # raised by another link; a stream's epoch is fixed
                 return _Ending.RENEWED.value
-            due_in_s = 0.0 if session.parts.has_more else self._pace.due_in(self._clock())
+            due_in_s = 0.0 if session.parts.has_more else self._schedule.due_in(self._clock())
             if due_in_s > 0:
                 try:
                     async with asyncio.timeout(due_in_s):
@@ -259,41 +261,41 @@ class ReportLink(Generic[Up, Down]):
     async def _report(self, session: _Session[Up, Down], *, has_catalogue: bool = False) -> None:
         outcomes = self._outcomes.unsent()
         has_catalogue, self._is_catalogue_new = has_catalogue or self._is_catalogue_new, False
-        follows = session.last if session.takes_changes else 0
+        follows = session.last if session.accepts_deltas else 0
         state = self._reporter.next_report(has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
-        report = changes_to_wire(state)
+        report = delta_to_wire(state)
         session.parts.fit(report)
         session.last = state.sequence
         now = self._clock()
-        self._pace.sent(now, state.failing)
+        self._schedule.sent(now, state.failing)
         self._outcomes.sent(len(outcomes), now)
-        await session.write(self._line.report(report))
+        await session.write(self._stream.report(report))
 
     # --- commands ---
 
-    async def _keep_obeying(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup) -> str:
-        while isinstance(message := await session.call.read(), self._line.down):
-            self._obey(session, tasks, message)
+    async def _read_commands(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup) -> str:
+        while isinstance(message := await session.call.read(), self._stream.response_type):
+            self._spawn_command(session, tasks, message)
         return _Ending.BY_PEER.value
 
-    def _obey(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup, message: Down) -> None:
-        task = tasks.create_task(self._answer(session, message), name=f"{self._line.name} command")
+    def _spawn_command(self, session: _Session[Up, Down], tasks: asyncio.TaskGroup, message: Down) -> None:
+        task = tasks.create_task(self._run_command(session, message), name=f"{self._stream.name} command")
         session.commands.add(task)
         task.add_done_callback(session.commands.discard)
 
-    async def _answer(self, session: _Session[Up, Down], message: Down) -> None:
-        answer = await self._line.obey(message)
-        if answer is not None:
-            await self._told(session.write(answer))
+    async def _run_command(self, session: _Session[Up, Down], message: Down) -> None:
+        reply = await self._stream.handle_message(message)
+        if reply is not None:
+            await self._end_reason(session.write(reply))
 
-    async def _told(self, work: Coroutine[None, None, str | None]) -> str:
+    async def _end_reason(self, work: Coroutine[None, None, str | None]) -> str:
         """Await `work` and return why the session ended, converting stream errors into a reason."""
         try:
             return await work or ""
         except grpc.aio.AioRpcError as error:
-            refusal = from_rpc_error(error)
-            if isinstance(refusal, WorkerSuperseded):
-                self._told_epoch = refusal.current_epoch
+            rejection = from_rpc_error(error)
+            if isinstance(rejection, WorkerSuperseded):
+                self._known_epoch = rejection.current_epoch
             return f"{error.code().name}: {error.details()}"
         except (TimeoutError, asyncio.InvalidStateError):  # InvalidStateError: a write after the call ended
             return _Ending.BROKEN.value
@@ -305,12 +307,12 @@ class ReportLink(Generic[Up, Down]):
             self._changed_at = self._clock()
         if is_connected and not self.is_connected:
             log.info(self._connected_event, target=self._peer.target)
-            self._said = ""
+            self._last_logged = ""
         self.is_connected = is_connected
-        self._metrics.connected(self._line.name, is_connected=is_connected)
+        self._metrics.connected(self._stream.name, is_connected=is_connected)
 
-    def _say(self, why: str) -> None:
+    def _log_disconnect(self, why: str) -> None:
         """Log a disconnect, unless the reason is the same as last time."""
-        if why != self._said:
-            self._said = why
-            log.warning(self._lost_event, target=self._peer.target, why=explained(why, has_tls=self._peer.tls is not None))
+        if why != self._last_logged:
+            self._last_logged = why
+            log.warning(self._lost_event, target=self._peer.target, why=explain_connection_error(why, has_tls=self._peer.tls is not None))

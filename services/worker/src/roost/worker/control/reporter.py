@@ -40,16 +40,16 @@ class Reporter:
     @property
     def epoch(self) -> int:
         """The epoch that identifies this run of the worker process."""
-        return self._reports.life.epoch
+        return self._reports.epoch_state.epoch
 
     @property
     def failing(self) -> Mapping[str, ModelFailure]:
         """The current model failures (see `ReportBuilder.failing`)."""
         return self._reports.failing
 
-    def outbid(self, told_epoch: int) -> bool:
+    def raise_epoch_above(self, known_epoch: int) -> bool:
         """Raise the epoch above `known_epoch` if that belongs to an older process. Return whether it was raised."""
-        return self._reports.life.outbid(told_epoch, int(self._clocks.wall() * 1e9))
+        return self._reports.epoch_state.raise_above(known_epoch, int(self._clocks.wall() * 1e9))
 
     def next_report(self, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int = 0) -> WorkerState:
         """Build the next report, with a delta against the report numbered `follows` (0 for none)."""

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-HANDOVER_S: Final = 2.0  # time allowed for migrating streams to end
+MIGRATION_TIMEOUT_S: Final = 2.0  # time allowed for migrating streams to end
 
 
 class Restart:
@@ -17,7 +17,7 @@ class Restart:
         self._wanted = asyncio.Event()
         self._grace_s: float | None = None
 
-    def decide(self, *, is_wanted: bool, grace_s: float | None) -> None:
+    def set_requested(self, *, is_wanted: bool, grace_s: float | None) -> None:
         """Request or cancel a restart. The latest call wins."""
         self._grace_s = grace_s
         if is_wanted:
@@ -25,12 +25,12 @@ class Restart:
         else:
             self._wanted.clear()
 
-    async def due(self, wait_idle: Callable[[], Awaitable[None]]) -> None:
+    async def wait_until_due(self, wait_idle: Callable[[], Awaitable[None]]) -> None:
         """Wait until a restart is requested and all requests have finished, migrated or timed out."""
         while True:
             await self._wanted.wait()
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if self._grace_s is None else self._grace_s + HANDOVER_S):
+                async with asyncio.timeout(None if self._grace_s is None else self._grace_s + MIGRATION_TIMEOUT_S):
                     await wait_idle()
             if self._wanted.is_set():
                 return

@@ -9,7 +9,7 @@ from roost.cluster.values import value
 from roost.worker.core.cache.residency import Close, StartLoad
 from roost.worker.core.jobs import Holder, Job, Preload
 
-__all__ = ["SAY", "SAY_LOAD", "Close", "Effect", "Grant", "Ready", "Reject", "ReportChange", "StartLoad"]
+__all__ = ["LOAD_CHANGED", "STATE_CHANGED", "Close", "Effect", "Grant", "Ready", "Reject", "ReportChange", "StartLoad"]
 
 
 @value
@@ -41,6 +41,6 @@ class ReportChange:
     is_load_only: bool
 
 
-SAY, SAY_LOAD = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
+STATE_CHANGED, LOAD_CHANGED = ReportChange(is_load_only=False), ReportChange(is_load_only=True)
 
 Effect = Grant | StartLoad | Close | Ready | Reject | ReportChange

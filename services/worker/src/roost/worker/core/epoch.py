@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-MAX_OUTBIDS: Final = 3  # 2 live workers with the same name would otherwise raise their epochs forever
+MAX_EPOCH_RAISES: Final = 3  # 2 live workers with the same name would otherwise raise their epochs forever
 
 
 @dataclass(slots=True)
@@ -17,16 +17,16 @@ class Epoch:
     """The epoch (start time in Unix nanoseconds) and how often it was raised. The epoch never decreases."""
 
     epoch: int
-    outbids: int = 0
+    raises: int = 0
 
-    def outbid(self, told_epoch: int, now_ns: int) -> bool:
+    def raise_above(self, known_epoch: int, now_ns: int) -> bool:
         """Raise the epoch above the scheduler's `known_epoch` if that lies in the future. Return whether it was raised.
 
         A future epoch belongs to an older process that started before the clock was set back. Any other higher epoch belongs to a newer
         process, which must win.
         """
-        if told_epoch <= max(self.epoch, now_ns) or self.outbids >= MAX_OUTBIDS:
+        if known_epoch <= max(self.epoch, now_ns) or self.raises >= MAX_EPOCH_RAISES:
             return False
-        self.epoch = told_epoch + 1
-        self.outbids += 1
+        self.epoch = known_epoch + 1
+        self.raises += 1
         return True

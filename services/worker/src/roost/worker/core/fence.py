@@ -8,8 +8,8 @@ from typing import Final, Generic, TypeVar
 
 from roost.cluster.errors import StaleAttempt
 
-REMEMBERED_S: Final = 60.0  # a delayed older attempt arrives within this time, or its connection has died
-MAX_REMEMBERED: Final = 10_000  # finished generations; the fastest workers finish a few hundred per second
+RETENTION_S: Final = 60.0  # a delayed older attempt arrives within this time, or its connection has died
+MAX_RETAINED: Final = 10_000  # finished generations; the fastest workers finish a few hundred per second
 
 Run = TypeVar("Run")
 
@@ -33,7 +33,7 @@ class Fence(Generic[Run]):
 
     def enter(self, generation_id: bytes, attempt: int, run: Run, now: float) -> Run | None:
         """Register a new attempt. Return the older run that must end before it starts, if any. Raises StaleAttempt."""
-        self._forget(now)
+        self._expire(now)
         known = self._generations.get(generation_id)
         if known is not None and attempt <= known.attempt:
             raise StaleAttempt(attempt, known.attempt)
@@ -47,10 +47,10 @@ class Fence(Generic[Run]):
             return
         known.run = None
         self._ended.append((now, generation_id, known.attempt))
-        self._forget(now)
+        self._expire(now)
 
-    def _forget(self, now: float) -> None:
-        while self._ended and (len(self._ended) > MAX_REMEMBERED or self._ended[0][0] < now - REMEMBERED_S):
+    def _expire(self, now: float) -> None:
+        while self._ended and (len(self._ended) > MAX_RETAINED or self._ended[0][0] < now - RETENTION_S):
             _, generation_id, attempt = self._ended.popleft()
             known = self._generations.get(generation_id)
             if known is not None and known.run is None and known.attempt == attempt:

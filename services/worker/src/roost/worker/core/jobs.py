@@ -10,7 +10,7 @@ from roost.placement.queueing.priority_queue import QueueHandle
 from roost.worker.core.cache.residency import Lease
 
 
-class Arriving(Protocol):
+class IncomingRequest(Protocol):
     """The request fields that the worker core needs.
 
     - `decision_id`: the scheduling decision that routed the request here, or empty.
@@ -30,7 +30,7 @@ class Arriving(Protocol):
     @property
     def spare_copies(self) -> tuple[str, ...]: ...
     @property
-    def may_be_handed_on(self) -> bool: ...
+    def can_reroute(self) -> bool: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -48,7 +48,7 @@ class Job:
     number: int = 0
     ticket: QueueHandle | None = field(default=None, repr=False)
     granted_at: float | None = None
-    may_be_handed_on: bool = False
+    can_reroute: bool = False
     is_counted: bool = False
 
 
@@ -57,7 +57,7 @@ class Preload:
     """An explicit model load that has not finished. Times and `number` are as in `Job`."""
 
     model: str
-    ordered_at: float
+    requested_at: float
     cache_result: CacheResult
     lease: Lease
     number: int = 0

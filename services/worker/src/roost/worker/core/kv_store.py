@@ -30,36 +30,36 @@ class KvStore(Generic[StateT]):
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._kept: dict[bytes, StoredKvCache[StateT]] = {}
+        self._entries: dict[bytes, StoredKvCache[StateT]] = {}
         self.bytes = 0
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """The size of the largest KV cache that still fits."""
         return min(MAX_STATE_BYTES, self._limit_bytes - self.bytes)
 
-    def keep(self, generation_id: bytes, state: StateT, size_bytes: int, now: float) -> bool:
+    def put(self, generation_id: bytes, state: StateT, size_bytes: int, now: float) -> bool:
         """Store a generation's KV cache, replacing any older one. Return False if it does not fit."""
         self.drop(generation_id)
         if not self.reserve(size_bytes):
             return False
-        self._kept[generation_id] = StoredKvCache(state, size_bytes, now + LEASE_S)
+        self._entries[generation_id] = StoredKvCache(state, size_bytes, now + LEASE_S)
         return True
 
     def find(self, generation_id: bytes, now: float) -> StoredKvCache[StateT] | None:
         """Return the generation's KV cache, or None if it is missing or expired."""
-        kept = self._kept.get(generation_id)
-        return kept if kept is not None and now < kept.until else None
+        entry = self._entries.get(generation_id)
+        return entry if entry is not None and now < entry.until else None
 
     def drop(self, generation_id: bytes) -> None:
         """Remove the generation's KV cache, if any, and free its bytes."""
-        kept = self._kept.pop(generation_id, None)
-        if kept is not None:
-            self.release(kept.size_bytes)
+        entry = self._entries.pop(generation_id, None)
+        if entry is not None:
+            self.release(entry.size_bytes)
 
     def reserve(self, size_bytes: int) -> bool:
         """Reserve memory for an incoming KV cache. Return False if it does not fit."""
-        if size_bytes > self.room_bytes:
+        if size_bytes > self.free_bytes:
             return False
         self.bytes += size_bytes
         return True
@@ -68,13 +68,13 @@ class KvStore(Generic[StateT]):
         """Release memory taken by `reserve`."""
         self.bytes -= size_bytes
 
-    def forget(self, now: float) -> None:
+    def expire(self, now: float) -> None:
         """Drop the entries whose lease has expired."""
-        for generation_id in [each for each, kept in self._kept.items() if now >= kept.until]:
+        for generation_id in [each for each, entry in self._entries.items() if now >= entry.until]:
             self.drop(generation_id)
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     def __repr__(self) -> str:
-        return f"<KvStore {len(self._kept)} stored, {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"
+        return f"<KvStore {len(self._entries)} stored, {format_size(self.bytes)} of {format_size(self._limit_bytes)}>"

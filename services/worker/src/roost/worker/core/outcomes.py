@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from roost.cluster.worker_state import MAX_OUTCOMES, CacheResult, DecisionOutcome
 
 MAX_DECISION_ID = 128  # characters; the limit in a report
-UNSURE_S = 30.0  # exceeds the 25 s needed to detect a dead connection (`roost.service.rpc.channels`), during which writes may be lost
+UNCONFIRMED_S = 30.0  # exceeds the 25 s needed to detect a dead connection (`roost.service.rpc.channels`), during which writes may be lost
 
 
 class Outcomes:
@@ -21,16 +21,16 @@ class Outcomes:
         self.lookups: dict[CacheResult, int] = {}
         self.all_lookups = 0
         self.dropped = 0
-        self._forgets_at = 0.0
+        self._next_expiry_at = 0.0
         self._unsent: deque[DecisionOutcome] = deque()
-        self._unsure: deque[tuple[float, DecisionOutcome]] = deque(maxlen=MAX_OUTCOMES)
+        self._unconfirmed: deque[tuple[float, DecisionOutcome]] = deque(maxlen=MAX_OUTCOMES)
 
-    def looked_up(self, result: CacheResult) -> None:
+    def record_lookup(self, result: CacheResult) -> None:
         """Count the cache lookup of an accepted request, whether or not a scheduler routed it."""
         self.lookups[result] = self.lookups.get(result, 0) + 1
         self.all_lookups += 1
 
-    def arrived(self, outcome: DecisionOutcome) -> None:
+    def add(self, outcome: DecisionOutcome) -> None:
         """Queue an outcome for sending. If the queue is full, drop and count the oldest; its reservation expires in the scheduler."""
         if len(self._unsent) >= MAX_OUTCOMES:
             self._unsent.popleft()
@@ -44,21 +44,21 @@ class Outcomes:
         """Mark the first `count` unsent outcomes as written to the stream."""
         if count:
             for _ in range(min(count, len(self._unsent))):
-                self._unsure.append((now, self._unsent.popleft()))
-            if now >= self._forgets_at:
-                self._forget(now)
+                self._unconfirmed.append((now, self._unsent.popleft()))
+            if now >= self._next_expiry_at:
+                self._expire(now)
 
     def stream_lost(self, now: float) -> None:
         """Move the unconfirmed outcomes back to the front of the unsent queue."""
-        self._forget(now)
-        again: Iterable[DecisionOutcome] = [outcome for _, outcome in self._unsure]
-        self._unsure.clear()
+        self._expire(now)
+        again: Iterable[DecisionOutcome] = [outcome for _, outcome in self._unconfirmed]
+        self._unconfirmed.clear()
         self._unsent.extendleft(reversed(list(again)))
         while len(self._unsent) > MAX_OUTCOMES:
             self._unsent.popleft()
             self.dropped += 1
 
-    def _forget(self, now: float) -> None:
-        self._forgets_at = now + UNSURE_S / 4  # expiring in batches is cheaper
-        while self._unsure and self._unsure[0][0] < now - UNSURE_S:
-            self._unsure.popleft()
+    def _expire(self, now: float) -> None:
+        self._next_expiry_at = now + UNCONFIRMED_S / 4  # expiring in batches is cheaper
+        while self._unconfirmed and self._unconfirmed[0][0] < now - UNCONFIRMED_S:
+            self._unconfirmed.popleft()

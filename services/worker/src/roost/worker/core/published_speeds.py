@@ -55,8 +55,8 @@ TIMES_BY_PROFILE: Final[Mapping[str, TokenTimes]] = {
 
 # KV cache size, which a migration transfers. From the Llama 3.1 8B config: 32 layers x 8 KV heads x 128 dimensions x 2 (keys and values) x
 # 2 bytes. We assume that other models scale with the size of their weights.
-STATE_BYTES_PER_TOKEN: Final = 32 * 8 * 128 * 2 * 2 / (16.06 * GB)  # per byte of weights
-STATE_BANDWIDTH: Final = BANDWIDTH_BY_TIER["network-10gbe"]
+KV_BYTES_PER_TOKEN: Final = 32 * 8 * 128 * 2 * 2 / (16.06 * GB)  # per byte of weights
+KV_TRANSFER_BANDWIDTH: Final = BANDWIDTH_BY_TIER["network-10gbe"]
 
 DEFAULT_TIER: Final = "published-safetensors-h100"
 DEFAULT_PROFILE: Final = "8b-h100"
@@ -85,9 +85,9 @@ class SimulatedSpeed:
         """Return the time per output token with `running` concurrent generations, including this one."""
         return self._factor(running) * self.times.decode_s_per_token
 
-    def copy_s(self, tokens: int) -> float:
+    def kv_transfer_s(self, tokens: int) -> float:
         """Return the time to transfer the KV cache of `tokens` tokens from another worker."""
-        return self.time_scale * tokens * STATE_BYTES_PER_TOKEN * self.size_bytes / STATE_BANDWIDTH
+        return self.time_scale * tokens * KV_BYTES_PER_TOKEN * self.size_bytes / KV_TRANSFER_BANDWIDTH
 
     def _factor(self, running: int) -> float:
         """Return the multiplier for the published token times.

@@ -8,10 +8,10 @@ from roost.cluster.worker_state import NOTHING_FAILS, ModelFailure
 from roost.placement.rng import Rng
 
 SMALLEST_GAP_S = 0.05  # changes are coalesced into at most 20 reports per second
-PRESSING_GAP_S = 0.005  # for failures: until they are reported, a failing worker appears idle and attracts more requests
+URGENT_GAP_S = 0.005  # for failures: until they are reported, a failing worker appears idle and attracts more requests
 FIRST_BACKOFF_S = 0.05
-YOUNG_ATTEMPTS = 24  # about the first 10 s; most outages are restarts that end by then
-YOUNG_BACKOFF_S = 0.5
+EARLY_ATTEMPTS = 24  # about the first 10 s; most outages are restarts that end by then
+EARLY_BACKOFF_S = 0.5
 LONGEST_BACKOFF_S = 2.0
 
 
@@ -26,7 +26,7 @@ class ReportSchedule:
 
     def changed(self, failing: Mapping[str, ModelFailure] = NOTHING_FAILS) -> bool:
         """Record a state change, given the current model failures. Return True if the next report is now due earlier."""
-        gap_s = min(self._gap_s, SMALLEST_GAP_S if failing is self._failing else PRESSING_GAP_S)
+        gap_s = min(self._gap_s, SMALLEST_GAP_S if failing is self._failing else URGENT_GAP_S)
         is_earlier, self._gap_s = gap_s < self._gap_s, gap_s
         return is_earlier
 
@@ -56,7 +56,7 @@ class ReconnectBackoff:
         self._failures = 0
 
     def next_wait_s(self) -> float:
-        longest_s = YOUNG_BACKOFF_S if self._failures < YOUNG_ATTEMPTS else LONGEST_BACKOFF_S
+        longest_s = EARLY_BACKOFF_S if self._failures < EARLY_ATTEMPTS else LONGEST_BACKOFF_S
         ceiling_s = min(longest_s, FIRST_BACKOFF_S * 2.0 ** min(self._failures, 30))
         self._failures += 1
         return ceiling_s * (0.5 + self._rng.random() / 2)

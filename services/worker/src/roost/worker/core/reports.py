@@ -19,7 +19,7 @@ from roost.worker.core.epoch import Epoch
 from roost.worker.core.worker_core import WorkerCore
 
 MAX_READERS = 64  # delta baselines to keep; disconnected readers are never removed explicitly
-_NOTHING = -1  # version before the first report
+_NO_VERSION = -1  # version before the first report
 # Cached because enum member lookup is slow and every report uses these.
 _HIT, _COLD_START, _JOIN = CacheResult.HIT, CacheResult.COLD_START, CacheResult.JOIN
 _BUSY_SLOTS, _NVML = GpuSource.BUSY_SLOTS, GpuSource.NVML
@@ -39,17 +39,17 @@ class ReportBuilder:
         self._http_address = http_address
         self._peer_address = peer_address
         self._core = core
-        self.life = Epoch(epoch)
+        self.epoch_state = Epoch(epoch)
         self._sequence = 0
-        self._statuses_told = self._times_told = _NOTHING  # change log versions at the last report
-        self._others: dict[int, tuple[int, int]] = {}  # the same versions for other readers, by their last sequence number
+        self._statuses_version = self._times_version = _NO_VERSION  # change log versions at the last report
+        self._baselines: dict[int, tuple[int, int]] = {}  # the same versions for other readers, by their last sequence number
         self._counted = 0  # sum of all counters; they only grow, so the sum detects any change
         self._counts = CacheCounters()
 
     @property
     def failing(self) -> Mapping[str, ModelFailure]:
         """The current model failures. The mapping keeps its identity until they change."""
-        return self._core.failures.told
+        return self._core.failures.snapshot
 
     def next_report(
         self,
@@ -63,25 +63,25 @@ class ReportBuilder:
     ) -> WorkerState:
         """Build the next report, with a delta against the report numbered `follows` (0 for none)."""
         if follows != self._sequence:
-            self._turn_to(follows)
+            self._switch_reader(follows)
         self._sequence += 1
         state = self._state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=outcomes, follows=follows)
-        self._statuses_told, self._times_told = self._core.statuses.log.version, self._core.times.log.version
+        self._statuses_version, self._times_version = self._core.statuses.log.version, self._core.times.log.version
         return state
 
     def state(self, now: float, wall_s: float, gpu: float | None = None, *, has_catalogue: bool = False) -> WorkerState:
         """Return the current state without advancing the sequence number."""
         return self._state(now, wall_s, gpu, has_catalogue=has_catalogue, outcomes=(), follows=0)
 
-    def _turn_to(self, follows: int) -> None:
+    def _switch_reader(self, follows: int) -> None:
         """Switch the delta baseline to the reader whose last report was `follows`."""
-        others = self._others
-        told = others.pop(follows, (_NOTHING, _NOTHING))
+        baselines = self._baselines
+        versions = baselines.pop(follows, (_NO_VERSION, _NO_VERSION))
         if self._sequence:
-            others[self._sequence] = self._statuses_told, self._times_told
-        if len(others) > MAX_READERS:
-            del others[next(iter(others))]
-        self._statuses_told, self._times_told = told
+            baselines[self._sequence] = self._statuses_version, self._times_version
+        if len(baselines) > MAX_READERS:
+            del baselines[next(iter(baselines))]
+        self._statuses_version, self._times_version = versions
 
     def _state(
         self, now: float, wall_s: float, gpu: float | None, *, has_catalogue: bool, outcomes: tuple[DecisionOutcome, ...], follows: int
@@ -95,7 +95,7 @@ class ReportBuilder:
             slots.queue_depth,
             slots.busy / slots.slots if gpu is None else min(1.0, max(0.0, gpu)),  # gpu_utilization
             wall_s,
-            self.life.epoch,
+            self.epoch_state.epoch,
             self._sequence,
             self.address,
             cache.budget_bytes,  # memory_capacity_bytes
@@ -109,17 +109,17 @@ class ReportBuilder:
             core.catalogue_models() if has_catalogue else None,
             outcomes,
             self._counters(),
-            core.failures.told,
+            core.failures.snapshot,
             self._http_address,
             self._peer_address,
             self._changes(follows, models, timings),
         )
 
     def _changes(self, follows: int, models: Mapping[str, ModelStatus], timings: Mapping[str, ModelTiming]) -> ReportDelta | None:
-        if not follows or self._statuses_told == _NOTHING:
+        if not follows or self._statuses_version == _NO_VERSION:
             return None
         statuses = self._core.statuses
-        changed, measured = statuses.log.since(self._statuses_told), self._core.times.log.since(self._times_told)
+        changed, measured = statuses.log.since(self._statuses_version), self._core.times.log.since(self._times_version)
         if changed is None or measured is None:
             return None
         return ReportDelta(follows, changed, measured, models, timings, statuses.pinned_bytes)

@@ -10,7 +10,7 @@ from roost.worker.core.cache.residency import Stage
 from roost.worker.core.jobs import Job
 from roost.worker.core.worker_core import WorkerCore
 
-ALMOST: Final = 0.99  # cap for a phase that overruns its estimate
+MAX_FRACTION: Final = 0.99  # cap for a phase that overruns its estimate
 
 
 class GenerationPhase(enum.Enum):
@@ -32,7 +32,7 @@ class RequestStatus:
     eta_s: float = 0.0
 
 
-def waiting(core: WorkerCore, job: Job, now: float) -> RequestStatus:
+def waiting_status(core: WorkerCore, job: Job, now: float) -> RequestStatus:
     """Return the status of a job that has no slot yet. `now` is the core's clock."""
     residency = job.lease.residency
     if residency.stage is Stage.READY:
@@ -42,11 +42,11 @@ def waiting(core: WorkerCore, job: Job, now: float) -> RequestStatus:
     if residency.stage is not Stage.LOADING:  # still waiting for memory
         return RequestStatus(GenerationPhase.LOADING, eta_s=expected_s)
     loading_s = now - residency.load_started_at
-    fraction = min(ALMOST, loading_s / expected_s) if expected_s > 0 else 0.0
+    fraction = min(MAX_FRACTION, loading_s / expected_s) if expected_s > 0 else 0.0
     return RequestStatus(GenerationPhase.LOADING, fraction=fraction, eta_s=max(0.0, expected_s - loading_s))
 
 
-def reading(read: int, of: int, reading_s: float) -> RequestStatus:
+def prefill_status(read: int, of: int, reading_s: float) -> RequestStatus:
     """Return the status of a prefill that has processed `read` of `of` tokens in `reading_s` seconds."""
     if not (0 < read <= of):
         return RequestStatus(GenerationPhase.PREFILL)

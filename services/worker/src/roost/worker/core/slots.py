@@ -10,8 +10,8 @@ from roost.cluster.errors import NoCapacity
 from roost.placement.queueing.priority_queue import PriorityQueue
 from roost.worker.core.jobs import Job
 
-SOONEST_RETRY_S = 0.1
-LATEST_RETRY_S = 60.0
+MIN_RETRY_S = 0.1
+MAX_RETRY_S = 60.0
 
 
 class Slots:
@@ -66,14 +66,14 @@ class Slots:
         """Whether a slot is free and a job is queued."""
         return self.busy < self.slots and len(self._queue) > 0
 
-    def full(self, expected_s: float) -> NoCapacity:
+    def queue_full_error(self, expected_s: float) -> NoCapacity:
         """Build the queue-full error. `expected_s` is the expected time until the queue has space, and sets the retry delay."""
-        retry_s = min(LATEST_RETRY_S, max(SOONEST_RETRY_S, expected_s))
+        retry_s = min(MAX_RETRY_S, max(MIN_RETRY_S, expected_s))
         return NoCapacity(f"the queue is full: {self.queue_capacity} requests wait for {self.slots} slots", retry_s)
 
     def ahead(self, job: Job, now: float) -> int:
         """Count the queued jobs ahead of `job`, runnable or not. Return 0 if `job` is not queued."""
-        return 0 if job.ticket is None else self._queue.place(job.ticket, now)
+        return 0 if job.ticket is None else self._queue.position(job.ticket, now)
 
     def admit(self, job: Job, now: float, waited_s: float = 0.0) -> None:
         """Queue a job, crediting the time it has waited elsewhere. Raises NoCapacity if the queue is full, so check `is_full` first."""
@@ -81,7 +81,7 @@ class Slots:
         self._queued[job.model] = self._queued.get(job.model, 0) + 1
         self._changed[job.model] = None
 
-    def start_at_once(self, job: Job, now: float) -> bool:
+    def try_start(self, job: Job, now: float) -> bool:
         """Give the job a slot if the queue is empty and it can run: a fast path for `admit` plus `next`. The caller starts its lease."""
         if self.busy >= self.slots or len(self._queue) or not job.lease.residency.can_run:
             return False
@@ -96,7 +96,7 @@ class Slots:
         if job is None:
             return None
         job.ticket = None
-        _less(self._queued, job.model)
+        _decrement(self._queued, job.model)
         self._run(job, now)
         return job
 
@@ -106,15 +106,15 @@ class Slots:
         self._running[job.model] = self._running.get(job.model, 0) + 1
         self._changed[job.model] = None
 
-    def leave(self, job: Job) -> None:
+    def release(self, job: Job) -> None:
         """Free the slot or queue entry of a finished or cancelled job. Call once per job."""
         self._changed[job.model] = None
         if job.granted_at is not None:
             self.busy -= 1
-            _less(self._running, job.model)
+            _decrement(self._running, job.model)
         elif job.ticket is not None and self._queue.remove(job.ticket):
             job.ticket = None
-            _less(self._queued, job.model)
+            _decrement(self._queued, job.model)
 
     def __repr__(self) -> str:
         return f"<Slots {self.busy}/{self.slots} busy, {len(self._queue)}/{self.queue_capacity} waiting>"
@@ -124,7 +124,7 @@ def _can_run(job: Job) -> bool:
     return job.lease.residency.can_run
 
 
-def _less(counter: dict[str, int], name: str) -> None:
+def _decrement(counter: dict[str, int], name: str) -> None:
     """Decrement a counter and delete it at 0, which keeps the dict bounded."""
     counter[name] -= 1
     if not counter[name]:

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
-from roost.cluster.worker_state import ENOUGH_SAMPLES, SHORTEST_S, ModelTiming
+from roost.cluster.worker_state import ENOUGH_SAMPLES, MIN_DURATION_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
-NEWEST_SHARE = 0.2  # EWMA weight of a new load or prefill sample: about the last 10 count
+EWMA_WEIGHT = 0.2  # EWMA weight of a new load or prefill sample: about the last 10 count
 # A mean over 20 requests is off by about a sixth, which schedulers would mistake for slow workers or busy models. Short requests are
 # therefore averaged over SMOOTHED_S of service time, so a real change shows as quickly as a change in demand.
-SMOOTHED_S, MOST_SAMPLES = 10.0, 200.0
+SMOOTHED_S, MAX_SAMPLES = 10.0, 200.0
 UNMEASURED = ModelTiming()
 UNMEASURED_SERVICE_S = 1.0  # a short completion from a small model on one core
 
@@ -26,44 +26,44 @@ class LearnedTimes:
         self.log = ChangeLog()
         self._timings: dict[str, ModelTiming] = {}
         self._recent: OrderedDict[str, int] = OrderedDict()  # model -> number of samples in its mean, in LRU order
-        self._shown: Mapping[str, ModelTiming] = {}
-        self._shown_version = 0
+        self._snapshot: Mapping[str, ModelTiming] = {}
+        self._snapshot_version = 0
 
     @property
     def timings(self) -> Mapping[str, ModelTiming]:
         """An immutable snapshot of all timings. It keeps its identity until the next measurement."""
-        if self._shown_version != self.log.version:
-            self._shown = self._timings.copy() if len(self._timings) <= SMALL else self._edited()
-            self._shown_version = self.log.version
-        return self._shown
+        if self._snapshot_version != self.log.version:
+            self._snapshot = self._timings.copy() if len(self._timings) <= SMALL else self._updated_snapshot()
+            self._snapshot_version = self.log.version
+        return self._snapshot
 
-    def _edited(self) -> Mapping[str, ModelTiming]:
-        changed, timings = self.log.since(self._shown_version), self._timings
+    def _updated_snapshot(self) -> Mapping[str, ModelTiming]:
+        changed, timings = self.log.since(self._snapshot_version), self._timings
         if changed is None:
             return timings.copy()
         measured = {name: timings[name] for name in changed if name in timings}
-        return edited(self._shown, measured, [name for name in changed if name not in timings])
+        return edited(self._snapshot, measured, [name for name in changed if name not in timings])
 
     def served(self, name: str, service_time_s: float) -> None:
         """Record how long a completed request held its slot."""
         known = self._timings.get(name, UNMEASURED)
         counted = self._recent.get(name, 0) + 1
         if counted > ENOUGH_SAMPLES:
-            counted = max(ENOUGH_SAMPLES, min(counted, int(min(MOST_SAMPLES, SMOOTHED_S / known.service_time_s))))
-        mean_s = known.service_time_s + (max(service_time_s, SHORTEST_S) - known.service_time_s) / counted
+            counted = max(ENOUGH_SAMPLES, min(counted, int(min(MAX_SAMPLES, SMOOTHED_S / known.service_time_s))))
+        mean_s = known.service_time_s + (max(service_time_s, MIN_DURATION_S) - known.service_time_s) / counted
         self._recent[name] = counted
         # `dataclasses.replace` takes 3 times as long.
-        self._keep(name, ModelTiming(mean_s, known.load_time_s, known.prompt_token_s, min(counted, ENOUGH_SAMPLES)))
+        self._store(name, ModelTiming(mean_s, known.load_time_s, known.prompt_token_s, min(counted, ENOUGH_SAMPLES)))
 
     def loaded(self, name: str, load_time_s: float) -> None:
         """Record the duration of a model load."""
         known = self._timings.get(name, UNMEASURED)
-        self._keep(name, replace(known, load_time_s=_smooth(known.load_time_s, load_time_s)))
+        self._store(name, replace(known, load_time_s=_smooth(known.load_time_s, load_time_s)))
 
-    def prompt_read(self, name: str, token_s: float) -> None:
+    def record_prefill(self, name: str, token_s: float) -> None:
         """Record the prefill time per uncached prompt token."""
         known = self._timings.get(name, UNMEASURED)
-        self._keep(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
+        self._store(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
 
     def measured_load_s(self, name: str) -> float:
         """Return the model's smoothed load time, or 0.0 before its first load."""
@@ -82,7 +82,7 @@ class LearnedTimes:
         measured = [timing.service_time_s for timing in self._timings.values() if timing.service_time_s > 0]
         return sum(measured) / len(measured) if measured else UNMEASURED_SERVICE_S
 
-    def _keep(self, name: str, timing: ModelTiming) -> None:
+    def _store(self, name: str, timing: ModelTiming) -> None:
         self._timings[name] = timing
         self._recent.setdefault(name, 0)
         self._recent.move_to_end(name)
@@ -95,5 +95,5 @@ class LearnedTimes:
 
 def _smooth(known_s: float, measured_s: float) -> float:
     """Update a moving average. The first sample replaces the initial 0."""
-    measured_s = max(measured_s, SHORTEST_S)
-    return measured_s if known_s <= 0 else known_s + NEWEST_SHARE * (measured_s - known_s)
+    measured_s = max(measured_s, MIN_DURATION_S)
+    return measured_s if known_s <= 0 else known_s + EWMA_WEIGHT * (measured_s - known_s)

@@ -19,16 +19,16 @@ from dataclasses import dataclass
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.errors import HandedOver, ModelLoadFailed, NoCapacity, RoostError, WorkerDraining
-from roost.cluster.victims import BY_ITS_OWN_ORDER, Victims
+from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome
 from roost.worker.core.cache.eviction import EVICTIONS
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import CacheEffect, Close, Lease, RejectLeases, Residency, Stage
 from roost.worker.core.cache.statuses import Statuses
-from roost.worker.core.effects import SAY, SAY_LOAD, Effect, Grant, Ready, Reject
+from roost.worker.core.effects import LOAD_CHANGED, STATE_CHANGED, Effect, Grant, Ready, Reject
 from roost.worker.core.expectations import Expectations
 from roost.worker.core.failures import ModelFailures
-from roost.worker.core.jobs import Arriving, Holder, Job, Preload
+from roost.worker.core.jobs import Holder, IncomingRequest, Job, Preload
 from roost.worker.core.outcomes import MAX_DECISION_ID, Outcomes
 from roost.worker.core.slots import Slots
 from roost.worker.core.timings import LearnedTimes
@@ -67,8 +67,8 @@ class WorkerCore:
         self.node_id = node_id
         self.catalogue = catalogue
         self.is_draining = False
-        self._hands_over_at = math.inf
-        self._handing_over: Counter[str] = Counter()  # models being unloaded with migration
+        self._migrate_at = math.inf
+        self._migrating_models: Counter[str] = Counter()  # models being unloaded with migration
         self.loads = 0  # successful loads
         self.evictions = 0
         self.times = LearnedTimes()
@@ -81,17 +81,17 @@ class WorkerCore:
             capacity.memory_bytes, victims=victims, keeps=lambda name: name in catalogue and catalogue.get(name).is_kept
         )
         self.statuses = Statuses(catalogue, self.cache, self.slots, self.expected)
-        self._told = [self.outcomes]
+        self._outcome_buffers = [self.outcomes]
         self._holders: dict[Lease, Holder] = {}
         self._preloads: list[Preload] = []
         self._numbers = itertools.count(1)
         self._effects: list[Effect] = []
-        self._has_news = False
-        self._has_load_news = False
+        self._has_changes = False
+        self._has_load_changes = False
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def arrive(self, request: Arriving, now: float, *, waited_s: float = 0.0) -> Job:
+    def arrive(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> Job:
         """Accept a request: lease its model and queue it in one step, so that a load can start before a slot is free.
 
         `waited_s` is the time already spent queued elsewhere. Raises UnknownModel, WorkerDraining, NoCapacity or ModelTooLarge, and reports
@@ -103,41 +103,41 @@ class WorkerCore:
             if self.is_draining:
                 raise WorkerDraining(self.node_id)
             if slots.is_full:
-                raise slots.full(self._next_place_s(now))
+                raise slots.queue_full_error(self._queue_space_in_s(now))
             spare = request.spare_copies  # untrusted: only reorders idle models that are not kept
-            acquired = cache.acquire(spec.name, spec.memory_bytes, now, spare and cache.dispensable(spare))
+            acquired = cache.acquire(spec.name, spec.memory_bytes, now, spare and cache.evictable_of(spare))
         except RoostError:
-            self.turn_away(request.decision_id)
+            self.reject_decision(request.decision_id)
             raise
         found, lease = acquired.result, acquired.lease
         # A request that waited in the scheduler for this load counts as a join, not as a hit.
         result = _JOIN if found is _HIT and request.waited_for_load else found
-        job = Job(spec.name, request.priority, now, result, lease, next(self._numbers), may_be_handed_on=request.may_be_handed_on)
+        job = Job(spec.name, request.priority, now, result, lease, next(self._numbers), can_reroute=request.can_reroute)
         self._holders[lease] = job
-        self._tell(request.decision_id, result)
+        self._record_outcome(request.decision_id, result)
         if acquired.effects:
-            self._take(acquired.effects)
-        if found is _HIT and slots.start_at_once(job, now):
+            self._apply_cache_effects(acquired.effects)
+        if found is _HIT and slots.try_start(job, now):
             cache.start(lease)
-            self._count(job)
+            self._count_lookup(job)
             self._effects.append(Grant(job))
         else:
-            if not job.may_be_handed_on:
-                self._count(job)
+            if not job.can_reroute:
+                self._count_lookup(job)
             slots.admit(job, now, waited_s)
             self._grant(now)  # a job whose model is ready may bypass jobs that wait for a load
         if found is _HIT:
-            self._has_load_news = True
+            self._has_load_changes = True
         else:
-            self._has_news = True
+            self._has_changes = True
         return job
 
-    def turn_away(self, decision_id: str) -> None:
+    def reject_decision(self, decision_id: str) -> None:
         """Record that a routed request was rejected before acceptance, so that the scheduler releases its reservation."""
-        self._tell(decision_id, _REFUSED)
-        self._has_news = True
+        self._record_outcome(decision_id, _REFUSED)
+        self._has_changes = True
 
-    def leave(self, holder: Holder, now: float, *, is_ok: bool = False) -> None:
+    def release(self, holder: Holder, now: float, *, is_ok: bool = False) -> None:
         """Release the slot or queue entry and the model lease of a job or preload. Idempotent.
 
         Only successful jobs (`is_ok`) update the service time estimate.
@@ -148,33 +148,33 @@ class WorkerCore:
             if is_ok and holder.granted_at is not None:
                 self.times.served(holder.model, now - holder.granted_at)
                 self.failures.served(holder.model)
-            self._count(holder)
-            self.slots.leave(holder)
+            self._count_lookup(holder)
+            self.slots.release(holder)
         else:
             self._preloads.remove(holder)
-        self._take(self.cache.release(holder.lease, now))
-        self._go_on(now)
+        self._apply_cache_effects(self.cache.release(holder.lease, now))
+        self._advance(now)
 
-    def hand_on(self, name: str, requests: int, now: float) -> int:
+    def reroute(self, name: str, requests: int, now: float) -> int:
         """Re-route up to `requests` queued jobs for the model to other workers, starting at the head of the queue.
 
         Return how many were re-routed. Raises UnknownModel.
         """
         name = self.catalogue.get(name).name
         jobs = [job for job in self._holders.values() if isinstance(job, Job) and job.model == name]
-        waiting = [job for job in jobs if job.granted_at is None and job.may_be_handed_on]
-        going = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
-        for job in going:
+        waiting = [job for job in jobs if job.granted_at is None and job.can_reroute]
+        rerouted = sorted(waiting, key=lambda job: (self.slots.ahead(job, now), job.number))[:requests]
+        for job in rerouted:
             del self._holders[job.lease]
-            self._refuse(job, HandedOver(self.node_id))
-            self._take(self.cache.release(job.lease, now))
-        if going:
-            self._go_on(now)
-        return len(going)
+            self._reject(job, HandedOver(self.node_id))
+            self._apply_cache_effects(self.cache.release(job.lease, now))
+        if rerouted:
+            self._advance(now)
+        return len(rerouted)
 
     # --- load, unload and drain commands ---
 
-    def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = BY_ITS_OWN_ORDER) -> Preload:
+    def preload(self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS) -> Preload:
         """Start loading a model without a request. `Ready` or `Reject` follows, unless the preload is released first.
 
         Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity (also if the load needs more evictions than `leaving` allows).
@@ -191,8 +191,8 @@ class WorkerCore:
         preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._numbers), is_pinned)
         self._holders[acquired.lease] = preload
         self._preloads.append(preload)
-        self._take(acquired.effects)
-        self._go_on(now)
+        self._apply_cache_effects(acquired.effects)
+        self._advance(now)
         return preload
 
     def unload(self, name: str, now: float) -> Residency | None:
@@ -201,10 +201,10 @@ class WorkerCore:
         If only preloads wait for the model, cancel its load and reject them. Raises UnknownModel, ModelInUse.
         """
         name = self.catalogue.get(name).name
-        self._stop_orders(name, now)
+        self._cancel_preloads(name, now)
         unloaded = self.cache.unload(name, now)
-        self._take(unloaded.effects)
-        self._go_on(now)
+        self._apply_cache_effects(unloaded.effects)
+        self._advance(now)
         return unloaded.residency
 
     def unload_idle(self, now: float) -> None:
@@ -214,44 +214,44 @@ class WorkerCore:
             if longest_s and now - residency.idle_since >= longest_s:
                 self.unload(residency.name, now)
 
-    def call_off(self, name: str, now: float) -> None:
+    def cancel_load(self, name: str, now: float) -> None:
         """Cancel a model's load after its preload was released, unless another job or preload is waiting for it."""
-        self._take(self.cache.stop_load(self.catalogue.meant(name), now))
-        self._go_on(now)
+        self._apply_cache_effects(self.cache.stop_load(self.catalogue.resolve_alias(name), now))
+        self._advance(now)
 
     def unpin(self, name: str, now: float) -> bool:
         """Make a model evictable and clear the pin of its pending preloads. Return False if it was not pinned. Raises UnknownModel."""
         name = self.catalogue.get(name).name
-        orders = [each for each in self._preloads if each.model == name and each.is_pinned]
-        for order in orders:
-            order.is_pinned = False
+        pinning = [each for each in self._preloads if each.model == name and each.is_pinned]
+        for pending in pinning:
+            pending.is_pinned = False
         effects = self.cache.unpin(name, now)
-        self._take(effects or ())
-        self._go_on(now)
-        return effects is not None or bool(orders)
+        self._apply_cache_effects(effects or ())
+        self._advance(now)
+        return effects is not None or bool(pinning)
 
     def drain(self, *, resume: bool, until: float = math.inf) -> int:
         """Start draining, or stop if `resume` is set. Resumable jobs migrate at `until`. Return the number of unfinished jobs."""
         self.is_draining = not resume
-        self._hands_over_at = math.inf if resume else until
-        self._has_news = True
+        self._migrate_at = math.inf if resume else until
+        self._has_changes = True
         return self.slots.unfinished
 
     @contextmanager
-    def handing_over(self, name: str) -> Iterator[None]:
+    def migrating(self, name: str) -> Iterator[None]:
         """Mark the model's requests for migration for the duration of the block. Raises UnknownModel."""
         name = self.catalogue.get(name).name
-        self._handing_over[name] += 1
+        self._migrating_models[name] += 1
         try:
             yield
         finally:
-            self._handing_over -= Counter((name,))
+            self._migrating_models -= Counter((name,))
 
-    def hands_over(self, name: str, now: float) -> MigrationReason | None:
+    def migration_reason(self, name: str, now: float) -> MigrationReason | None:
         """Return why the model's requests should migrate to another worker, or None if they may finish here."""
-        if now >= self._hands_over_at:
+        if now >= self._migrate_at:
             return MigrationReason.DRAIN
-        return MigrationReason.ROOM if self._handing_over and self.catalogue.get(name).name in self._handing_over else None
+        return MigrationReason.ROOM if self._migrating_models and self.catalogue.get(name).name in self._migrating_models else None
 
     # --- results of loads and closes ---
 
@@ -262,14 +262,14 @@ class WorkerCore:
         self.loads += 1
         self.times.loaded(residency.name, now - residency.load_started_at)
         self.failures.loaded(residency.name)
-        self._take(self.cache.loaded(residency, max_parallel, now))
-        self._go_on(now)
+        self._apply_cache_effects(self.cache.loaded(residency, max_parallel, now))
+        self._advance(now)
 
     def failed(self, residency: Residency, error: RoostError, now: float) -> None:
         """Record a failed load, free its memory and reject its waiters."""
         self.failures.load_failed(residency.name, error)
-        self._take(self.cache.load_failed(residency, error, now))
-        self._go_on(now)
+        self._apply_cache_effects(self.cache.load_failed(residency, error, now))
+        self._advance(now)
 
     def lost(self, residency: Residency, now: float) -> bool:
         """Mark a model as unusable. Return False if it already was.
@@ -277,60 +277,60 @@ class WorkerCore:
         Running jobs must be released by the caller; queued jobs wait for a new load.
         """
         effects = self.cache.lost(residency, now)
-        self._take(effects)
-        self._go_on(now)
+        self._apply_cache_effects(effects)
+        self._advance(now)
         return bool(effects)
 
     def closed(self, residency: Residency, now: float) -> None:
         """Record that a closing model's memory is free, and start waiting loads."""
-        self._take(self.cache.closed(residency, now))
-        self._go_on(now)
+        self._apply_cache_effects(self.cache.closed(residency, now))
+        self._advance(now)
 
     # --- queries ---
 
     def effects(self) -> list[Effect]:
         """Take the pending effects. A `ReportChange`, if any, comes last."""
         taken = self._effects
-        if self._has_news or self.failures.is_news:
-            taken.append(SAY)
-        elif self._has_load_news:
-            taken.append(SAY_LOAD)
+        if self._has_changes or self.failures.has_changed:
+            taken.append(STATE_CHANGED)
+        elif self._has_load_changes:
+            taken.append(LOAD_CHANGED)
         elif not taken:
             return []
-        self._has_news = self._has_load_news = self.failures.is_news = False
+        self._has_changes = self._has_load_changes = self.failures.has_changed = False
         self._effects = []
         return taken
 
-    def further_outcomes(self) -> Outcomes:
+    def add_outcome_buffer(self) -> Outcomes:
         """Create a separate outcome buffer for an additional scheduler."""
         further = Outcomes()
-        self._told.append(further)
+        self._outcome_buffers.append(further)
         return further
 
-    def position(self, request: Arriving, now: float, *, waited_s: float = 0.0) -> int:
+    def position(self, request: IncomingRequest, now: float, *, waited_s: float = 0.0) -> int:
         """Count the queued jobs that would run before this request if it arrived now."""
         return self.slots.position(request.priority, now, waited_s)
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the catalogue as reported to schedulers: sorted by name, with expected load times."""
-        return self.catalogue.as_told(self.expected.load_s)
+        return self.catalogue.as_reported(self.expected.load_s)
 
     # --- internals ---
 
-    def _count(self, job: Job) -> None:
+    def _count_lookup(self, job: Job) -> None:
         """Count the job's cache lookup once. Not called while the job may be re-routed, or the next worker would count it again."""
         if not job.is_counted:
             job.is_counted = True
-            self.outcomes.looked_up(job.cache_result)
+            self.outcomes.record_lookup(job.cache_result)
 
-    def _tell(self, decision_id: str, found: CacheResult) -> None:
+    def _record_outcome(self, decision_id: str, found: CacheResult) -> None:
         """Queue a decision's outcome for every scheduler's next report. Ignore empty and over-long ids."""
         if 0 < len(decision_id) <= MAX_DECISION_ID:
             outcome = DecisionOutcome(decision_id, found)
-            for outcomes in self._told:
-                outcomes.arrived(outcome)
+            for outcomes in self._outcome_buffers:
+                outcomes.add(outcome)
 
-    def _next_place_s(self, now: float) -> float:
+    def _queue_space_in_s(self, now: float) -> float:
         """Estimate the seconds until the queue has space: until a slot frees up or, if none is busy, the first load finishes."""
         if self.slots.busy:
             return self.times.mean_service_s() / self.slots.busy
@@ -341,54 +341,54 @@ class WorkerCore:
         ]
         return min(loads, default=self.times.mean_service_s())
 
-    def _take(self, effects: tuple[CacheEffect, ...]) -> None:
+    def _apply_cache_effects(self, effects: tuple[CacheEffect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, RejectLeases):
                 for holder in sorted((self._holders.pop(lease) for lease in effect.leases), key=_number):
-                    self._refuse(holder, effect.error)
+                    self._reject(holder, effect.error)
                 continue
             if isinstance(effect, Close):
                 self.evictions += effect.is_eviction
             self._effects.append(effect)
 
-    def _stop_orders(self, name: str, now: float) -> None:
+    def _cancel_preloads(self, name: str, now: float) -> None:
         if any(isinstance(holder, Job) and holder.model == name for holder in self._holders.values()):
             return
         for preload in [each for each in self._preloads if each.model == name]:
             del self._holders[preload.lease]
-            self._refuse(preload, ModelLoadFailed(name, "it was unloaded while it was being loaded"))
-            self._take(self.cache.release(preload.lease, now))
+            self._reject(preload, ModelLoadFailed(name, "it was unloaded while it was being loaded"))
+            self._apply_cache_effects(self.cache.release(preload.lease, now))
 
-    def _refuse(self, holder: Holder, error: RoostError) -> None:
+    def _reject(self, holder: Holder, error: RoostError) -> None:
         if isinstance(holder, Job):
             if not isinstance(error, HandedOver):
-                self._count(holder)
-            self.slots.leave(holder)
+                self._count_lookup(holder)
+            self.slots.release(holder)
         else:
             self._preloads.remove(holder)
         self._effects.append(Reject(holder, error))
 
-    def _go_on(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         """Complete ready preloads and grant free slots. Call after any change that may ready a model or free a slot."""
         if self._preloads:
-            self._end_preloads(now)
+            self._complete_preloads(now)
         self._grant(now)
-        self._has_news = True
+        self._has_changes = True
 
-    def _end_preloads(self, now: float) -> None:
+    def _complete_preloads(self, now: float) -> None:
         for preload in [each for each in self._preloads if each.lease.residency.stage is Stage.READY]:
             self._preloads.remove(preload)
             del self._holders[preload.lease]
             if preload.is_pinned:
-                self._take(self.cache.pin(preload.lease, now))
+                self._apply_cache_effects(self.cache.pin(preload.lease, now))
             self._effects.append(Ready(preload))
-            self._take(self.cache.release(preload.lease, now))
+            self._apply_cache_effects(self.cache.release(preload.lease, now))
 
     def _grant(self, now: float) -> None:
         slots = self.slots
         while slots.may_run and (job := slots.next(now)) is not None:
             self.cache.start(job.lease)
-            self._count(job)
+            self._count_lookup(job)
             self._effects.append(Grant(job))
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, RoostError, words_of
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, RoostError, message_of
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.interface import NO_EMBEDDINGS, Embedder, Engine, GenerationEvent, LoadedModel, Resume, Sampling
 
@@ -32,10 +32,10 @@ async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
     except ModelLoadFailed:
         raise
     except (OSError, MemoryError) as error:
-        raise ModelLoadFailed(spec.name, words_of(error)) from error
+        raise ModelLoadFailed(spec.name, message_of(error)) from error
     except Exception as error:
         log.exception("model_load_broke", model=spec.name, engine=spec.engine)
-        raise ModelLoadFailed(spec.name, _told(error)) from error
+        raise ModelLoadFailed(spec.name, _describe(error)) from error
 
 
 async def check(engine: Engine, spec: ModelSpec) -> None:
@@ -45,10 +45,10 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
     except ModelLoadFailed:
         raise
     except OSError as error:
-        raise ModelLoadFailed(spec.name, words_of(error)) from error
+        raise ModelLoadFailed(spec.name, message_of(error)) from error
     except Exception as error:
         log.exception("model_check_broke", model=spec.name, engine=spec.engine)
-        raise ModelLoadFailed(spec.name, _told(error)) from error
+        raise ModelLoadFailed(spec.name, _describe(error)) from error
 
 
 async def generate(
@@ -56,15 +56,15 @@ async def generate(
 ) -> AsyncGenerator[GenerationEvent, None]:
     """Run a generation or embedding request on a model, converting unexpected errors to EngineFailed."""
     try:
-        making = _embed(model, prompt, sampling.request_id) if isinstance(prompt, Embedding) else model.generate(prompt, sampling, resume)
-        async with aclosing(making) as events:
+        source = _embed(model, prompt, sampling.request_id) if isinstance(prompt, Embedding) else model.generate(prompt, sampling, resume)
+        async with aclosing(source) as events:
             async for event in events:
                 yield event
     except RoostError:
         raise
     except Exception as error:
         log.exception("generation_broke", model=name)
-        raise EngineFailed(name, _told(error)) from error
+        raise EngineFailed(name, _describe(error)) from error
 
 
 def _embed(model: LoadedModel, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
@@ -79,7 +79,7 @@ async def wait_lost(model: LoadedModel, name: str) -> str:
         return await model.wait_lost()
     except Exception as error:
         log.exception("model_watch_broke", model=name)
-        return _told(error)
+        return _describe(error)
 
 
 async def close(closable: Closable, name: str) -> None:
@@ -90,5 +90,5 @@ async def close(closable: Closable, name: str) -> None:
         log.exception("close_broke", name=name)
 
 
-def _told(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-Pieces = tuple[bytes, ...]  # no chunk is empty
-PIECE_BYTES: Final = 1024 * 1024  # 1/16 of the gRPC message limit; small enough to copy or hash without blocking the event loop
+ByteChunks = tuple[bytes, ...]  # no chunk is empty
+CHUNK_BYTES: Final = 1024 * 1024  # 1/16 of the gRPC message limit; small enough to copy or hash without blocking the event loop
 
 
-def cut(pieces: Pieces, at: int) -> tuple[Pieces, Pieces]:
+def split_at(pieces: ByteChunks, at: int) -> tuple[ByteChunks, ByteChunks]:
     """Split the chunks at byte offset `at`, copying at most one chunk."""
     for number, piece in enumerate(pieces):
         if at < len(piece):

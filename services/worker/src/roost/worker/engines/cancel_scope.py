@@ -18,26 +18,26 @@ class CancelScope:
 
     def __init__(self) -> None:
         self._waiting: set[asyncio.Timeout] = set()
-        self.is_cut = False
+        self.is_cancelled = False
 
     async def wait(self, awaitable: Awaitable[T], timeout_s: float) -> T:
         """Await `awaitable` and return its result. Raises ScopeCancelled, or TimeoutError after `timeout_s`."""
         scope: asyncio.Timeout | None = None
         try:
-            async with asyncio.timeout(0.0 if self.is_cut else timeout_s) as scope:
+            async with asyncio.timeout(0.0 if self.is_cancelled else timeout_s) as scope:
                 self._waiting.add(scope)
                 return await awaitable
         except TimeoutError:
-            if self.is_cut:
+            if self.is_cancelled:
                 raise ScopeCancelled from None
             raise
         finally:
             if scope is not None:
                 self._waiting.discard(scope)
 
-    def cut(self) -> None:
+    def cancel(self) -> None:
         """Interrupt all current waits, and all later ones at their first suspension. Idempotent."""
-        self.is_cut = True
+        self.is_cancelled = True
         for scope in self._waiting:
             if not scope.expired():
                 scope.reschedule(asyncio.get_running_loop().time())

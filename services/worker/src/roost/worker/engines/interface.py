@@ -14,9 +14,9 @@ from typing import Final, Protocol, runtime_checkable
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
-from roost.worker.engines.byte_chunks import Pieces
+from roost.worker.engines.byte_chunks import ByteChunks
 
-READING_S: Final = 0.5  # interval between PrefillProgress events
+PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
     "need a chat template, and this model has none: use a chat model, set options.chat_template in models.toml, "
     "or send a prompt (/v1/completions)"
@@ -74,7 +74,7 @@ class Sampling(SamplingParams):
 
     max_tokens: int
     request_id: str = field(default="", compare=False)
-    is_bound_asked_for: bool = True
+    max_tokens_is_explicit: bool = True
 
     @property
     def has_penalties(self) -> bool:
@@ -86,13 +86,13 @@ class KvCache:
     """A generation's exported KV cache: opaque bytes that only an engine with the same fingerprint can restore."""
 
     fingerprint: str
-    pieces: Pieces = field(repr=False)
+    pieces: ByteChunks = field(repr=False)
 
     @property
     def size_bytes(self) -> int:
         return sum(map(len, self.pieces))
 
-    def take(self, fingerprint: str) -> Pieces:
+    def take(self, fingerprint: str) -> ByteChunks:
         """Return the bytes and drop this reference to them, so that they can be freed. Return nothing if the fingerprint differs."""
         taken, self.pieces = self.pieces, ()
         return taken if self.fingerprint == fingerprint else ()
@@ -147,7 +147,7 @@ class PrefillDone:
     prompt_tokens: int
     approximate_because: str = ""
     used_state: bool = False
-    leave: Callable[[int], None] | None = field(default=None, compare=False, repr=False)
+    request_export: Callable[[int], None] | None = field(default=None, compare=False, repr=False)
     can_continue: bool = field(default=True, compare=False)
 
 
@@ -231,7 +231,7 @@ class Engine(Protocol):
     def expected_load_s(self, spec: ModelSpec) -> float:
         """Estimate the load time in seconds, for use until one is measured. Return 0.0 if the model is served remotely."""
 
-    def least_tokens(self, prompt: str) -> int:
+    def min_tokens(self, prompt: str) -> int:
         """Return a cheap lower bound on the prompt's token count for any model, or 0 if unknown."""
 
     async def check(self, spec: ModelSpec) -> None:
@@ -240,7 +240,7 @@ class Engine(Protocol):
         Takes a few seconds at most and loads no weights.
         """
 
-    async def has_chats(self, spec: ModelSpec) -> bool:
+    async def supports_chat(self, spec: ModelSpec) -> bool:
         """Return False if the model is known, without loading it, to have no chat template. Raises OSError."""
 
     async def load(self, spec: ModelSpec) -> LoadedModel:

@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 KEY: Final = "logprobs"
-LEAST: Final = -9999.0  # OpenAI's stand-in for minus infinity, which JSON cannot represent
+MIN_LOGPROB: Final = -9999.0  # OpenAI's stand-in for minus infinity, which JSON cannot represent
 
 
-def likelihood(logits: Sequence[float], token: int, top: int) -> tuple[float, list[tuple[int, float]]]:
+def top_logprobs(logits: Sequence[float], token: int, top: int) -> tuple[float, list[tuple[int, float]]]:
     """Return the logprob of `token`, and the `top` most likely tokens with their logprobs in descending order."""
     highest = max(logits)
     whole = highest + math.log(sum(map(math.exp, [logit - highest for logit in logits])))
@@ -25,22 +25,22 @@ def likelihood(logits: Sequence[float], token: int, top: int) -> tuple[float, li
     return logits[token] - whole, heapq.nsmallest(top, likely, key=lambda one: -one[1])
 
 
-def delta_of(logits: Sequence[float], token: int, top: int, written: Callable[[int], str]) -> str:
+def logprobs_delta(logits: Sequence[float], token: int, top: int, token_text: Callable[[int], str]) -> str:
     """Build a token's logprobs JSON from the logits. `token_text` maps a token id to its text."""
-    own, likely = likelihood(logits, token, top)
-    alternatives = [_entry(written(other), logprob) for other, logprob in likely]
-    return json.dumps({KEY: [{**_entry(written(token), own), "top_logprobs": alternatives}]})
+    own, likely = top_logprobs(logits, token, top)
+    alternatives = [_entry(token_text(other), logprob) for other, logprob in likely]
+    return json.dumps({KEY: [{**_entry(token_text(token), own), "top_logprobs": alternatives}]})
 
 
-def beside(said: Mapping[str, object], entries: object) -> str:
+def merge_delta(delta: Mapping[str, object], entries: object) -> str:
     """Merge a server's non-text delta fields and logprob entries into one JSON object. Return "" if both are empty."""
     likely = {KEY: entries} if isinstance(entries, list) and entries else {}
-    return json.dumps({**said, **likely}) if said or likely else ""
+    return json.dumps({**delta, **likely}) if delta or likely else ""
 
 
-def of_completion(told: Mapping[str, object]) -> list[dict[str, object]]:
+def from_completion_logprobs(raw: Mapping[str, object]) -> list[dict[str, object]]:
     """Convert completions-API logprobs (parallel lists) to chat-API entries. Return [] if they are malformed."""
-    tokens, logprobs, tops = (told.get(name) for name in ("tokens", "token_logprobs", "top_logprobs"))
+    tokens, logprobs, tops = (raw.get(name) for name in ("tokens", "token_logprobs", "top_logprobs"))
     if not isinstance(tokens, list) or not isinstance(logprobs, list) or len(tokens) != len(logprobs):
         return []
     tops = tops if isinstance(tops, list) and len(tops) == len(tokens) else [None] * len(tokens)
@@ -55,8 +55,8 @@ def _items(top: object) -> list[tuple[object, object]]:
 
 
 def _number(value: object) -> float:
-    return float(value) if isinstance(value, int | float) else LEAST
+    return float(value) if isinstance(value, int | float) else MIN_LOGPROB
 
 
 def _entry(text: str, logprob: float) -> dict[str, object]:
-    return {"token": text, "logprob": max(logprob, LEAST), "bytes": list(text.encode("utf-8", "replace"))}
+    return {"token": text, "logprob": max(logprob, MIN_LOGPROB), "bytes": list(text.encode("utf-8", "replace"))}

@@ -10,7 +10,7 @@ from roost.worker.engines.interface import Engine
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.openai.engine import OpenAIEngine
-from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S
+from roost.worker.engines.process.model_process import DEFAULT_STALL_TIMEOUT_S
 from roost.worker.engines.simulated import SimulatedEngine
 from roost.worker.store.model_store import ModelStore
 
@@ -20,7 +20,7 @@ def build_engines(
     *,
     threads: int = 1,
     time_scale: float = 1.0,
-    patience_s: float = DEFAULT_PATIENCE_S,
+    stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S,
     environment: Mapping[str, str] | None = None,
 ) -> Mapping[str, Engine]:
     """Create one engine of each kind, without loading or opening anything.
@@ -29,8 +29,8 @@ def build_engines(
     supplies API keys; None means the process environment.
     """
     return {
-        LLAMA_SERVER: LlamaServerEngine(store, threads=threads, patience_s=patience_s),
-        LLAMACPP: LlamaCppEngine(store, threads=threads, patience_s=patience_s),
+        LLAMA_SERVER: LlamaServerEngine(store, threads=threads, stall_timeout_s=stall_timeout_s),
+        LLAMACPP: LlamaCppEngine(store, threads=threads, stall_timeout_s=stall_timeout_s),
         OPENAI: OpenAIEngine(environment=os.environ if environment is None else environment),
         SIMULATED: SimulatedEngine(time_scale=time_scale),
     }

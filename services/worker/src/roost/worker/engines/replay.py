@@ -32,36 +32,36 @@ class TokenReplay:
     approximate_because: str = ""
 
 
-NOTHING: Final = TokenReplay()
+NO_REPLAY: Final = TokenReplay()
 
 
-def replay_of(resume: Resume | None, fingerprint: str) -> TokenReplay:
+def plan_replay(resume: Resume | None, fingerprint: str) -> TokenReplay:
     """Decide how an engine with this fingerprint resumes. Raises InvalidField if the ids are from other weights and there is no text."""
     if resume is None or resume.first_index == 0:
-        return NOTHING
+        return NO_REPLAY
     differs = difference(resume.fingerprint, fingerprint)
     knows_ids = WEIGHTS not in differs
     if not resume.ids or (resume.text and not knows_ids):
-        why = _begun_elsewhere(resume, fingerprint, differs) if differs else "the earlier output has no token ids"
+        why = _describe_mismatch(resume, fingerprint, differs) if differs else "the earlier output has no token ids"
         return TokenReplay(text=resume.text, exactly_within_s=0.0, approximate_because=why)
     if not knows_ids:
         raise InvalidField("generated.text", "is required, because generated.ids come from different weights than this worker's")
     if differs:
-        why = _begun_elsewhere(resume, fingerprint, differs)
+        why = _describe_mismatch(resume, fingerprint, differs)
         return TokenReplay(ids=resume.ids, exactly_within_s=0.0, approximate_because=why)
     within_s = math.inf if resume.policy is ResumePolicy.EXACT else FAST_REPLAY_S
     return TokenReplay(ids=resume.ids, exactly_within_s=within_s)
 
 
-def _begun_elsewhere(resume: Resume, fingerprint: str, differs: Sequence[str]) -> str:
+def _describe_mismatch(resume: Resume, fingerprint: str, differs: Sequence[str]) -> str:
     if not resume.fingerprint:
         return "the original engine's fingerprint is missing"
     first, second = parts_of(resume.fingerprint), parts_of(fingerprint)
-    told = ", ".join(f"{name} was {first.get(name, 'none')[:40]} and is {second.get(name, 'none')[:40]}" for name in differs[:4])
-    return f"the generation started on a different engine: {told}"
+    changes = ", ".join(f"{name} was {first.get(name, 'none')[:40]} and is {second.get(name, 'none')[:40]}" for name in differs[:4])
+    return f"the generation started on a different engine: {changes}"
 
 
-def too_long(tokens: int, seconds: float) -> str:
+def too_slow_reason(tokens: int, seconds: float) -> str:
     """Explain that an exact replay was skipped because it would be too slow."""
     return f"replaying {tokens} tokens one by one would take about {seconds:.1f} s; set resume_policy EXACT to force it"
 
@@ -87,7 +87,7 @@ class PrefillPlan:
     def is_done(self) -> bool:
         return self.read == self.of
 
-    def next_piece(self, now: float) -> Sequence[int]:
+    def next_batch(self, now: float) -> Sequence[int]:
         """Return the next batch to prefill. Call again once it is processed. `now` is in seconds on any clock."""
         if self.read < len(self._prompt):
             piece = self._prompt[self.read : self.read + self._batch_tokens]
@@ -99,10 +99,10 @@ class PrefillPlan:
 
     def _next_size(self, replayed: int, now: float) -> int:
         if self._is_one_by_one:
-            self._foretell(replayed, now)
+            self._check_replay_time(replayed, now)
         return 1 if self._is_one_by_one else self._batch_tokens
 
-    def _foretell(self, replayed: int, now: float) -> None:
+    def _check_replay_time(self, replayed: int, now: float) -> None:
         """Switch to batched replay if, at the rate so far, replaying one by one would exceed its time limit."""
         if self._replaying_since is None:
             self._replaying_since = now
@@ -111,7 +111,7 @@ class PrefillPlan:
         expected_s = (now - self._replaying_since) / replayed * len(self._replay.ids)
         if expected_s > self._replay.exactly_within_s:
             self._is_one_by_one = False
-            self.approximate_because = too_long(len(self._replay.ids), expected_s)
+            self.approximate_because = too_slow_reason(len(self._replay.ids), expected_s)
 
     def __repr__(self) -> str:
         how = "one by one" if self._is_one_by_one else "in chunks"

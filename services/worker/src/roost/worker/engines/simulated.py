@@ -24,7 +24,7 @@ from roost.worker.engines.interface import (
     Resume,
     Sampling,
 )
-from roost.worker.engines.replay import TokenReplay, replay_of, too_long
+from roost.worker.engines.replay import TokenReplay, plan_replay, too_slow_reason
 from roost.worker.engines.text import TokenEmitter
 
 MARK: Final = "[simulated]"
@@ -50,19 +50,19 @@ class SimulatedText:
             choice = (sampling.temperature, sampling.top_p, sampling.top_k, sampling.seed)
         if sampling.has_penalties:
             choice += (sampling.presence_penalty, sampling.frequency_penalty, sampling.repeat_penalty)
-        self._so_far = hashlib.sha256(repr((model, seed, choice)).encode())
-        self._so_far.update(prompt.encode("utf-8", "replace"))
+        self._digest = hashlib.sha256(repr((model, seed, choice)).encode())
+        self._digest.update(prompt.encode("utf-8", "replace"))
         self._is_marked = MARK in prompt
 
     def next_token(self) -> GeneratedToken:
         """Generate the next token."""
-        number = int.from_bytes(self._so_far.digest()[:8], "big") % _WORDS
-        return self.told(number + 1 if self._is_marked else MARK_ID)
+        number = int.from_bytes(self._digest.digest()[:8], "big") % _WORDS
+        return self.append(number + 1 if self._is_marked else MARK_ID)
 
-    def told(self, token_id: int) -> GeneratedToken:
+    def append(self, token_id: int) -> GeneratedToken:
         """Append the token with this id to the stream and return it. Raises ValueError for an unknown id."""
         text = text_of_id(token_id)
-        self._so_far.update(text.encode())
+        self._digest.update(text.encode())
         self._is_marked = True
         return GeneratedToken(token_id, text)
 
@@ -80,9 +80,9 @@ def text_of_id(token_id: int) -> str:
 class _Pace:
     """Sleeps to absolute deadlines, so that a late step shortens the next one and delays do not accumulate."""
 
-    def __init__(self, model: str, lifeline: CancelScope) -> None:
+    def __init__(self, model: str, cancel_scope: CancelScope) -> None:
         self._model = model
-        self._lifeline = lifeline
+        self._cancel_scope = cancel_scope
         self._now = asyncio.get_running_loop().time
         self._due_at = self._now()
 
@@ -91,7 +91,7 @@ class _Pace:
         self._due_at += seconds
         rest_s = max(0.0, self._due_at - self._now())
         try:
-            await self._lifeline.wait(asyncio.sleep(rest_s), rest_s + _MARGIN_S)
+            await self._cancel_scope.wait(asyncio.sleep(rest_s), rest_s + _MARGIN_S)
         except ScopeCancelled:
             raise EngineFailed(self._model, "the model was unloaded") from None
 
@@ -103,13 +103,13 @@ class SimulatedModel:
         self._spec = spec
         self._speed = speed
         self._seed = int(spec.options.get("seed", 0))
-        self._lifeline = CancelScope()
+        self._cancel_scope = CancelScope()
         self._running = 0
 
     @property
     def is_open(self) -> bool:
         """Whether the model has not been closed."""
-        return not self._lifeline.is_cut
+        return not self._cancel_scope.is_cancelled
 
     @property
     def max_parallel(self) -> int:
@@ -127,39 +127,39 @@ class SimulatedModel:
             prompt.refuse_all_but_text("simulated")
             prompt = "".join(f"{message.role}: {message.content}\n" for message in prompt.messages)
         prompt_tokens = self._checked_length(prompt)
-        replay = replay_of(resume, self.fingerprint)
+        replay = plan_replay(resume, self.fingerprint)
         text = SimulatedText(self._spec.name, self._seed, prompt + replay.text, sampling)
-        telling = TokenEmitter(sampling.stop)
+        emitter = TokenEmitter(sampling.stop)
         if resume is not None:
-            _recall(text, replay, telling)
+            _replay_output(text, replay, emitter)
         self._running += 1
-        pace = _Pace(self._spec.name, self._lifeline)
+        pace = _Pace(self._spec.name, self._cancel_scope)
         state = () if resume is None or resume.state is None else resume.state.take(self.fingerprint)
         has_state = bool(replay.ids) and b"".join(state) == _STATE
-        leaving: list[int] = []
+        export_requests: list[int] = []
         try:
-            because = await self._read(prompt_tokens, replay, pace, has_state=has_state)
-            yield PrefillDone(prompt_tokens, because, has_state, leaving.append)
+            because = await self._prefill(prompt_tokens, replay, pace, has_state=has_state)
+            yield PrefillDone(prompt_tokens, because, has_state, export_requests.append)
             most = min(sampling.max_tokens, self._spec.context_tokens - prompt_tokens)
-            for _ in range(0 if resume is None else resume.first_index, 0 if telling.is_stopped else most):
-                if leaving:
+            for _ in range(0 if resume is None else resume.first_index, 0 if emitter.is_stopped else most):
+                if export_requests:
                     yield Exported(KvCache(self.fingerprint, (_STATE,)))
                     return
                 await pace.spend(self._speed.decode_s(self._running))
-                for token in telling.push(text.next_token()):
+                for token in emitter.push(text.next_token()):
                     yield token
-                if telling.is_stopped:
+                if emitter.is_stopped:
                     break
-            for token in telling.flush():
+            for token in emitter.flush():
                 yield token
-            yield Finished(FinishReason.STOP if telling.is_stopped else FinishReason.LENGTH)
+            yield Finished(FinishReason.STOP if emitter.is_stopped else FinishReason.LENGTH)
         finally:
             self._running -= 1
 
-    async def _read(self, prompt_tokens: int, replay: TokenReplay, pace: _Pace, *, has_state: bool) -> str:
+    async def _prefill(self, prompt_tokens: int, replay: TokenReplay, pace: _Pace, *, has_state: bool) -> str:
         """Sleep for the prefill, or for the KV cache transfer. Return why the output is approximate, or "" if it is exact."""
         if has_state:
-            await pace.spend(self._speed.copy_s(prompt_tokens + len(replay.ids)))
+            await pace.spend(self._speed.kv_transfer_s(prompt_tokens + len(replay.ids)))
             return replay.approximate_because
         await pace.spend(self._speed.prefill_s(prompt_tokens, self._running))
         tokens = len(replay.ids) or (estimated_tokens(replay.text) if replay.text else 0)
@@ -170,7 +170,7 @@ class SimulatedModel:
             await pace.spend(exactly_s)
             return replay.approximate_because
         await pace.spend(self._speed.prefill_s(tokens, self._running) - self._speed.prefill_s(0, self._running))
-        return replay.approximate_because or too_long(tokens, exactly_s)
+        return replay.approximate_because or too_slow_reason(tokens, exactly_s)
 
     def _checked_length(self, prompt: str) -> int:
         if not prompt:
@@ -189,19 +189,19 @@ class SimulatedModel:
         raise AssertionError
 
     async def close(self) -> None:
-        self._lifeline.cut()
+        self._cancel_scope.cancel()
 
     def __repr__(self) -> str:
         return f"<SimulatedModel {self._spec.name}, {self._running}/{self.max_parallel} running{'' if self.is_open else ', closed'}>"
 
 
-def _recall(text: SimulatedText, replay: TokenReplay, telling: TokenEmitter) -> None:
+def _replay_output(text: SimulatedText, replay: TokenReplay, emitter: TokenEmitter) -> None:
     """Replay earlier output into the token stream and the stop filter. Raises InvalidField for an unknown id."""
     if replay.text:
-        telling.was_told(GeneratedToken(-1, replay.text))
+        emitter.push_replayed(GeneratedToken(-1, replay.text))
     for at, token_id in enumerate(replay.ids):
         try:
-            telling.was_told(text.told(token_id))
+            emitter.push_replayed(text.append(token_id))
         except ValueError as error:
             raise InvalidField(f"generated.ids[{at}]", str(error)) from None
 
@@ -216,10 +216,10 @@ class SimulatedEngine:
     def expected_load_s(self, spec: ModelSpec) -> float:
         return speed_of(spec, self._time_scale).load_s()
 
-    def least_tokens(self, prompt: str) -> int:
+    def min_tokens(self, prompt: str) -> int:
         return estimated_tokens(prompt)
 
-    async def has_chats(self, spec: ModelSpec) -> bool:
+    async def supports_chat(self, spec: ModelSpec) -> bool:
         del spec
         return True
 

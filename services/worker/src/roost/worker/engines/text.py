@@ -8,7 +8,7 @@ from typing import Final
 
 from roost.worker.engines.interface import GeneratedToken
 
-MOST_CHARACTERS_PER_TOKEN: Final = 256  # upper bound; the longest real tokens are runs of spaces
+MAX_CHARACTERS_PER_TOKEN: Final = 256  # upper bound; the longest real tokens are runs of spaces
 
 
 class StopFilter:
@@ -68,26 +68,26 @@ class TokenEmitter:
 
     def __init__(self, stops: Iterable[str]) -> None:
         self._filter = StopFilter(stops)
-        self._told = 0
+        self._replayed = 0
 
     @property
     def is_stopped(self) -> bool:
         return self._filter.is_stopped
 
-    def was_told(self, token: GeneratedToken) -> None:
+    def push_replayed(self, token: GeneratedToken) -> None:
         """Feed in a token that the caller already has. Call this before any `push`."""
-        self._told += 1
-        self._untold(self._filter.push(token))
+        self._replayed += 1
+        self._skip_replayed(self._filter.push(token))
 
     def push(self, token: GeneratedToken) -> list[GeneratedToken]:
         """Add a token and return the new tokens that are safe to emit."""
-        return self._untold(self._filter.push(token))
+        return self._skip_replayed(self._filter.push(token))
 
     def flush(self) -> list[GeneratedToken]:
         """Release the held tokens that the caller does not have yet."""
-        return self._untold(self._filter.flush())
+        return self._skip_replayed(self._filter.flush())
 
-    def _untold(self, tokens: list[GeneratedToken]) -> list[GeneratedToken]:
-        skipped = min(self._told, len(tokens))
-        self._told -= skipped
+    def _skip_replayed(self, tokens: list[GeneratedToken]) -> list[GeneratedToken]:
+        skipped = min(self._replayed, len(tokens))
+        self._replayed -= skipped
         return tokens[skipped:]

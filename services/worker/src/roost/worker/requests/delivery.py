@@ -15,7 +15,7 @@ import grpc
 from roost.cluster.errors import HandedOver, NoCapacity, ReaderStalled, RoostError, StaleAttempt
 from roost.service.telemetry.logs import get_logger
 from roost.v1 import worker_pb2
-from roost.worker.codec import generation_event_to_wire, standing_to_wire
+from roost.worker.codec import generation_event_to_wire, request_status_to_wire
 from roost.worker.core.fence import Fence
 from roost.worker.core.worker_core import MigrationReason
 from roost.worker.engines.interface import Exported
@@ -26,14 +26,14 @@ from roost.worker.requests.progress import RequestProgress
 from roost.worker.runtime import Runtime
 from roost.worker.timeouts import scaled_timeout
 
-LOOK_S: Final = 0.25  # interval between timer checks
-SILENCE_S: Final = 1.0  # idle time on a stream before a progress message is sent
-HANDOVER_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
-LEAVE_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
+CHECK_INTERVAL_S: Final = 0.25  # interval between timer checks
+PROGRESS_INTERVAL_S: Final = 1.0  # idle time on a stream before a progress message is sent
+SUPERSEDE_TIMEOUT_S: Final = 5.0  # time allowed for an older attempt to end; it needs at most one engine time slice
+EXPORT_TIMEOUT_S: Final = 10.0  # time allowed for a KV cache export, which takes one time slice; repeating the prefill takes hundreds
 CONTENDED_SHARE: Final = 0.5  # scales the reader timeout while other requests wait for a slot
 
-Answer = worker_pb2.GenerateResponse
-Write = Callable[[Answer], Awaitable[None]]
+Response = worker_pb2.GenerateResponse
+Write = Callable[[Response], Awaitable[None]]
 log = get_logger()
 
 
@@ -44,19 +44,19 @@ class Delivery:
         self.request = request
         self.progress = RequestProgress()
         self.gone = asyncio.Event()
-        self.is_to_leave = False
-        self.leaving_since: float | None = None
-        self.said_at = clock()
+        self.is_migration_counted = False
+        self.exporting_since: float | None = None
+        self.last_write_at = clock()
         self.writing_since: float | None = None
         self.ended_by: RoostError | None = None
         self.write = write
         self._clock = clock
         self._scope: asyncio.Timeout | None = None
-        self.aside: asyncio.Task[None] | None = None
+        self.background_write: asyncio.Task[None] | None = None
 
     def can_migrate(self, why: MigrationReason) -> bool:
         """Return whether another worker can resume it. A rerun may fail, so it is risked only when the drain's grace period is over."""
-        return self.request.can_go_on and self.progress.is_plain_text and (self.progress.can_continue or why is MigrationReason.DRAIN)
+        return self.request.is_resumable and self.progress.is_plain_text and (self.progress.can_continue or why is MigrationReason.DRAIN)
 
     async def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` to completion. If `abort` is called first, raise the error passed to it."""
@@ -69,30 +69,30 @@ class Delivery:
             raise self.ended_by from None
         finally:
             self.gone.set()
-            if self.aside is not None:  # an RPC must not end during a write
-                self.aside.cancel()
-                await asyncio.wait({self.aside})
+            if self.background_write is not None:  # an RPC must not end during a write
+                self.background_write.cancel()
+                await asyncio.wait({self.background_write})
 
-    def end(self, why: RoostError) -> None:
+    def abort(self, why: RoostError) -> None:
         """Cancel the running work immediately, making `run` raise `why`."""
         if self.ended_by is None and self._scope is not None and not self.gone.is_set():
             self.ended_by = why
             self._scope.reschedule(asyncio.get_running_loop().time())
 
-    def say_aside(self, answer: Answer, tasks: asyncio.TaskGroup) -> None:
+    def write_in_background(self, response: Response, tasks: asyncio.TaskGroup) -> None:
         """Write a message in a background task, which the next event write waits for. No other write may be in flight."""
         self.writing_since = self._clock()
-        self.aside = tasks.create_task(self._say_aside(answer))
+        self.background_write = tasks.create_task(self._write_progress(response))
 
-    async def _say_aside(self, answer: Answer) -> None:
+    async def _write_progress(self, response: Response) -> None:
         try:
-            await self.write(answer)
+            await self.write(response)
         except grpc.aio.BaseError as error:  # the caller disconnected, which the RPC itself will report
             log.debug("progress_unheard", error=repr(error))
         finally:
-            self.said_at = self._clock()
+            self.last_write_at = self._clock()
             self.writing_since = None
-            self.aside = None
+            self.background_write = None
 
 
 class Deliveries:
@@ -110,26 +110,26 @@ class Deliveries:
         *,
         clock: Callable[[], float],
         reader_timeout_s: float,
-        handover_s: float = HANDOVER_S,
+        handover_s: float = SUPERSEDE_TIMEOUT_S,
     ) -> None:
         self._runtime = runtime
-        self._states = states
+        self._kv_transfer = states
         self._metrics = metrics
         self._clock = clock
         self._reader_timeout_s = reader_timeout_s
         self._handover_s = handover_s
         self._fence: Fence[Delivery] = Fence()
-        self._under_way: set[Delivery] = set()
+        self._active: set[Delivery] = set()
 
     async def deliver(self, request: GenerationRequest, write: Write) -> None:
         """Run a generation and stream it through `write`. Raises StaleAttempt, ReaderStalled and the errors of `Runtime.generate`."""
         delivery = Delivery(request, write, self._clock)
         older = self._enter(delivery)
-        self._under_way.add(delivery)
+        self._active.add(delivery)
         try:
-            await delivery.run(lambda: self._tell(delivery, older))
+            await delivery.run(lambda: self._stream(delivery, older))
         finally:
-            self._under_way.discard(delivery)
+            self._active.discard(delivery)
             if request.generation_id:
                 self._fence.leave(request.generation_id, delivery, self._clock())
 
@@ -138,30 +138,33 @@ class Deliveries:
         request = delivery.request
         if not request.generation_id:
             return None
-        with self._runtime.refusals(request.model, request.decision_id):
+        with self._runtime.count_rejections(request.model, request.decision_id):
             return self._fence.enter(request.generation_id, request.attempt, delivery, self._clock())
 
-    async def _tell(self, delivery: Delivery, older: Delivery | None) -> None:
+    async def _stream(self, delivery: Delivery, older: Delivery | None) -> None:
         request, write, clock = delivery.request, delivery.write, self._clock
         if older is not None:
-            with self._runtime.refusals(request.model, request.decision_id):
-                await self._hand_over(older, request.attempt)
-        async with self._states.coming(request) as state, aclosing(self._runtime.generate(request, delivery.progress, state)) as events:
+            with self._runtime.count_rejections(request.model, request.decision_id):
+                await self._supersede(older, request.attempt)
+        async with (
+            self._kv_transfer.prefetch(request) as state,
+            aclosing(self._runtime.generate(request, delivery.progress, state)) as events,
+        ):
             async for event in events:
                 if isinstance(event, Exported):
                     if event.state is not None:
-                        self._states.keep(request.generation_id, event.state)
+                        self._kv_transfer.put(request.generation_id, event.state)
                     raise HandedOver(self._runtime.core.node_id)
-                if delivery.aside is not None:
-                    await asyncio.wait({delivery.aside})
+                if delivery.background_write is not None:
+                    await asyncio.wait({delivery.background_write})
                 delivery.writing_since = clock()
                 await write(generation_event_to_wire(event))
-                delivery.said_at = clock()
+                delivery.last_write_at = clock()
                 delivery.writing_since = None
 
-    async def _hand_over(self, older: Delivery, attempt: int) -> None:
+    async def _supersede(self, older: Delivery, attempt: int) -> None:
         """Abort an older attempt and wait for it to end. Raises NoCapacity on timeout."""
-        older.end(StaleAttempt(older.request.attempt, attempt))
+        older.abort(StaleAttempt(older.request.attempt, attempt))
         try:
             async with scaled_timeout(self._handover_s):
                 await older.gone.wait()
@@ -172,46 +175,46 @@ class Deliveries:
         """Check the timers of all streams periodically, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                await asyncio.sleep(LOOK_S)
-                self._look(self._clock(), tasks)
+                await asyncio.sleep(CHECK_INTERVAL_S)
+                self._check_timers(self._clock(), tasks)
 
-    def _look(self, now: float, tasks: asyncio.TaskGroup) -> None:
+    def _check_timers(self, now: float, tasks: asyncio.TaskGroup) -> None:
         is_contended = self._runtime.core.slots.queue_depth > 0
         reader_timeout_s = self._reader_timeout_s * (CONTENDED_SHARE if is_contended else 1.0)
-        self._states.forget()
-        for delivery in self._under_way:
-            if self._leaves(delivery, now):
-                self._send_away(delivery, now)
+        self._kv_transfer.expire()
+        for delivery in self._active:
+            if self._should_migrate(delivery, now):
+                self._migrate(delivery, now)
             if delivery.ended_by is not None:
                 continue
             if delivery.writing_since is not None:
                 if now - delivery.writing_since >= reader_timeout_s:
                     log.info("reader_stalled", model=delivery.request.model, stalled_s=round(now - delivery.writing_since, 1))
-                    delivery.end(ReaderStalled(now - delivery.writing_since))
-            elif now - delivery.said_at >= SILENCE_S:
-                standing = self._runtime.standing(delivery.progress)
-                if standing is not None:
-                    delivery.say_aside(standing_to_wire(standing), tasks)
+                    delivery.abort(ReaderStalled(now - delivery.writing_since))
+            elif now - delivery.last_write_at >= PROGRESS_INTERVAL_S:
+                status = self._runtime.request_status(delivery.progress)
+                if status is not None:
+                    delivery.write_in_background(request_status_to_wire(status), tasks)
                 elif delivery.request.generation_id:  # not accepted yet; callers without an id expect `accepted` first
-                    delivery.say_aside(Answer(progress=worker_pb2.Progress()), tasks)
+                    delivery.write_in_background(Response(progress=worker_pb2.Progress()), tasks)
 
-    def _send_away(self, delivery: Delivery, now: float) -> None:
+    def _migrate(self, delivery: Delivery, now: float) -> None:
         """Migrate a stream. Export its KV cache first, unless the engine cannot, the caller is not reading or the export times out."""
-        leave = delivery.progress.leave
-        is_read = delivery.writing_since is None or now - delivery.writing_since < SILENCE_S
-        if delivery.leaving_since is None and leave is not None and is_read and self._states.room_bytes > 0:
-            delivery.leaving_since = now
-            leave(self._states.room_bytes)
-        elif delivery.leaving_since is None or now - delivery.leaving_since >= LEAVE_S:
-            delivery.end(HandedOver(self._runtime.core.node_id))
+        leave = delivery.progress.request_export
+        is_read = delivery.writing_since is None or now - delivery.writing_since < PROGRESS_INTERVAL_S
+        if delivery.exporting_since is None and leave is not None and is_read and self._kv_transfer.free_bytes > 0:
+            delivery.exporting_since = now
+            leave(self._kv_transfer.free_bytes)
+        elif delivery.exporting_since is None or now - delivery.exporting_since >= EXPORT_TIMEOUT_S:
+            delivery.abort(HandedOver(self._runtime.core.node_id))
 
-    def _leaves(self, delivery: Delivery, now: float) -> bool:
+    def _should_migrate(self, delivery: Delivery, now: float) -> bool:
         """Return whether the stream should migrate. Count each candidate once in the metrics, even if it has to stay."""
-        why = self._runtime.core.hands_over(delivery.request.model, now)
-        if why is not None and not delivery.is_to_leave:
-            delivery.is_to_leave = True
+        why = self._runtime.core.migration_reason(delivery.request.model, now)
+        if why is not None and not delivery.is_migration_counted:
+            delivery.is_migration_counted = True
             self._metrics.migrated(why.value, is_handed_over=delivery.can_migrate(why))
         return why is not None and delivery.can_migrate(why)
 
     def __repr__(self) -> str:
-        return f"<Deliveries {len(self._under_way)} active, {self._fence!r}>"
+        return f"<Deliveries {len(self._active)} active, {self._fence!r}>"

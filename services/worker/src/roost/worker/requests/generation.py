@@ -9,12 +9,12 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
-from roost.cluster.limits import GENERATION_ID_BYTES, HAND_ON_ATTEMPTS, MAX_PROMPT_BYTES, MAX_WAITED_S
+from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
 from roost.cluster.worker_state import CacheResult
 from roost.worker.core.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
-from roost.worker.requests.resume_point import NOTHING, Generated
+from roost.worker.requests.resume_point import NOTHING_GENERATED, Generated
 
 MAX_TEMPERATURE = 2.0
 MAX_TOP_K = 1_000
@@ -24,7 +24,7 @@ MAX_SEED = 2**32 - 1
 MAX_PENALTY = 2.0
 MAX_LOGPROBS = 20
 MAX_ATTEMPT = 1_000_000
-MOST_SILENCES = 8  # attempts after which a stalled generation no longer fails over
+MAX_STALL_FAILOVERS = 8  # attempts after which a stalled generation no longer fails over
 
 _SAMPLING_FIELDS = tuple(each.name for each in fields(SamplingParams))
 
@@ -44,7 +44,7 @@ class GenerationRequest(SamplingParams):
     decision_id: str = ""
     waited_s: float = 0.0
     waited_for_load: bool = False
-    generated: Generated = NOTHING
+    generated: Generated = NOTHING_GENERATED
     generation_id: bytes = b""
     attempt: int = 0
     resume_policy: ResumePolicy = ResumePolicy.FAST
@@ -72,24 +72,24 @@ class GenerationRequest(SamplingParams):
         check_victims(self.spare_copies, "spare_copies")
 
     @property
-    def asked(self) -> Input:
+    def engine_input(self) -> Input:
         """The input for the engine: a chat, an embedding request or a plain prompt."""
         return self.chat or self.embedding or self.prompt
 
     @property
-    def can_go_on(self) -> bool:
+    def is_resumable(self) -> bool:
         """Whether the caller allows another worker to resume this generation."""
         return bool(self.generation_id) and self.resume_policy is not ResumePolicy.NEVER
 
     @property
-    def may_be_handed_on(self) -> bool:
+    def can_reroute(self) -> bool:
         """Whether the request may be re-routed while queued. The attempt limit prevents routing loops."""
-        return self.attempt in HAND_ON_ATTEMPTS and self.can_go_on
+        return self.attempt in REROUTE_ATTEMPTS and self.is_resumable
 
     @property
-    def may_leave_silence(self) -> bool:
+    def can_fail_over_on_stall(self) -> bool:
         """Whether the request may fail over when its engine stalls. The attempt limit only bounds retries: no output is lost."""
-        return self.attempt <= MOST_SILENCES and self.can_go_on
+        return self.attempt <= MAX_STALL_FAILOVERS and self.is_resumable
 
     @property
     def resume(self) -> Resume | None:
@@ -102,13 +102,13 @@ class GenerationRequest(SamplingParams):
             raise InvalidField("max_tokens", f"must be at most {spec.max_tokens}, the limit of {spec.name} (got {self.max_tokens})")
         max_tokens = self.max_tokens or spec.tokens_unless_told(is_chat=self.chat is not None)
         if self.generated.first_index > max_tokens:
-            told = self.generated.first_index
+            resumed_tokens = self.generated.first_index
             raise InvalidField(
-                "generated.tokens", f"must be at most max_tokens, {max_tokens} (got {told}); send the first attempt's max_tokens"
+                "generated.tokens", f"must be at most max_tokens, {max_tokens} (got {resumed_tokens}); send the first attempt's max_tokens"
             )
         params = {name: getattr(self, name) for name in _SAMPLING_FIELDS}
         params.update(top_p=self.top_p or 1.0, repeat_penalty=self.repeat_penalty or 1.0)
-        return Sampling(max_tokens, request_id=self.request_id, is_bound_asked_for=self.max_tokens > 0 or self.chat is None, **params)
+        return Sampling(max_tokens, request_id=self.request_id, max_tokens_is_explicit=self.max_tokens > 0 or self.chat is None, **params)
 
 
 def _check_prompt(prompt: str) -> None:

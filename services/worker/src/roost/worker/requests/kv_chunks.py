@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.v1 import worker_pb2
-from roost.worker.engines.byte_chunks import PIECE_BYTES
+from roost.worker.engines.byte_chunks import CHUNK_BYTES
 from roost.worker.engines.interface import KvCache
 from roost.worker.requests.resume_point import MAX_FINGERPRINT
 
@@ -18,13 +18,13 @@ class BadKvCache(Exception):
     """The received KV cache does not match its header or checksum."""
 
 
-def parts_of(state: KvCache, lease_s: float) -> Iterator[Part]:
+def split_kv_cache(state: KvCache, lease_s: float) -> Iterator[Part]:
     """Yield the messages that transfer a KV cache: a header, the data chunks and a SHA-256 checksum."""
     digest = hashlib.sha256()
     yield Part(state=worker_pb2.GenerationState(fingerprint=state.fingerprint, size_bytes=state.size_bytes, lease_s=lease_s))
     for whole in state.pieces:
-        for at in range(0, len(whole), PIECE_BYTES):
-            piece = whole[at : at + PIECE_BYTES]
+        for at in range(0, len(whole), CHUNK_BYTES):
+            piece = whole[at : at + CHUNK_BYTES]
             digest.update(piece)
             yield Part(piece=piece)
     yield Part(sha256=digest.digest())
@@ -41,21 +41,21 @@ class IncomingKvCache:
         self.size_bytes = head.size_bytes
         self._fingerprint = head.fingerprint
         self._pieces: list[bytes] = []
-        self._came = 0
+        self._received_bytes = 0
         self._digest = hashlib.sha256()
 
     def add(self, part: Part) -> KvCache | None:
         """Add a message. Return the complete KV cache after the checksum, else None. Raises BadKvCache."""
         if part.WhichOneof("part") == "sha256":
-            if self._came != self.size_bytes or part.sha256 != self._digest.digest():
-                raise BadKvCache(f"KV cache is truncated or corrupt: received {self._came} of {self.size_bytes} bytes")
+            if self._received_bytes != self.size_bytes or part.sha256 != self._digest.digest():
+                raise BadKvCache(f"KV cache is truncated or corrupt: received {self._received_bytes} of {self.size_bytes} bytes")
             return KvCache(self._fingerprint, tuple(self._pieces))
-        self._came += len(part.piece)
-        if not part.piece or self._came > self.size_bytes:
-            raise BadKvCache(f"invalid KV cache chunk: received {self._came} bytes, expected {self.size_bytes}")
+        self._received_bytes += len(part.piece)
+        if not part.piece or self._received_bytes > self.size_bytes:
+            raise BadKvCache(f"invalid KV cache chunk: received {self._received_bytes} bytes, expected {self.size_bytes}")
         self._digest.update(part.piece)
         self._pieces.append(part.piece)
         return None
 
     def __repr__(self) -> str:
-        return f"<IncomingKvCache {self._came}/{self.size_bytes} bytes>"
+        return f"<IncomingKvCache {self._received_bytes}/{self.size_bytes} bytes>"

@@ -22,13 +22,15 @@ from roost.worker.core.kv_store import LEASE_S, KvStore
 from roost.worker.engines.interface import KvCache
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.requests.generation import GenerationRequest
-from roost.worker.requests.kv_chunks import BadKvCache, IncomingKvCache, Part, parts_of
+from roost.worker.requests.kv_chunks import BadKvCache, IncomingKvCache, Part, split_kv_cache
 
-LOOK_S: Final = 0.05  # interval for polling whether all KV caches were fetched
-STEP_S: Final = 3.0  # timeout per message; generous, since a dead peer fails immediately and a prefill is slower than a slow transfer
+POLL_INTERVAL_S: Final = 0.05  # interval for polling whether all KV caches were fetched
+MESSAGE_TIMEOUT_S: Final = (
+    3.0  # timeout per message; generous, since a dead peer fails immediately and a prefill is slower than a slow transfer
+)
 
 Write = Callable[[Part], Awaitable[None]]
-Coming = Awaitable[KvCache | None]
+PendingKvCache = Awaitable[KvCache | None]
 log = get_logger()
 
 
@@ -39,7 +41,7 @@ class SchedulerLink(Protocol):
     def channel(self) -> grpc.aio.Channel | None: ...
 
 
-class NotFetched(Exception):
+class KvFetchFailed(Exception):
     """A KV cache could not be fetched."""
 
 
@@ -49,7 +51,7 @@ class KvTransfer:
     def __init__(
         self,
         node_id: str,
-        deciders: Sequence[SchedulerLink],
+        schedulers: Sequence[SchedulerLink],
         tls: TlsFiles | None,
         metrics: WorkerMetrics,
         *,
@@ -57,66 +59,66 @@ class KvTransfer:
         limit_bytes: int,
     ) -> None:
         self._node_id = node_id
-        self._deciders = deciders
+        self._schedulers = schedulers
         self._tls = tls
         self._metrics = metrics
         self._clock = clock
-        self._kept: KvStore[KvCache] = KvStore(limit_bytes)
+        self._store: KvStore[KvCache] = KvStore(limit_bytes)
 
     # --- outgoing ---
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """The size of the largest KV cache that can still be stored."""
-        return self._kept.room_bytes
+        return self._store.free_bytes
 
-    def keep(self, generation_id: bytes, state: KvCache) -> None:
+    def put(self, generation_id: bytes, state: KvCache) -> None:
         """Store a migrating generation's KV cache until it is fetched or its lease expires."""
-        self._kept.keep(generation_id, state, state.size_bytes, self._clock())
+        self._store.put(generation_id, state, state.size_bytes, self._clock())
 
-    def forget(self) -> None:
+    def expire(self) -> None:
         """Drop expired KV caches. Call this periodically."""
-        self._kept.forget(self._clock())
+        self._store.expire(self._clock())
 
     async def send(self, generation_id: bytes, write: Write) -> None:
         """Stream a stored KV cache through `write`, then drop it. Raises StateGone if it is missing or its lease expires."""
         now = self._clock()
-        kept = self._kept.find(generation_id, now)
-        if kept is None:
+        entry = self._store.find(generation_id, now)
+        if entry is None:
             raise StateGone(self._node_id)
-        lease_s = kept.until - now
+        lease_s = entry.until - now
         try:
             async with asyncio.timeout(lease_s):
-                for part in parts_of(kept.state, lease_s):
+                for part in split_kv_cache(entry.state, lease_s):
                     await write(part)
         except TimeoutError:
             raise StateGone(self._node_id) from None
-        self._kept.drop(generation_id)
-        self._metrics.state_travelled("sent", kept.size_bytes)
+        self._store.drop(generation_id)
+        self._metrics.record_kv_bytes("sent", entry.size_bytes)
 
     async def wait_fetched(self) -> None:
         """Wait until every stored KV cache is fetched or expired, which takes at most one lease."""
-        while self._kept:
-            await asyncio.sleep(LOOK_S)
-            self.forget()
+        while self._store:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.expire()
 
     # --- incoming ---
 
     @asynccontextmanager
-    async def coming(self, request: GenerationRequest) -> AsyncIterator[Coming | None]:
+    async def prefetch(self, request: GenerationRequest) -> AsyncIterator[PendingKvCache | None]:
         """Fetch the request's KV cache from its previous worker in the background. Yield the task, or None if there is nothing to fetch."""
         before = request.generated
         if not (before.handed_over_by and before.ids and request.generation_id):
             yield None
             return
-        fetching = asyncio.create_task(self._fetched(before.handed_over_by, request.generation_id), name="KV cache fetch")
+        fetching = asyncio.create_task(self._try_fetch(before.handed_over_by, request.generation_id), name="KV cache fetch")
         try:
             yield fetching
         finally:
             fetching.cancel()
             await asyncio.wait({fetching})
 
-    async def _fetched(self, worker_id: str, generation_id: bytes) -> KvCache | None:
+    async def _try_fetch(self, worker_id: str, generation_id: bytes) -> KvCache | None:
         """Fetch a KV cache within LEASE_S. On failure, log the cause and return None."""
         result, why = "fetched", ""
         try:
@@ -124,23 +126,23 @@ class KvTransfer:
                 return await self._fetch(worker_id, generation_id)
         except StateGone as error:
             result, why = "gone", str(error)
-        except (NotFetched, BadKvCache, TimeoutError) as error:
+        except (KvFetchFailed, BadKvCache, TimeoutError) as error:
             result, why = "failed", str(error) or "the fetch timed out"
         except grpc.aio.AioRpcError as error:
-            refusal = from_rpc_error(error)
-            result, why = "gone" if isinstance(refusal, StateGone) else "failed", str(refusal)
+            rejection = from_rpc_error(error)
+            result, why = "gone" if isinstance(rejection, StateGone) else "failed", str(rejection)
         finally:
-            self._metrics.state_fetched(result)
+            self._metrics.record_kv_fetch(result)
         log.info("state_not_fetched", worker=worker_id, why=why)
         return None
 
     async def _fetch(self, worker_id: str, generation_id: bytes) -> KvCache:
         if worker_id == self._node_id:  # the generation resumes on the same worker
-            kept = self._kept.find(generation_id, self._clock())
-            if kept is None:
+            entry = self._store.find(generation_id, self._clock())
+            if entry is None:
                 raise StateGone(self._node_id)
-            self._kept.drop(generation_id)
-            return kept.state
+            self._store.drop(generation_id)
+            return entry.state
         async with open_channel(await self._address_of(worker_id), tls=self._tls, has_retries=False) as channel:
             call = worker_pb2_grpc.WorkerStub(channel).ExportState(worker_pb2.ExportStateRequest(generation_id=generation_id))
             try:
@@ -150,35 +152,35 @@ class KvTransfer:
 
     async def _receive(self, call: grpc.aio.UnaryStreamCall[worker_pb2.ExportStateRequest, Part]) -> KvCache:
         incoming = IncomingKvCache(await _next(call))
-        if not self._kept.reserve(incoming.size_bytes):
-            raise NotFetched(f"a KV cache of {incoming.size_bytes} bytes does not fit; raise state_memory")
+        if not self._store.reserve(incoming.size_bytes):
+            raise KvFetchFailed(f"a KV cache of {incoming.size_bytes} bytes does not fit; raise state_memory")
         try:
             while True:
                 state = incoming.add(await _next(call))
                 if state is not None:
-                    self._metrics.state_travelled("received", incoming.size_bytes)
+                    self._metrics.record_kv_bytes("received", incoming.size_bytes)
                     return state
         finally:
-            self._kept.release(incoming.size_bytes)
+            self._store.release(incoming.size_bytes)
 
     async def _address_of(self, worker_id: str) -> str:
         """Resolve a worker's address through a scheduler, so that callers cannot point this worker at any host. Raises KvFetchFailed."""
         request = scheduler_pb2.GetClusterStateRequest(worker=worker_id)
-        for decider in self._deciders:
-            if decider.channel is not None:
-                state = await scheduler_pb2_grpc.SchedulerStub(decider.channel).GetClusterState(request, timeout=STEP_S)
+        for scheduler in self._schedulers:
+            if scheduler.channel is not None:
+                state = await scheduler_pb2_grpc.SchedulerStub(scheduler.channel).GetClusterState(request, timeout=MESSAGE_TIMEOUT_S)
                 if state.workers:
                     return state.workers[0].report.peer_address or state.workers[0].report.address
-        raise NotFetched(f"no scheduler has an address for {worker_id}")
+        raise KvFetchFailed(f"no scheduler has an address for {worker_id}")
 
     def __repr__(self) -> str:
-        return f"<KvTransfer {self._kept!r}>"
+        return f"<KvTransfer {self._store!r}>"
 
 
 async def _next(call: grpc.aio.UnaryStreamCall[worker_pb2.ExportStateRequest, Part]) -> Part:
     """Read the next message within MESSAGE_TIMEOUT_S. Raises KvFetchFailed if the stream ends."""
-    async with asyncio.timeout(STEP_S):
+    async with asyncio.timeout(MESSAGE_TIMEOUT_S):
         part = await call.read()
     if not isinstance(part, Part):
-        raise NotFetched("the stream ended before the KV cache was complete")
+        raise KvFetchFailed("the stream ended before the KV cache was complete")
     return part

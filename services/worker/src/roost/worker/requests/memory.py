@@ -7,7 +7,7 @@ from typing import Final
 
 from roost.worker.requests.generation import GenerationRequest
 
-COMING: Final = 9  # measured extra copies during receipt: chunks, joined bytes, parsed message and the next request
+RECEIVE_OVERHEAD: Final = 9  # measured extra copies during receipt: chunks, joined bytes, parsed message and the next request
 
 
 def memory_of(request: GenerationRequest) -> tuple[int, int]:
@@ -17,4 +17,4 @@ def memory_of(request: GenerationRequest) -> tuple[int, int]:
         texts += [text for message in request.chat.messages for text in (message.content, message.more)]
     if request.embedding is not None:
         texts += request.embedding.inputs
-    return sum(map(getsizeof, texts)), COMING * sum(map(len, texts))
+    return sum(map(getsizeof, texts)), RECEIVE_OVERHEAD * sum(map(len, texts))

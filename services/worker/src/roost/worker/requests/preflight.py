@@ -17,8 +17,8 @@ from roost.worker.engines.interface import NO_CHAT_TEMPLATE, NO_EMBEDDINGS, Engi
 from roost.worker.timeouts import scaled_timeout
 
 CHECK_TIMEOUT_S: Final = 30.0  # allows for reading a vocabulary from a slow disk; remote servers have their own timeout
-REMEMBERED_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
-MAX_REMEMBERED: Final = 1024
+FAILURE_TTL_S: Final = 0.5  # how long a failure is cached, to absorb bursts; shorter than the scheduler's backoff
+MAX_CACHED_FAILURES: Final = 1024
 
 log = get_logger()
 
@@ -29,13 +29,13 @@ class PreflightChecks:
     def __init__(self, engines: Mapping[str, Engine], *, clock: Callable[[], float]) -> None:
         self._engines = engines
         self._clock = clock
-        self._looking: dict[str, asyncio.Task[None]] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
         self._failed: dict[str, tuple[float, ModelSpec, str]] = {}
-        self._taps: list[Callable[[ModelLoadFailed], None]] = []
+        self._observers: list[Callable[[ModelLoadFailed], None]] = []
 
-    def tap(self, tap: Callable[[ModelLoadFailed], None]) -> None:
+    def add_observer(self, add_observer: Callable[[ModelLoadFailed], None]) -> None:
         """Register an observer that is called once for each failed model check."""
-        self._taps.append(tap)
+        self._observers.append(add_observer)
 
     def check_prompt(self, spec: ModelSpec, prompt: Input) -> None:
         """Raise InvalidField if the prompt is certain to exceed the context window, or the model does not support embeddings."""
@@ -43,7 +43,7 @@ class PreflightChecks:
             raise InvalidField("input", NO_EMBEDDINGS)
         text = max(prompt.inputs, key=len) if isinstance(prompt, Embedding) else text_of_prompt(prompt)
         engine = self._engines.get(spec.engine)
-        least = 0 if engine is None or not spec.context_tokens else engine.least_tokens(text)
+        least = 0 if engine is None or not spec.context_tokens else engine.min_tokens(text)
         if least >= spec.context_tokens > 0:
             limit = spec.context_tokens
             raise InvalidField(
@@ -55,37 +55,37 @@ class PreflightChecks:
         """Raise InvalidField if the model is known to have no chat template."""
         engine = self._engines.get(spec.engine)
         with contextlib.suppress(OSError, ValueError):  # `check_model` reports unreadable files
-            if engine is not None and not await engine.has_chats(spec):
+            if engine is not None and not await engine.supports_chat(spec):
                 raise InvalidField("messages", NO_CHAT_TEMPLATE)
 
-    async def look(self, spec: ModelSpec) -> None:
+    async def check_model(self, spec: ModelSpec) -> None:
         """Check that the model can be loaded. Raises ModelLoadFailed with the cause."""
         failed = self._failed.get(spec.name)
-        if failed is not None and failed[1] == spec and self._clock() < failed[0] + REMEMBERED_S:
+        if failed is not None and failed[1] == spec and self._clock() < failed[0] + FAILURE_TTL_S:
             raise ModelLoadFailed(spec.name, failed[2])
-        looking = self._looking.get(spec.name)
-        if looking is None:
-            looking = self._looking[spec.name] = asyncio.create_task(self._look(spec), name=f"preflight {spec.name}")
-            looking.add_done_callback(lambda _: self._looking.pop(spec.name))
-        await asyncio.shield(looking)
+        task = self._running.get(spec.name)
+        if task is None:
+            task = self._running[spec.name] = asyncio.create_task(self._run_check(spec), name=f"preflight {spec.name}")
+            task.add_done_callback(lambda _: self._running.pop(spec.name))
+        await asyncio.shield(task)
         if (failed := self._failed.get(spec.name)) is not None:
             raise ModelLoadFailed(spec.name, failed[2])
 
-    async def _look(self, spec: ModelSpec) -> None:
+    async def _run_check(self, spec: ModelSpec) -> None:
         """Run one check and cache its failure. Never raises, because all waiters may have been cancelled."""
-        was = self._failed.pop(spec.name, None)
-        why = await self._what_is_wrong(spec)
+        previous = self._failed.pop(spec.name, None)
+        why = await self._find_problem(spec)
         if not why:
             return
-        if was is None or was[2] != why:
+        if previous is None or previous[2] != why:
             log.warning("model_cannot_load", model=spec.name, why=why)
-        if len(self._failed) >= MAX_REMEMBERED:
+        if len(self._failed) >= MAX_CACHED_FAILURES:
             self._failed.clear()
         self._failed[spec.name] = (self._clock(), spec, why)
-        for tap in self._taps:
-            tap(ModelLoadFailed(spec.name, why))
+        for add_observer in self._observers:
+            add_observer(ModelLoadFailed(spec.name, why))
 
-    async def _what_is_wrong(self, spec: ModelSpec) -> str:
+    async def _find_problem(self, spec: ModelSpec) -> str:
         engine = self._engines.get(spec.engine)
         if engine is None:
             return f"this worker has no engine named {spec.engine}"
@@ -99,4 +99,4 @@ class PreflightChecks:
         return ""
 
     def __repr__(self) -> str:
-        return f"<PreflightChecks {len(self._looking)} running, {len(self._failed)} failed>"
+        return f"<PreflightChecks {len(self._running)} running, {len(self._failed)} failed>"

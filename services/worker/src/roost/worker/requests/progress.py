@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from roost.worker.core.jobs import Job
-from roost.worker.core.request_status import GenerationPhase, RequestStatus, reading
+from roost.worker.core.request_status import GenerationPhase, RequestStatus, prefill_status
 from roost.worker.engines.interface import FinishReason, PrefillDone
 from roost.worker.requests.generation import PhaseTimes
 
@@ -19,13 +19,13 @@ class RequestProgress:
         self.tokens = 0
         self.approximate_because = ""
         self.used_state = False
-        self.leave: Callable[[int], None] | None = None  # see PrefillDone
+        self.request_export: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
         self.can_continue = True  # see PrefillDone
         self.reason: FinishReason | None = None
         self._resumed_from = 0
-        self._told_tokens = -1
-        self._read, self._of = 0, 0
+        self._reported_tokens = -1
+        self._prefilled, self._prefill_total = 0, 0
         self._accepted_at = 0.0
         self._ready_at = 0.0
         self._granted_at: float | None = None
@@ -48,13 +48,13 @@ class RequestProgress:
         self._granted_at = now
         self._ready_at = min(now, max(self._accepted_at, ready_at))
 
-    def reading(self, read: int, of: int) -> None:
+    def prefill_progress(self, read: int, of: int) -> None:
         """Record that the prefill has processed `read` of `of` tokens."""
-        self._read, self._of = read, of
+        self._prefilled, self._prefill_total = read, of
 
-    def prompt_read(self, read: PrefillDone) -> None:
+    def prefill_done(self, read: PrefillDone) -> None:
         """Record the end of the prefill. An earlier `approximate_because` takes precedence."""
-        self.prompt_tokens, self.used_state, self.leave = read.prompt_tokens, read.used_state, read.leave
+        self.prompt_tokens, self.used_state, self.request_export = read.prompt_tokens, read.used_state, read.request_export
         self.can_continue = read.can_continue
         self.approximate_because = self.approximate_because or read.approximate_because
 
@@ -66,25 +66,25 @@ class RequestProgress:
         self.tokens += 1
         return self.tokens - 1
 
-    def running(self, now: float) -> RequestStatus | None:
+    def running_status(self, now: float) -> RequestStatus | None:
         """Return the prefill or decode status, or None if the request has no slot yet."""
         if self._granted_at is None:
             return None
         if self._first_at is not None:
             return RequestStatus(GenerationPhase.DECODE)
-        return reading(self._read, self._of, now - self._granted_at)
+        return prefill_status(self._prefilled, self._prefill_total, now - self._granted_at)
 
     def finished(self, reason: FinishReason, prompt_tokens: int, completion_tokens: int) -> None:
         """Record the engine's finish reason and token counts. A count of -1 keeps the value tracked here."""
         self.reason = reason
-        self._told_tokens = completion_tokens
+        self._reported_tokens = completion_tokens
         if prompt_tokens >= 0:
             self.prompt_tokens = prompt_tokens
 
     @property
     def completion_tokens(self) -> int:
         """The engine's count of generated tokens, or the number streamed if it reported none."""
-        return self.tokens if self._told_tokens < 0 else self._told_tokens
+        return self.tokens if self._reported_tokens < 0 else self._reported_tokens
 
     @property
     def tokens_here(self) -> int:

@@ -84,4 +84,4 @@ def _check_lengths(generated: Generated) -> None:
         raise InvalidField("generated.resumes", f"must be 0-{MAX_RESUMES} (got {generated.resumes})")
 
 
-NOTHING: Final = Generated()
+NOTHING_GENERATED: Final = Generated()

@@ -16,7 +16,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.sizes import format_size
-from roost.worker.engines.process.sandbox import confined, harmless
+from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
 from roost.worker.store.checksums import hash_file
 
 POLL_S: Final = 0.1  # interval between checks for cancellation
@@ -42,53 +42,53 @@ class ModelBuilder:
     cancelled: threading.Event
 
 
-def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, making: ModelBuilder) -> None:
+def quantize(spec: ModelSpec, paths: tuple[Path, Path], quantization: str, builder: ModelBuilder) -> None:
     """Quantize `paths[0]` into `paths[1]`. Raises ModelLoadFailed, Cancelled."""
     log = paths[1].with_suffix(".log")
-    making = replace(making, environment=harmless(making.environment))
-    command = confined(_QUANTIZE, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
-    code, words = run(command, log, making, lambda: None)
+    builder = replace(builder, environment=filter_environment(builder.environment))
+    command = sandboxed_command(_QUANTIZE, str(paths[0]), str(paths[1]), quantization, str(QUANTIZE_THREADS))
+    code, output = run(command, log, builder, lambda: None)
     if code != 0:
-        raise ModelLoadFailed(spec.name, f"{paths[0]} could not be quantized to {quantization}: {'; '.join(words[-3:])[-600:]}")
+        raise ModelLoadFailed(spec.name, f"{paths[0]} could not be quantized to {quantization}: {'; '.join(output[-3:])[-600:]}")
 
 
-def fetch(spec: ModelSpec, source: str, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
+def fetch(spec: ModelSpec, source: str, paths: tuple[Path, Path], report: Report, builder: ModelBuilder) -> None:
     """Download a file through the staging folder `paths[0]` to `paths[1]`, verifying its digest if the source has one.
 
     An interrupted download resumes from the staging folder. Raises ModelLoadFailed, Cancelled.
     """
     folder, target = paths
-    [path] = _fetch_into(folder, spec, source, report, making)
+    [path] = _fetch_into(folder, spec, source, report, builder)
     path.replace(target)
     shutil.rmtree(folder)
 
 
-def convert(spec: ModelSpec, paths: tuple[Path, Path], report: Report, making: ModelBuilder) -> None:
+def convert(spec: ModelSpec, paths: tuple[Path, Path], report: Report, builder: ModelBuilder) -> None:
     """Download a safetensors model into `paths[0]` and convert it to the GGUF file `paths[1]`. Raises ModelLoadFailed, Cancelled."""
     folder, target = paths
-    published = _fetch_into(folder, spec, spec.source, report, making)[0].parent
+    published = _fetch_into(folder, spec, spec.source, report, builder)[0].parent
     report(f"{spec.name}: converting to GGUF")
-    making = replace(making, environment=harmless(making.environment))
-    code, words = run(confined(_CONVERT, str(published), str(target)), folder / "log", making, lambda: None)
+    builder = replace(builder, environment=filter_environment(builder.environment))
+    code, output = run(sandboxed_command(_CONVERT, str(published), str(target)), folder / "log", builder, lambda: None)
     if code >= 0:  # if the converter was killed, keep the download for a retry
         shutil.rmtree(folder)
     if code != 0:
         raise ModelLoadFailed(
-            spec.name, f"{spec.source} could not be converted to GGUF: {words[-1][:600] if words else f'exit code {code}'}"
+            spec.name, f"{spec.source} could not be converted to GGUF: {output[-1][:600] if output else f'exit code {code}'}"
         )
 
 
-def _fetch_into(folder: Path, spec: ModelSpec, source: str, report: Report, making: ModelBuilder) -> list[Path]:
+def _fetch_into(folder: Path, spec: ModelSpec, source: str, report: Report, builder: ModelBuilder) -> list[Path]:
     """Download and verify all files of a source, and return their paths. Raises ModelLoadFailed, Cancelled."""
     folder.mkdir(exist_ok=True)
     log = folder / "log"
     progress = BuildProgress(spec.name, folder, log, report)
-    code, words = run(confined(_FETCH, source, str(folder)), log, making, progress.look)
+    code, output = run(sandboxed_command(_FETCH, source, str(folder)), log, builder, progress.poll)
     if code != 0:
-        raise ModelLoadFailed(spec.name, f"{source} could not be fetched: {words[-1][:600] if words else f'exit code {code}'}")
-    fetched = [json.loads(line) for line in words if line.startswith('{"path"')]
+        raise ModelLoadFailed(spec.name, f"{source} could not be fetched: {output[-1][:600] if output else f'exit code {code}'}")
+    fetched = [json.loads(line) for line in output if line.startswith('{"path"')]
     for file in fetched:
-        found = hash_file(Path(file["path"]), making.cancelled.is_set) if file["sha256"] else ""
+        found = hash_file(Path(file["path"]), builder.cancelled.is_set) if file["sha256"] else ""
         if found != file["sha256"]:
             shutil.rmtree(folder)  # a corrupt download cannot be resumed
             raise ModelLoadFailed(spec.name, f"the download from {source} has sha256 {found}; the source specifies {file['sha256']}")
@@ -103,17 +103,17 @@ class BuildProgress:
         self._folder = folder
         self._log = log
         self._report = report
-        self._told_at = time.monotonic()
-        self._there = self._size()
+        self._reported_at = time.monotonic()
+        self._downloaded = self._size()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         now = time.monotonic()
-        if now - self._told_at < PROGRESS_S:
+        if now - self._reported_at < PROGRESS_S:
             return
-        there = self._size()
-        pace = (there - self._there) / (now - self._told_at)
-        self._report(f"{self._name}: {format_size(there)} of {self._whole()} downloaded, {format_size(max(0, round(pace)))}/s")
-        self._told_at, self._there = now, there
+        downloaded = self._size()
+        rate = (downloaded - self._downloaded) / (now - self._reported_at)
+        self._report(f"{self._name}: {format_size(downloaded)} of {self._total_size()} downloaded, {format_size(max(0, round(rate)))}/s")
+        self._reported_at, self._downloaded = now, downloaded
 
     def _size(self) -> int:
         sizes = 0
@@ -122,7 +122,7 @@ class BuildProgress:
                 sizes += path.stat().st_size if path.is_file() else 0
         return sizes
 
-    def _whole(self) -> str:
+    def _total_size(self) -> str:
         """Return the formatted total size: the largest that the child has logged, since it logs single files before the total."""
         sizes = []
         for line in self._log.read_text("utf-8", "replace").splitlines():
@@ -131,22 +131,22 @@ class BuildProgress:
         return format_size(max(sizes)) if sizes else "an unknown size"
 
 
-def run(command: Sequence[str], log: Path, making: ModelBuilder, look: Callable[[], None]) -> tuple[int, list[str]]:
+def run(command: Sequence[str], log: Path, builder: ModelBuilder, on_poll: Callable[[], None]) -> tuple[int, list[str]]:
     """Run a command, calling `on_poll` while it runs. Return its exit code and output lines. Raises Cancelled."""
     try:
         with (
-            log.open("wb") as said,
+            log.open("wb") as log_file,
             subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
-                env={**making.environment, "GGML_NO_BACKTRACE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"},
+                stdout=log_file,
+                stderr=log_file,
+                env={**builder.environment, "GGML_NO_BACKTRACE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"},
                 start_new_session=True,
             ) as process,
         ):
             try:
-                _wait(process, making.cancelled, look)
+                _wait(process, builder.cancelled, on_poll)
             except BaseException:  # including Ctrl-C
                 process.kill()
                 raise
@@ -155,8 +155,8 @@ def run(command: Sequence[str], log: Path, making: ModelBuilder, look: Callable[
         log.unlink(missing_ok=True)
 
 
-def _wait(process: subprocess.Popen[bytes], cancelled: threading.Event, look: Callable[[], None]) -> None:
+def _wait(process: subprocess.Popen[bytes], cancelled: threading.Event, on_poll: Callable[[], None]) -> None:
     while process.poll() is None:
         if cancelled.wait(POLL_S):
             raise Cancelled
-        look()
+        on_poll()

@@ -36,10 +36,10 @@ def hash_file(path: Path, is_cancelled: Callable[[], bool] = lambda: False) -> s
     return digest.hexdigest()
 
 
-def noted_sha256(path: Path, notes_dir: Path, is_cancelled: Callable[[], bool] = lambda: False) -> str:
+def cached_sha256(path: Path, notes_dir: Path, is_cancelled: Callable[[], bool] = lambda: False) -> str:
     """Return the file's SHA-256, from a valid stamp in `notes_dir` or by hashing it. Raises OSError, HashingCancelled."""
     note = notes_dir / f"{path.name}-{short_digest(os.fsencode(path.absolute()))}.sha256"
-    known = _noted(path, note)
+    known = _read_stamp(path, note)
     if known:
         return known
     sha256 = hash_file(path, is_cancelled)
@@ -52,7 +52,7 @@ def noted_sha256(path: Path, notes_dir: Path, is_cancelled: Callable[[], bool] =
 def is_stamped(path: Path, stamp: Path, sha256: str) -> bool:
     """Return whether the stamp shows that the file, at its current size and mtime, was verified against `sha256`."""
     try:
-        return bool(json.loads(stamp.read_text("utf-8")) == _stamped(path, sha256))
+        return bool(json.loads(stamp.read_text("utf-8")) == _stamp_content(path, sha256))
     except (OSError, ValueError):
         return False
 
@@ -60,20 +60,20 @@ def is_stamped(path: Path, stamp: Path, sha256: str) -> bool:
 def write_stamp(path: Path, stamp: Path, sha256: str) -> None:
     """Atomically record `sha256` for the file's current size and mtime. Raises OSError."""
     temporary = stamp.with_name(f"{stamp.name}.{os.getpid()}.{threading.get_ident()}")
-    write_file(temporary, json.dumps(_stamped(path, sha256)), SHARED)
+    write_file(temporary, json.dumps(_stamp_content(path, sha256)), SHARED)
     temporary.replace(stamp)
 
 
-def _noted(path: Path, note: Path) -> str:
+def _read_stamp(path: Path, note: Path) -> str:
     """Return the digest in a stamp file, or "" if the stamp is missing or stale."""
     try:
         noted = json.loads(note.read_text("utf-8"))
         sha256 = noted["sha256"]
-        return str(sha256) if noted == _stamped(path, sha256) else ""
+        return str(sha256) if noted == _stamp_content(path, sha256) else ""
     except (OSError, ValueError, TypeError, KeyError):
         return ""
 
 
-def _stamped(path: Path, sha256: str) -> dict[str, int | str]:
+def _stamp_content(path: Path, sha256: str) -> dict[str, int | str]:
     found = path.stat()
     return {"size_bytes": found.st_size, "modified_ns": found.st_mtime_ns, "sha256": sha256}

@@ -12,10 +12,10 @@ from typing import Final
 
 import httpx
 
-from roost.cluster.errors import words_of
+from roost.cluster.errors import message_of
 from roost.cluster.sizes import format_size
 
-TRIES: Final = 5  # consecutive attempts without progress
+MAX_ATTEMPTS: Final = 5  # consecutive attempts without progress
 FIRST_PAUSE_S: Final = 0.1  # each further pause is 4 times longer; together they outlast a server restart
 _BUSY: Final = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
 
@@ -24,16 +24,16 @@ class DownloadFailed(Exception):
     """The source did not deliver the file, or the disk is too full for it."""
 
 
-def say(**what: str | int) -> None:
+def emit_json(**what: str | int) -> None:
     """Print one JSON line for the parent process."""
     sys.stdout.write(f"{json.dumps(what)}\n")
     sys.stdout.flush()
 
 
-def check_room(folder: Path, size_bytes: int, *, there_bytes: int = 0) -> None:
+def check_disk_space(folder: Path, size_bytes: int, *, existing_bytes: int = 0) -> None:
     """Raise DownloadFailed if the rest of the download does not fit on the disk."""
     free = shutil.disk_usage(folder).free
-    if size_bytes - there_bytes > free:
+    if size_bytes - existing_bytes > free:
         raise DownloadFailed(f"it needs {format_size(size_bytes)} but only {format_size(free)} are free in {folder}")
 
 
@@ -41,54 +41,60 @@ def fetch_file(client: httpx.Client, url: str, path: Path) -> None:
     """Download `url` to `path` with retries, resuming a partial file. Raises DownloadFailed, OSError."""
     failures = 0
     while True:
-        there = path.stat().st_size if path.exists() else 0
+        existing = path.stat().st_size if path.exists() else 0
         try:
-            if _fetch_rest(client, url, path, there):
+            if _fetch_rest(client, url, path, existing):
                 return
         except httpx.HTTPError as error:
-            failures = 1 if path.exists() and path.stat().st_size > there else failures + 1
-            if failures == TRIES:
-                raise DownloadFailed(f"{url}: {words_of(error)}") from error
+            failures = 1 if path.exists() and path.stat().st_size > existing else failures + 1
+            if failures == MAX_ATTEMPTS:
+                raise DownloadFailed(f"{url}: {message_of(error)}") from error
             time.sleep(FIRST_PAUSE_S * 4 ** (failures - 1))
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            came = path.stat().st_size
+            received = path.stat().st_size
             path.unlink()  # do not leave the disk full
             raise DownloadFailed(
-                f"{url}: the disk of {path.parent} is full; removed the partial download of {format_size(came)}"
+                f"{url}: the disk of {path.parent} is full; removed the partial download of {format_size(received)}"
             ) from error
 
 
-def _fetch_rest(client: httpx.Client, url: str, path: Path, there: int) -> bool:
+def _fetch_rest(client: httpx.Client, url: str, path: Path, existing: int) -> bool:
     """Download the rest of the file, or restart if it changed on the server. Return whether it is complete.
 
     Raises httpx.HTTPError, DownloadFailed.
     """
     version = path.with_name(f"{path.name}.version")  # the partial file's ETag or Last-Modified
-    known = version.read_text(encoding="latin-1") if there and version.exists() else ""
-    headers = {"Accept-Encoding": "identity", **({"Range": f"bytes={there}-"} if there else {}), **({"If-Range": known} if known else {})}
-    with client.stream("GET", url, headers=headers) as answer:
-        if answer.status_code == httpx.codes.REQUESTED_RANGE_NOT_SATISFIABLE:
-            if answer.headers.get("content-range", "").endswith(f"/{there}"):
+    known = version.read_text(encoding="latin-1") if existing and version.exists() else ""
+    headers = {
+        "Accept-Encoding": "identity",
+        **({"Range": f"bytes={existing}-"} if existing else {}),
+        **({"If-Range": known} if known else {}),
+    }
+    with client.stream("GET", url, headers=headers) as response:
+        if response.status_code == httpx.codes.REQUESTED_RANGE_NOT_SATISFIABLE:
+            if response.headers.get("content-range", "").endswith(f"/{existing}"):
                 return True
             path.unlink()
             return False
-        if answer.status_code >= httpx.codes.INTERNAL_SERVER_ERROR or answer.status_code in _BUSY:
-            answer.raise_for_status()
-        if not answer.is_success:
-            raise DownloadFailed(f"{url}: the server returned {answer.status_code} {answer.reason_phrase}")
-        if answer.status_code == httpx.codes.PARTIAL_CONTENT and not answer.headers.get("content-range", "").startswith(f"bytes {there}-"):
+        if response.status_code >= httpx.codes.INTERNAL_SERVER_ERROR or response.status_code in _BUSY:
+            response.raise_for_status()
+        if not response.is_success:
+            raise DownloadFailed(f"{url}: the server returned {response.status_code} {response.reason_phrase}")
+        if response.status_code == httpx.codes.PARTIAL_CONTENT and not response.headers.get("content-range", "").startswith(
+            f"bytes {existing}-"
+        ):
             path.unlink()  # some caches return a different range than requested
             return False
-        if answer.status_code != httpx.codes.PARTIAL_CONTENT:
-            there = 0
-            version.write_text(_version(answer.headers), encoding="latin-1")
-        size = there + int(answer.headers.get("content-length", 0))
-        say(size=size)
-        check_room(path.parent, size, there_bytes=there)
-        with path.open("ab" if there else "wb") as file:
-            for block in answer.iter_raw():
+        if response.status_code != httpx.codes.PARTIAL_CONTENT:
+            existing = 0
+            version.write_text(_version(response.headers), encoding="latin-1")
+        size = existing + int(response.headers.get("content-length", 0))
+        emit_json(size=size)
+        check_disk_space(path.parent, size, existing_bytes=existing)
+        with path.open("ab" if existing else "wb") as file:
+            for block in response.iter_raw():
                 file.write(block)
     return True
 

@@ -12,9 +12,9 @@ from typing import Final
 
 import httpx
 
-from roost.cluster.errors import words_of
+from roost.cluster.errors import message_of
 from roost.cluster.models.sources import hub_file
-from roost.worker.store.download import DownloadFailed, fetch_file, say
+from roost.worker.store.download import DownloadFailed, emit_json, fetch_file
 
 TIMEOUT_S: Final = 30.0
 
@@ -37,13 +37,13 @@ def main(source: str, folder: Path) -> int:
     try:
         fetched = _from_hub(source, folder) if source.startswith("hf:") else [from_web(source, folder)]
     except (DownloadFailed, OSError, ValueError) as error:
-        sys.stderr.write(f"{words_of(error)}\n")
+        sys.stderr.write(f"{message_of(error)}\n")
         return 1
     except ImportError as error:
         sys.stderr.write(f"{error} (huggingface_hub comes with the extra `llamacpp` of Roost)\n")
         return 1
     for path, sha256 in fetched:
-        say(path=str(path), sha256=sha256)
+        emit_json(path=str(path), sha256=sha256)
     return 0
 
 

@@ -12,8 +12,8 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.gguf.engine import batch_tokens_of
-from roost.worker.engines.gguf.header import BadGguf, parts_of, read_shape
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, needs_of, server_needs_of
+from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory
 from roost.worker.engines.llama_server.engine import cache_types_of
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
@@ -36,12 +36,12 @@ class MemoryPlan:
             path = self._file_of(spec)
             if path is None:
                 return spec
-            spec = self._with_a_context_that_fits(_as_trained(spec, path), path)
-            return fitted(spec, needs_in(path, spec), self._budget_bytes)
+            spec = self._fit_context(_cap_to_trained_context(spec, path), path)
+            return fit_to_budget(spec, estimate_file_memory(path, spec), self._budget_bytes)
         except (BadGguf, OSError):
             return spec
 
-    def _with_a_context_that_fits(self, spec: ModelSpec, path: Path) -> ModelSpec:
+    def _fit_context(self, spec: ModelSpec, path: Path) -> ModelSpec:
         """Shorten the context if process overhead pushes a single full context over the budget plus SLACK.
 
         A model whose weights and context alone exceed the budget is left unchanged, and is rejected later.
@@ -49,7 +49,7 @@ class MemoryPlan:
         most = int(self._budget_bytes * (1 + SLACK))
 
         def takes(tokens: int) -> tuple[int, int]:
-            needs = needs_in(path, replace(spec, context_tokens=tokens))
+            needs = estimate_file_memory(path, replace(spec, context_tokens=tokens))
             weights = max(needs.weights, spec.size_bytes)
             return weights + needs.context, weights + needs.context + needs.process
 
@@ -64,19 +64,19 @@ class MemoryPlan:
         return replace(spec, context_tokens=fitting * CONTEXT_STEP)
 
 
-def _as_trained(spec: ModelSpec, path: Path) -> ModelSpec:
+def _cap_to_trained_context(spec: ModelSpec, path: Path) -> ModelSpec:
     """Cap a default context length at the model's training length, which is 512 tokens for most embedding models."""
-    trained = read_shape(path).whole("context_length")
+    trained = read_shape(path).get_int("context_length")
     return replace(spec, context_tokens=trained) if 0 < trained < spec.context_tokens == DEFAULT_CONTEXT_TOKENS else spec
 
 
-def needs_in(path: Path, spec: ModelSpec) -> MemoryNeeds:
+def estimate_file_memory(path: Path, spec: ModelSpec) -> MemoryNeeds:
     """Estimate the memory needs of the model at `path` under the entry's limits. Raises BadGguf, OSError."""
-    weights_bytes = sum(part.stat().st_size for part in parts_of(path))
+    weights_bytes = sum(part.stat().st_size for part in shards_of(path))
     header, batch_tokens = read_shape(path), batch_tokens_of(spec)
     if spec.engine == LLAMACPP:
-        return needs_of(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
-    return server_needs_of(
+        return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
+    return estimate_server_memory(
         header,
         weights_bytes=weights_bytes,
         context_tokens=spec.context_tokens,
@@ -86,15 +86,15 @@ def needs_in(path: Path, spec: ModelSpec) -> MemoryNeeds:
     )
 
 
-def fitted(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> ModelSpec:
+def fit_to_budget(spec: ModelSpec, needs: MemoryNeeds, budget_bytes: int) -> ModelSpec:
     """Return the entry with `max_parallel` reduced until its contexts fit the budget. Pure.
 
     If not even one context fits, the entry keeps its true size and requests for it are rejected. If only the process overhead exceeds the
     budget, the model is given the whole budget.
     """
     needs = replace(needs, weights=max(needs.weights, spec.size_bytes))
-    room = budget_bytes - needs.weights - needs.process
-    parallel = max(1, min(spec.max_parallel, room // needs.context if needs.context else spec.max_parallel))
+    available = budget_bytes - needs.weights - needs.process
+    parallel = max(1, min(spec.max_parallel, available // needs.context if needs.context else spec.max_parallel))
     memory_bytes = needs.total(parallel)
     if needs.weights + needs.context <= budget_bytes:
         memory_bytes = min(memory_bytes, budget_bytes)

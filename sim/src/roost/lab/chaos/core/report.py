@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.lab.chaos.core.scenario import ChaosScenario
-from roost.lab.chaos.core.scenarios import ENGINES, ROWS
+from roost.lab.chaos.core.scenarios import CHAOS_SCENARIOS, ENGINES
 
-MEDIAN_S: Final = 0.5  # a stall that a reader of the stream barely notices
-GOODPUT: Final = 0.9
-WORST_S: Final = 4.0  # 3 s to detect a silent worker, plus 1 s to fail over
+MAX_MEDIAN_RECOVERY_S: Final = 0.5  # a stall that a reader of the stream barely notices
+MIN_GOODPUT: Final = 0.9
+MAX_RECOVERY_S: Final = 4.0  # 3 s to detect a silent worker, plus 1 s to fail over
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +42,10 @@ class Trial:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class ScenarioResult:
     """A scenario's trials. `skipped` is the reason why none ran; `broken` holds the errors of aborted trials."""
 
-    row: ChaosScenario
+    scenario: ChaosScenario
     seed: int
     trials: tuple[Trial, ...] = ()
     skipped: str = ""
@@ -60,20 +60,20 @@ class Result:
         bad = sum(trial.lost + trial.repeated + trial.wrong for trial in self.trials)
         failures = [failure.partition(":")[0] for trial in self.trials for failure in trial.failures]
         stale = sum(trial.stale_commands for trial in self.trials)
-        asleep = sum(trial.tokens == 0 for trial in self.trials)
+        empty_trials = sum(trial.tokens == 0 for trial in self.trials)
         checks = (
             (bad > 0, f"{bad} tokens lost, repeated or wrong"),
             (bool(failures), f"{len(failures)} requests failed ({', '.join(sorted(set(failures)))})"),
-            (asleep > 0, f"{asleep} trials without a token"),
-            (self.goodput < GOODPUT, f"goodput {self.goodput:.2f} of the rate before the overload"),
-            (self.median_s > MEDIAN_S, f"median recovery above {MEDIAN_S:g} s"),
-            (self.worst_s > WORST_S, f"worst recovery above {WORST_S:g} s"),
+            (empty_trials > 0, f"{empty_trials} trials without a token"),
+            (self.goodput < MIN_GOODPUT, f"goodput {self.goodput:.2f} of the rate before the overload"),
+            (self.median_s > MAX_MEDIAN_RECOVERY_S, f"median recovery above {MAX_MEDIAN_RECOVERY_S:g} s"),
+            (self.worst_s > MAX_RECOVERY_S, f"worst recovery above {MAX_RECOVERY_S:g} s"),
             (stale > 0, f"{stale} commands executed for a deposed leader"),
         )
-        return (*broken, *(words for is_missed, words in checks if is_missed))
+        return (*broken, *(message for is_missed, message in checks if is_missed))
 
     @property
-    def is_whole(self) -> bool:
+    def is_lossless(self) -> bool:
         """Return whether no token or request was lost, regardless of recovery time."""
         return (
             bool(self.trials)
@@ -107,22 +107,22 @@ class Result:
         return "; ".join(("missed: " if place == 0 else "") + miss for place, miss in enumerate(self.misses)) or "holds"
 
 
-def command(result: Result, *, trials: int, duration_s: float) -> str:
+def repeat_command(result: ScenarioResult, *, trials: int, duration_s: float) -> str:
     """Return the command line that reproduces a result."""
-    engine = f" --engine {result.row.engine}" if result.row.engine else ""
-    return f"roost chaos --rows {result.row.name}{engine} --trials {trials} --seed {result.seed} --duration {duration_s:g}"
+    engine = f" --engine {result.scenario.engine}" if result.scenario.engine else ""
+    return f"roost chaos --rows {result.scenario.name}{engine} --trials {trials} --seed {result.seed} --duration {duration_s:g}"
 
 
-def cells(result: Result) -> tuple[str, ...]:
+def cells(result: ScenarioResult) -> tuple[str, ...]:
     """Format a result as table cells, in the order of HEADINGS."""
-    trials, row = result.trials, result.row
-    says = f"{row.says} ({row.engine})" if row.engine else row.says
+    trials, scenario = result.trials, result.scenario
+    description = f"{scenario.description} ({scenario.engine})" if scenario.engine else scenario.description
     if not trials:
-        return (says, row.mode, "0", "", "", "", "", "", "", "", "", result.verdict)
+        return (description, scenario.mode, "0", "", "", "", "", "", "", "", "", result.verdict)
     bad = "/".join(str(sum(getattr(trial, name) for trial in trials)) for name in ("lost", "repeated", "wrong"))
     return (
-        says,
-        row.mode,
+        description,
+        scenario.mode,
         str(len(trials)),
         str(sum(trial.requests for trial in trials)),
         str(sum(trial.tokens for trial in trials)),
@@ -131,7 +131,7 @@ def cells(result: Result) -> tuple[str, ...]:
         f"{result.median_s:.2f}/{result.worst_s:.2f}",
         f"{max(trial.longest_s for trial in trials):.2f}",
         result.leaderless,
-        f"{result.goodput:.2f}" if row.crowd else "",
+        f"{result.goodput:.2f}" if scenario.is_overload else "",
         result.verdict,
     )
 
@@ -152,19 +152,19 @@ HEADINGS: Final = (
 )
 
 
-def page(results: Sequence[Result], *, trials: int, duration_s: float, before: str = "") -> str:
+def render_report(results: Sequence[ScenarioResult], *, trials: int, duration_s: float, before: str = "") -> str:
     """Render the Markdown report. Scenarios that were not run keep their rows from the previous report, `before`."""
-    own_engine = {row.name: row.engine for row in ROWS}
-    lines = {(found[1], found[2] or own_engine.get(found[1])): line for line in before.splitlines() if (found := _PLAYED.search(line))}
+    own_engine = {scenario.name: scenario.engine for scenario in CHAOS_SCENARIOS}
+    lines = {(found[1], found[2] or own_engine.get(found[1])): line for line in before.splitlines() if (found := _RESULT_ROW.search(line))}
     for result in results:
-        line = f"| {' | '.join(cells(result))} | `{command(result, trials=trials, duration_s=duration_s)}` |"
-        lines[result.row.name, result.row.engine] = line
+        line = f"| {' | '.join(cells(result))} | `{repeat_command(result, trials=trials, duration_s=duration_s)}` |"
+        lines[result.scenario.name, result.scenario.engine] = line
     table = ["| " + " | ".join((*HEADINGS, "Command")) + " |", "|" + " --- |" * (len(HEADINGS) + 1)]
-    table += [lines[row.name, engine] for row in ROWS for engine in ("", *ENGINES) if (row.name, engine) in lines]
-    return PAGE.format(table="\n".join(table), median=MEDIAN_S, worst=WORST_S, goodput=GOODPUT)
+    table += [lines[scenario.name, engine] for scenario in CHAOS_SCENARIOS for engine in ("", *ENGINES) if (scenario.name, engine) in lines]
+    return PAGE.format(table="\n".join(table), median=MAX_MEDIAN_RECOVERY_S, worst=MAX_RECOVERY_S, goodput=MIN_GOODPUT)
 
 
-_PLAYED: Final = re.compile(r"^\| .*`roost chaos --rows (\S+)(?: --engine (\S+))? ")
+_RESULT_ROW: Final = re.compile(r"^\| .*`roost chaos --rows (\S+)(?: --engine (\S+))? ")
 PAGE: Final = """# Reliability
 
 Generated by `roost chaos --page FILE`: do not edit. Each row is a fault scenario on a real cluster of processes on one machine. Clients

@@ -13,51 +13,58 @@ class FaultKind(enum.Enum):
     """A fault applied to a process, or to its network or files."""
 
     KILL = "kill -9"
-    END = "SIGTERM"
+    TERMINATE = "SIGTERM"
     STOP = "SIGSTOP"
     CONTINUE = "SIGCONT"
     START = "start"
     RESTART = "SIGTERM and start"
-    RENEW = "SIGTERM and start, and it is back before anything else happens"
-    AHEAD = "SIGTERM and start, its clock an hour ahead"
-    BEHIND = "SIGTERM and start, its clock an hour behind"
-    SPOIL = "from now on it says nothing, or answers 500"  # stop responding (proxy) or return HTTP 500 (model server)
-    BREAK_OFF = "from now on it says three tokens and then nothing"
-    MEND = "it behaves well again"
-    MOVE = "it drains, and its streams go on elsewhere at once"
-    TAKE = "it takes requests again"
+    RESTART_AND_WAIT = "SIGTERM and start, and it is back before anything else happens"
+    CLOCK_AHEAD = "SIGTERM and start, its clock an hour ahead"
+    CLOCK_BEHIND = "SIGTERM and start, its clock an hour behind"
+    FAIL_REQUESTS = "from now on it says nothing, or answers 500"  # stop responding (proxy) or return HTTP 500 (model server)
+    STALL_STREAMS = "from now on it says three tokens and then nothing"
+    RECOVER = "it behaves well again"
+    DRAIN = "it drains, and its streams go on elsewhere at once"
+    UNDRAIN = "it takes requests again"
     STOP_ENGINE = "SIGSTOP to the engine's process that it started"
-    MUTE = "nothing that it answers arrives"  # its state reports still arrive
-    LOSE = "a quarter of the datagrams to it are lost"
-    DEAFEN = "nothing that is gossiped to it arrives"  # its outgoing gossip still arrives
-    PART = "no datagram to it or from it arrives"
-    CUT_STREAMS = "no stream of gossip reaches it"
-    CUT_OFF = "nothing that it sends to etcd arrives"
+    DROP_RESPONSES = "nothing that it answers arrives"  # its state reports still arrive
+    PACKET_LOSS = "a quarter of the datagrams to it are lost"
+    DROP_INBOUND_GOSSIP = "nothing that is gossiped to it arrives"  # its outgoing gossip still arrives
+    DROP_UDP = "no datagram to it or from it arrives"
+    DROP_TCP = "no stream of gossip reaches it"
+    DROP_ETCD = "nothing that it sends to etcd arrives"
     HEAL = "everything arrives again"
     GARBAGE = "random bytes to each of its ports"
-    ODD = "callers that vanish, that do not read, and that read slowly"
+    MISBEHAVING_CLIENTS = "callers that vanish, that do not read, and that read slowly"
     CORRUPT = "its model's file is overwritten with nonsense"
     REMOVE = "its model's file is gone"
     RESTORE = "its model's file is there and whole again"
-    FILL = "the disk on which everybody logs and records is full"
-    FREE = "that disk has room again"
+    FILL_DISK = "the disk on which everybody logs and records is full"
+    FREE_DISK = "that disk has room again"
 
     @property
-    def is_of_network(self) -> bool:
-        return self in {FaultKind.MUTE, FaultKind.LOSE, FaultKind.DEAFEN, FaultKind.PART, FaultKind.CUT_STREAMS, FaultKind.CUT_OFF}
+    def is_network_fault(self) -> bool:
+        return self in {
+            FaultKind.DROP_RESPONSES,
+            FaultKind.PACKET_LOSS,
+            FaultKind.DROP_INBOUND_GOSSIP,
+            FaultKind.DROP_UDP,
+            FaultKind.DROP_TCP,
+            FaultKind.DROP_ETCD,
+        }
 
 
-class Backdrop(enum.Enum):
+class ChaosBackend(enum.Enum):
     """The model backend of a scenario's workers."""
 
     SIMULATED = "simulated tokens"
-    FRONTS = "simulated tokens; callers reach each worker through a front that can fall silent while the worker reports on"
+    PROXIES = "simulated tokens; callers reach each worker through a front that can fall silent while the worker reports on"
     SERVERS = "a model server of its own beside each worker"
     REAL = "llama.cpp and a real model"
     SMALL_DISK = "simulated tokens; logs and recorded decisions are on a small disk"
 
 
-INEXACT: Final = "llama-server"  # its output depends on what else is in the batch
+NONDETERMINISTIC_ENGINE: Final = "llama-server"  # its output depends on what else is in the batch
 CALLERS: Final = 6  # half the slots of 2 workers, so capacity suffices after a fault
 CALL_S: Final = 60.0  # long enough that clients wait instead of failing
 TOKENS: Final = 120  # per response; about 1 s of generation, so that faults hit running streams
@@ -69,7 +76,7 @@ class Step:
     """One fault, `after_s` seconds after the first. It hits one randomly chosen process of `role`, or all if `is_on_every`."""
 
     after_s: float
-    act: FaultKind
+    kind: FaultKind
     role: str
     is_on_every: bool = False
 
@@ -86,19 +93,19 @@ class ChaosScenario:
     """
 
     name: str
-    says: str
+    description: str
     mode: str
     steps: tuple[Step, ...]
     callers: int = CALLERS
     call_s: float = CALL_S
     tokens: int = TOKENS
-    crowd: bool = False
+    is_overload: bool = False
     workers: int = WORKERS
-    backdrop: Backdrop = Backdrop.SIMULATED
+    backend: ChaosBackend = ChaosBackend.SIMULATED
     engine: str = ""
     worker_flags: tuple[str, ...] = ()
     coordinators: int = 1
-    apart_s: float = 0.0
+    jitter_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,34 +113,34 @@ class ScheduledFault:
     """A fault on a named process, `at_s` seconds after the load starts."""
 
     at_s: float
-    act: FaultKind
+    kind: FaultKind
     process: str
 
 
-WORKER, SIDECAR, COORDINATOR, FRONT, SERVER = "worker", "sidecar", "coordinator", "front", "server"
+WORKER, SIDECAR, COORDINATOR, PROXY, SERVER = "worker", "sidecar", "coordinator", "front", "server"
 LEADER, ETCD_LEADER, ETCD = "leader", "etcd-leader", "etcd"  # the first two resolve to the leader at the first fault
 NEXT_WORKER: Final = "next worker"  # the worker after the randomly chosen one
 
 
-def schedule(row: ChaosScenario, *, begins_s: float, rng: Rng) -> tuple[ScheduledFault, ...]:
+def schedule(scenario: ChaosScenario, *, begins_s: float, rng: Rng) -> tuple[ScheduledFault, ...]:
     """Return a scenario's faults in time order. One random index selects the worker and its sidecar, proxy or model server.
 
     The first fault comes up to 0.5 s after `begins_s`, so that trials interrupt streams at different tokens.
     """
-    victim = int(rng.random() * row.workers) + 1
+    victim = int(rng.random() * scenario.workers) + 1
     begins_s += rng.random() * 0.5
-    later_s = rng.random() * row.apart_s if row.apart_s else 0.0
+    later_s = rng.random() * scenario.jitter_s if scenario.jitter_s else 0.0
     return tuple(
-        ScheduledFault(begins_s + step.after_s + (later_s if step.after_s else 0.0), step.act, process)
-        for step in row.steps
-        for process in _processes(step, row, victim=victim)
+        ScheduledFault(begins_s + step.after_s + (later_s if step.after_s else 0.0), step.kind, process)
+        for step in scenario.steps
+        for process in _processes(step, scenario, victim=victim)
     )
 
 
-def _processes(step: Step, row: ChaosScenario, *, victim: int) -> tuple[str, ...]:
+def _processes(step: Step, scenario: ChaosScenario, *, victim: int) -> tuple[str, ...]:
     if step.role in {COORDINATOR, LEADER, ETCD_LEADER}:
         return (step.role,)
     if step.role == NEXT_WORKER:
-        return (f"{WORKER}-{victim % row.workers + 1}",)
-    numbers = range(1, (row.coordinators if step.role == ETCD else row.workers) + 1) if step.is_on_every else (victim,)
+        return (f"{WORKER}-{victim % scenario.workers + 1}",)
+    numbers = range(1, (scenario.coordinators if step.role == ETCD else scenario.workers) + 1) if step.is_on_every else (victim,)
     return tuple(f"{step.role}-{number}" for number in numbers)

@@ -14,32 +14,32 @@ class CheckedStream:
     """
 
     expected: Sequence[str]
-    differs: bool = False
-    due: int = 0
+    may_differ: bool = False
+    next_index: int = 0
     lost: int = 0
     repeated: int = 0
     wrong: int = 0
 
-    def hear(self, index: int, text: str) -> None:
+    def check_token(self, index: int, text: str) -> None:
         """Check a received token's index and text."""
-        if index < self.due:
+        if index < self.next_index:
             self.repeated += 1
             return
-        self.lost += index - self.due
-        self.due = index + 1
-        if not self.differs and (index >= len(self.expected) or self.expected[index] != text):
+        self.lost += index - self.next_index
+        self.next_index = index + 1
+        if not self.may_differ and (index >= len(self.expected) or self.expected[index] != text):
             self.wrong += 1
 
     def complete(self) -> None:
         """Mark the stream as complete, and count expected tokens that never arrived as lost."""
-        if self.differs:
+        if self.may_differ:
             return
-        self.lost += max(0, len(self.expected) - self.due)
-        self.due = max(self.due, len(self.expected))
+        self.lost += max(0, len(self.expected) - self.next_index)
+        self.next_index = max(self.next_index, len(self.expected))
 
 
 @dataclass
-class Pauses:
+class StallTracker:
     """Measure token stalls after the first fault, in seconds.
 
     `recovery_s` is the longest time in which requests were open and none received a token. `longest_s` is the longest wait of a single
@@ -83,15 +83,15 @@ class Pauses:
 
 
 @dataclass
-class Useful:
+class GoodputTracker:
     """Arrival times of the tokens of completed requests, for computing goodput."""
 
-    told_at: list[float] = field(default_factory=list)
+    token_times: list[float] = field(default_factory=list)
 
-    def add(self, told_at: Sequence[float]) -> None:
+    def add(self, token_times: Sequence[float]) -> None:
         """Add the token times of a completed request."""
-        self.told_at += told_at
+        self.token_times += token_times
 
     def rate(self, begins: float, ends: float) -> float:
         """Return the tokens per second between two times."""
-        return sum(begins <= at < ends for at in self.told_at) / (ends - begins)
+        return sum(begins <= at < ends for at in self.token_times) / (ends - begins)

@@ -12,44 +12,46 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final
 
-from roost.lab.chaos.stand_ins.behaviour import BREAK_OFF_AFTER, Behaviour, SignalledBehaviour
+from roost.lab.chaos.stand_ins.behaviour import STALL_AFTER_TOKENS, Behaviour, SignalledBehaviour
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.simulated import SimulatedText
 
 MODEL: Final = "told"
 TOKEN_S: Final = 0.01
-PATIENCE_S: Final = 60.0  # length of a stall; clients time out sooner
+STALL_S: Final = 60.0  # length of a stall; clients time out sooner
 
 
-class MadeUpAnswers(BaseHTTPRequestHandler):
+class FakeCompletionsHandler(BaseHTTPRequestHandler):
     """Stream simulated completions, or fail as the current failure mode dictates."""
 
-    moody: SignalledBehaviour
+    behaviour: SignalledBehaviour
 
     def do_GET(self) -> None:
-        self._begin(200, "application/json")
+        self._send_headers(200, "application/json")
         self.wfile.write(json.dumps({"data": [{"id": MODEL}]}).encode())
 
     def do_POST(self) -> None:
-        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if self.moody.mood is Behaviour.SPOILT:
-            self._begin(500, "application/json")
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.behaviour.mode is Behaviour.FAILING:
+            self._send_headers(500, "application/json")
             self.wfile.write(b'{"error": {"message": "out of luck"}}')
             return
-        self._begin(200, "text/event-stream")
-        text = SimulatedText(MODEL, 0, asked["prompt"], Sampling(max_tokens=1))
-        last = asked["max_tokens"] - 1
+        self._send_headers(200, "text/event-stream")
+        text = SimulatedText(MODEL, 0, request["prompt"], Sampling(max_tokens=1))
+        last = request["max_tokens"] - 1
         for index in range(last + 1):
-            if self.moody.mood is Behaviour.BREAKING_OFF and index >= BREAK_OFF_AFTER:
-                threading.Event().wait(PATIENCE_S)
+            if self.behaviour.mode is Behaviour.STALLING and index >= STALL_AFTER_TOKENS:
+                threading.Event().wait(STALL_S)
             time.sleep(TOKEN_S)
-            self._say({"choices": [{"index": 0, "text": text.next_token().text, "finish_reason": "length" if index == last else None}]})
+            self._send_event(
+                {"choices": [{"index": 0, "text": text.next_token().text, "finish_reason": "length" if index == last else None}]}
+            )
         self.wfile.write(b"data: [DONE]\n\n")
 
-    def _say(self, chunk: object) -> None:
+    def _send_event(self, chunk: object) -> None:
         self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
 
-    def _begin(self, status: int, kind: str) -> None:
+    def _send_headers(self, status: int, kind: str) -> None:
         self.send_response(status)
         self.send_header("Content-Type", kind)
         self.end_headers()
@@ -59,8 +61,8 @@ class MadeUpAnswers(BaseHTTPRequestHandler):
 
 
 def main(port: str) -> None:
-    MadeUpAnswers.moody = SignalledBehaviour()
-    server = ThreadingHTTPServer(("127.0.0.1", int(port)), MadeUpAnswers)
+    FakeCompletionsHandler.behaviour = SignalledBehaviour()
+    server = ThreadingHTTPServer(("127.0.0.1", int(port)), FakeCompletionsHandler)
     server.daemon_threads = True
     server.serve_forever()
 

@@ -23,7 +23,7 @@ class WorkerProxy:
 
     def __init__(self, worker: worker_pb2_grpc.WorkerAsyncStub) -> None:
         self._worker = worker
-        self._moody = SignalledBehaviour()
+        self._behaviour = SignalledBehaviour()
 
     async def generate(self, request: GenerateRequest, context: grpc.aio.ServicerContext[GenerateRequest, GenerateResponse]) -> None:
         """See roost.v1.Worker.Generate."""
@@ -31,7 +31,7 @@ class WorkerProxy:
         tokens = 0
         try:
             async for response in call:
-                if tokens >= self._moody.most_tokens and not response.HasField("accepted"):
+                if tokens >= self._behaviour.token_limit and not response.HasField("accepted"):
                     await asyncio.Event().wait()  # stall until the client cancels
                 tokens += response.HasField("token")
                 await context.write(response)
@@ -43,9 +43,9 @@ class WorkerProxy:
 
 async def main(port: str, worker: str) -> None:
     async with grpc.aio.insecure_channel(worker) as channel:
-        front = WorkerProxy(worker_pb2_grpc.WorkerStub(channel))
+        proxy = WorkerProxy(worker_pb2_grpc.WorkerStub(channel))
         method = grpc.unary_stream_rpc_method_handler(
-            front.generate, request_deserializer=GenerateRequest.FromString, response_serializer=GenerateResponse.SerializeToString
+            proxy.generate, request_deserializer=GenerateRequest.FromString, response_serializer=GenerateResponse.SerializeToString
         )
         server = grpc.aio.server()
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Generate": method}),))

@@ -9,7 +9,7 @@ from roost.lab.experiments.plan import RunPlan
 from roost.lab.experiments.reporting.statistics import Verdict
 from roost.sim.records import RunRecord
 
-Carry = Callable[[RunPlan], RunRecord]
+PlanRunner = Callable[[RunPlan], RunRecord]
 """Run a plan, in the simulator or on real processes."""
 
 Progress = Callable[[str], None]

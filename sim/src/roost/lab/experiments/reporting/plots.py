@@ -59,10 +59,10 @@ def _panel(axes: Axes, chart: Chart) -> None:
             axes.fill_between(line.xs, line.low, line.high, color=colour, alpha=0.15, linewidth=0)
     axes.set(title=chart.title, xlabel=chart.x_label, ylabel=chart.y_label, xscale=chart.x_scale, yscale=chart.y_scale)
     low, high = axes.get_ylim()
-    for at, word in chart.marks:
+    for at, text in chart.marks:
         axes.axvline(at, color="#555555", linewidth=1.0, linestyle=":")
         axes.annotate(
-            word, (at, 0.02), xycoords=("data", "axes fraction"), xytext=(3, 0), textcoords="offset points", color="#555555", fontsize=8
+            text, (at, 0.02), xycoords=("data", "axes fraction"), xytext=(3, 0), textcoords="offset points", color="#555555", fontsize=8
         )
     axes.set_ylim(0.0 if chart.y_scale == "linear" else low, high)
     for scale, axis in ((chart.x_scale, axes.xaxis), (chart.y_scale, axes.yaxis)):

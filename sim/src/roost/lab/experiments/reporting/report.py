@@ -17,7 +17,7 @@ from roost.lab.experiments.reporting.plots import draw
 FOLDERS = {1: "1-performance", 2: "2-fault-tolerance", 3: "3-evenness", 4: "4-reality", 5: "5-migration", 6: "6-foresight"}
 
 
-def write(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, carried_by: str, out: Path) -> Path:
+def write(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, runner_name: str, out: Path) -> Path:
     """Write the folder OUT/N-NAME/ and return the path of its report.md. `runner_name` states what ran the experiment."""
     folder = out / FOLDERS[outcome.number]
     folder.mkdir(parents=True, exist_ok=True)
@@ -25,17 +25,17 @@ def write(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command
         draw(figure, folder)
     for number, table in enumerate(outcome.tables, 1):
         (folder / f"table-{number}.csv").write_text(_csv(table), encoding="utf-8")
-    played = outcome.setting or asdict(setup)
-    found = {"command": command, "carried_by": carried_by, "seeds": list(seeds), "setup": played, "measured": outcome.measured}
-    (folder / "results.json").write_text(json.dumps(_plain(found), indent=1, allow_nan=False) + "\n", encoding="utf-8")
+    setting = outcome.setting or asdict(setup)
+    found = {"command": command, "carried_by": runner_name, "seeds": list(seeds), "setup": setting, "measured": outcome.measured}
+    (folder / "results.json").write_text(json.dumps(_to_json(found), indent=1, allow_nan=False) + "\n", encoding="utf-8")
     report = folder / "report.md"
-    report.write_text(_markdown(outcome, setup, seeds, command, carried_by), encoding="utf-8")
+    report.write_text(_markdown(outcome, setup, seeds, command, runner_name), encoding="utf-8")
     return report
 
 
-def _markdown(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, carried_by: str) -> str:
+def _markdown(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], command: str, runner_name: str) -> str:
     lines = [f"# Experiment {outcome.number}: {outcome.title}", "", f"**{outcome.question}**", ""]
-    lines += [f"Generated with `{command}`, run by {carried_by}, seeds {_span(seeds)}. {outcome.setting or describe(setup)}", ""]
+    lines += [f"Generated with `{command}`, run by {runner_name}, seeds {_span(seeds)}. {outcome.setting or describe(setup)}", ""]
     lines += ["## Results", ""]
     for claim in outcome.claims:
         lines += [f"- *{claim.hypothesis}* **{claim.verdict.value.capitalize()}.** {claim.because}"]
@@ -58,10 +58,10 @@ def _markdown(outcome: ExperimentResult, setup: Setup, seeds: Sequence[int], com
 def describe(setup: Setup) -> str:
     """Describe a cluster and its load in prose."""
     cluster = f"{setup.workers} workers with {setup.slots} slots and memory for {setup.places} of {setup.models} models each"
-    asks = f"{setup.rate:g} requests/s (Poisson) for {setup.duration_s:g} s, Zipf ({setup.zipf:g}) model popularity"
+    load = f"{setup.rate:g} requests/s (Poisson) for {setup.duration_s:g} s, Zipf ({setup.zipf:g}) model popularity"
     each = f"{setup.prompt_tokens} prompt and {setup.output_tokens} output tokens each"
     speed = f"a model load takes {setup.load_s:.2f} s, policy {setup.policy}"
-    return f"{cluster}; {asks}, {each}; {speed}. Runs start with empty caches, and the warm-up is included."
+    return f"{cluster}; {load}, {each}; {speed}. Runs start with empty caches, and the warm-up is included."
 
 
 def _span(seeds: Sequence[int]) -> str:
@@ -83,14 +83,14 @@ def _csv(table: Table) -> str:
     return text.getvalue()
 
 
-def _plain(value: object) -> object:
+def _to_json(value: object) -> object:
     """Convert a value for JSON: round floats to 4 decimals, and replace NaN and infinity with None."""
     if isinstance(value, float):
         return None if math.isnan(value) or math.isinf(value) else round(value, 4)
     if is_dataclass(value) and not isinstance(value, type):
-        return _plain(asdict(value))
+        return _to_json(asdict(value))
     if isinstance(value, dict):
-        return {str(key): _plain(each) for key, each in value.items()}
+        return {str(key): _to_json(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
+        return [_to_json(each) for each in value]
     return value

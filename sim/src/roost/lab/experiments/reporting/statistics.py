@@ -41,8 +41,8 @@ def interval(values: Sequence[float]) -> Interval:
     mean = fmean(known)
     if len(known) < 2:
         return Interval(mean, math.nan, math.nan, len(known))
-    reach = float(student_quantile(len(known) - 1, 0.5 + CONFIDENCE / 2)) * stdev(known) / math.sqrt(len(known))
-    return Interval(mean, mean - reach, mean + reach, len(known))
+    half_width = float(student_quantile(len(known) - 1, 0.5 + CONFIDENCE / 2)) * stdev(known) / math.sqrt(len(known))
+    return Interval(mean, mean - half_width, mean + half_width, len(known))
 
 
 def paired(ones: Sequence[float], others: Sequence[float]) -> Interval:

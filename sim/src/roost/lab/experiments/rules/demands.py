@@ -9,8 +9,8 @@ from random import Random
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from roost.lab.experiments.rules.keep_alive import Asks
-from roost.lab.experiments.rules.replicas import Stay
+from roost.lab.experiments.rules.keep_alive import ModelArrivals
+from roost.lab.experiments.rules.replicas import SlotSpan
 from roost.sim.load.popularity import zipf
 from roost.sim.seeds import rng_for
 from roost.sim.traces import TraceRow, models_of, read_trace
@@ -35,48 +35,48 @@ class DemandCase(NamedTuple):
 
     name: str
     is_recorded: bool
-    runs: tuple[Asks, ...]
-    stays: Mapping[str, Sequence[Stay]] = MappingProxyType({})
+    runs: tuple[ModelArrivals, ...]
+    spans: Mapping[str, Sequence[SlotSpan]] = MappingProxyType({})
 
 
-def recorded(path: Path, seed: int) -> DemandCase:
+def load_trace(path: Path, seed: int) -> DemandCase:
     """Load a trace. If it names at most 1 model, spread it over MODELS by Zipf's law. Raises UnreadableTrace or OSError."""
     rows = read_trace(path, seed=seed)
-    name, stays = path.name.split(".")[0], _stays(rows)
+    name, spans = path.name.split(".")[0], _slot_spans(rows)
     if len(models_of(rows)) > 1:
-        return DemandCase(name, is_recorded=True, runs=(tuple((row.arrival_s, row.model) for row in rows),), stays=stays)
+        return DemandCase(name, is_recorded=True, runs=(tuple((row.arrival_s, row.model) for row in rows),), spans=spans)
     pick = zipf(MODELS, ZIPF).picker(rng_for(seed, "models"))
-    asks = tuple((row.arrival_s, _name(pick())) for row in rows)
-    return DemandCase(f"{name}, {MODELS} models", is_recorded=True, runs=(asks,), stays=stays)
+    arrivals = tuple((row.arrival_s, _name(pick())) for row in rows)
+    return DemandCase(f"{name}, {MODELS} models", is_recorded=True, runs=(arrivals,), spans=spans)
 
 
-def _stays(rows: Iterable[TraceRow]) -> Mapping[str, Sequence[Stay]]:
+def _slot_spans(rows: Iterable[TraceRow]) -> Mapping[str, Sequence[SlotSpan]]:
     """Return each request's slot interval, by model. Without a recorded service time, assume an 8B model on an H100."""
-    stays: dict[str, list[Stay]] = {}
+    spans: dict[str, list[SlotSpan]] = {}
     for row in rows:
-        read_s = SPEED.prefill_overhead_s + row.prompt_tokens * SPEED.prefill_s_per_token
-        takes_s = row.service_s or read_s + row.output_tokens * SPEED.decode_s_per_token
-        stays.setdefault(row.model, []).append((row.arrival_s, row.arrival_s + takes_s))
-    return stays
+        prefill_s = SPEED.prefill_overhead_s + row.prompt_tokens * SPEED.prefill_s_per_token
+        takes_s = row.service_s or prefill_s + row.output_tokens * SPEED.decode_s_per_token
+        spans.setdefault(row.model, []).append((row.arrival_s, row.arrival_s + takes_s))
+    return spans
 
 
-def drawn(seeds: Sequence[int]) -> tuple[DemandCase, ...]:
+def synthetic_workloads(seeds: Sequence[int]) -> tuple[DemandCase, ...]:
     """Generate the 4 synthetic workloads: steady, shifting popularity, bursty and periodic."""
     return tuple(
         DemandCase(name, is_recorded=False, runs=tuple(tuple(draw(rng_for(seed, name))) for seed in seeds))
-        for name, draw in (("steady", _steady), ("moving", _moving), ("in bursts", _bursts), ("by the clock", _clock))
+        for name, draw in (("steady", _steady), ("moving", _shifting), ("in bursts", _bursts), ("by the clock", _periodic))
     )
 
 
 def _steady(rng: Random) -> Iterable[tuple[float, str]]:
-    return _drawn(rng, moves_every_s=math.inf)
+    return _poisson_zipf(rng, moves_every_s=math.inf)
 
 
-def _moving(rng: Random) -> Iterable[tuple[float, str]]:
-    return _drawn(rng, moves_every_s=MOVES_EVERY_S)
+def _shifting(rng: Random) -> Iterable[tuple[float, str]]:
+    return _poisson_zipf(rng, moves_every_s=MOVES_EVERY_S)
 
 
-def _drawn(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
+def _poisson_zipf(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
     """Generate Poisson arrivals with Zipf popularity, reshuffling the ranking every `moves_every_s` seconds."""
     pick, names = zipf(MODELS, ZIPF).picker(rng), [_name(number) for number in range(MODELS)]
     now, moves_at = 0.0, moves_every_s
@@ -91,25 +91,25 @@ def _drawn(rng: Random, *, moves_every_s: float) -> Iterable[tuple[float, str]]:
 def _bursts(rng: Random) -> Iterable[tuple[float, str]]:
     """Generate bursts of requests for one model each, 0.1 s apart."""
     pick, now = zipf(MODELS, ZIPF).picker(rng), 0.0
-    asks: list[tuple[float, str]] = []
-    while len(asks) < REQUESTS:
+    arrivals: list[tuple[float, str]] = []
+    while len(arrivals) < REQUESTS:
         now += rng.expovariate(RATE / BURST)
-        model, together = _name(pick()), 1 + int(rng.expovariate(1.0 / BURST))
-        asks += [(now + 0.1 * number, model) for number in range(together)]
-    return sorted(asks)
+        model, burst_size = _name(pick()), 1 + int(rng.expovariate(1.0 / BURST))
+        arrivals += [(now + 0.1 * number, model) for number in range(burst_size)]
+    return sorted(arrivals)
 
 
-def _clock(rng: Random) -> Iterable[tuple[float, str]]:
+def _periodic(rng: Random) -> Iterable[tuple[float, str]]:
     """Generate periodic requests for half of the models, and Poisson requests at similar rates for the rest."""
-    asks: list[tuple[float, str]] = []
+    arrivals: list[tuple[float, str]] = []
     ends_s = REQUESTS / RATE
     for number in range(MODELS):
         period_s = math.exp(rng.uniform(math.log(SHORTEST_PERIOD_S), math.log(LONGEST_PERIOD_S)))
         at_s = rng.uniform(0.0, period_s)
         while at_s < ends_s:
-            asks.append((max(0.0, at_s + rng.gauss(0.0, JITTER * period_s) * (number % 2)), _name(number)))
+            arrivals.append((max(0.0, at_s + rng.gauss(0.0, JITTER * period_s) * (number % 2)), _name(number)))
             at_s += period_s if number % 2 else rng.expovariate(1.0 / period_s)
-    return sorted(asks)
+    return sorted(arrivals)
 
 
 def _name(number: int) -> str:

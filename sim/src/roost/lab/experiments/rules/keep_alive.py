@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean, pstdev
 from typing import Final, NamedTuple, Protocol
 
-from roost.placement.forecast.idle_gaps import COLD_START_LOADS, KNOWN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
+from roost.placement.forecast.idle_gaps import COLD_START_LOADS, MIN_GAPS, SHORTEST_S, IdleGaps, KeepAliveWindow
 
-Asks = Sequence[tuple[float, str]]
+ModelArrivals = Sequence[tuple[float, str]]
 """Requests in arrival order, as (seconds, model)."""
 
 
@@ -21,17 +21,17 @@ class HoldingCost(NamedTuple):
 
     cold_starts: int
     held_s: float
-    loads_ahead: int = 0
+    prewarms: int = 0
 
     def cost_s(self, cold_start_s: float) -> float:
         """Return the total cost in model-seconds. A cold start costs `cold_start_s`; a prewarm costs only the load time."""
-        return self.held_s + cold_start_s * (self.cold_starts + self.loads_ahead / COLD_START_LOADS)
+        return self.held_s + cold_start_s * (self.cold_starts + self.prewarms / COLD_START_LOADS)
 
 
-class Rule(Protocol):
+class KeepAliveRule(Protocol):
     """A keep-alive rule, which decides when an idle model is resident."""
 
-    def ended(self, model: str, gap_s: float) -> None:
+    def record_gap(self, model: str, gap_s: float) -> None:
         """Record that a model was requested again after `gap_s` idle seconds."""
 
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
@@ -39,13 +39,13 @@ class Rule(Protocol):
         ...
 
 
-class Fixed:
+class FixedKeepAlive:
     """A fixed keep-alive time, as in most servers. Set to the cost of a cold start, it is the break-even rule."""
 
     def __init__(self, for_s: float) -> None:
         self._windows = (KeepAliveWindow(0.0, for_s),)
 
-    def ended(self, model: str, gap_s: float) -> None:
+    def record_gap(self, model: str, gap_s: float) -> None:
         """Ignore the gap: this rule does not learn."""
 
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
@@ -53,20 +53,20 @@ class Fixed:
         return self._windows
 
 
-class Learned:
+class LearnedKeepAlive:
     """Roost's rule, which learns from each model's idle gaps. `prewarms` enables loads ahead of expected requests."""
 
-    def __init__(self, cold_start_s: float, *, is_ahead: bool = True) -> None:
+    def __init__(self, cold_start_s: float, *, prewarms: bool = True) -> None:
         self._cold_start_s = cold_start_s
-        self._is_ahead = is_ahead
+        self._prewarms = prewarms
         self._gaps = IdleGaps()
 
-    def ended(self, model: str, gap_s: float) -> None:
-        self._gaps.ended(model, gap_s)
+    def record_gap(self, model: str, gap_s: float) -> None:
+        self._gaps.record_gap(model, gap_s)
 
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
         windows = self._gaps.windows(model, self._cold_start_s)
-        return windows if self._is_ahead else (next(windows),)
+        return windows if self._prewarms else (next(windows),)
 
 
 class HybridHistogram:
@@ -85,7 +85,7 @@ class HybridHistogram:
         self._gaps: dict[str, list[int]] = {}
         self._longer: dict[str, int] = {}
 
-    def ended(self, model: str, gap_s: float) -> None:
+    def record_gap(self, model: str, gap_s: float) -> None:
         if gap_s >= self._range_s:
             self._longer[model] = self._longer.get(model, 0) + 1
         else:
@@ -94,15 +94,15 @@ class HybridHistogram:
     def windows(self, model: str) -> Iterable[KeepAliveWindow]:
         counts = self._gaps.get(model, ())
         total = sum(counts)
-        if total < max(KNOWN_GAPS, self._longer.get(model, 0)) or pstdev(counts) < self.REPRESENTATIVE_CV * fmean(counts):
+        if total < max(MIN_GAPS, self._longer.get(model, 0)) or pstdev(counts) < self.REPRESENTATIVE_CV * fmean(counts):
             return (KeepAliveWindow(0.0, self._range_s),)
         bin_s = self._range_s / self.BINS
-        head_s = _place(counts, 0.05 * total) * bin_s * (1.0 - self.MARGIN)
-        tail_s = (_place(counts, 0.99 * total) + 1) * bin_s * (1.0 + self.MARGIN)
+        head_s = _quantile_bin(counts, 0.05 * total) * bin_s * (1.0 - self.MARGIN)
+        tail_s = (_quantile_bin(counts, 0.99 * total) + 1) * bin_s * (1.0 + self.MARGIN)
         return (KeepAliveWindow(0.0, 0.0), KeepAliveWindow(head_s, tail_s)) if head_s else (KeepAliveWindow(0.0, tail_s),)
 
 
-def _place(counts: Sequence[int], wanted: float) -> int:
+def _quantile_bin(counts: Sequence[int], wanted: float) -> int:
     """Return the first bin at which the cumulative count reaches `wanted`."""
     seen = 0
     for place, count in enumerate(counts):
@@ -112,11 +112,11 @@ def _place(counts: Sequence[int], wanted: float) -> int:
     return len(counts) - 1
 
 
-def play(asks: Asks, rule: Rule) -> HoldingCost:
+def evaluate_keep_alive(arrivals: ModelArrivals, rule: KeepAliveRule) -> HoldingCost:
     """Evaluate a keep-alive rule on a request sequence. Memory is charged until the last request."""
     last: dict[str, float] = {}
-    cold_starts, held_s, loads_ahead = 0, 0.0, 0
-    for now, model in asks:
+    cold_starts, held_s, prewarms = 0, 0.0, 0
+    for now, model in arrivals:
         before = last.get(model)
         last[model] = now
         if before is None:
@@ -126,31 +126,31 @@ def play(asks: Asks, rule: Rule) -> HoldingCost:
         if gap_s <= SHORTEST_S:
             held_s += gap_s
             continue
-        kept = _between(rule.windows(model), gap_s)
-        cold_starts, held_s, loads_ahead = cold_starts + kept.cold_starts, held_s + kept.held_s, loads_ahead + kept.loads_ahead
-        rule.ended(model, gap_s)
+        kept = _gap_cost(rule.windows(model), gap_s)
+        cold_starts, held_s, prewarms = cold_starts + kept.cold_starts, held_s + kept.held_s, prewarms + kept.prewarms
+        rule.record_gap(model, gap_s)
     for model, before in last.items():
-        kept = _between(rule.windows(model), asks[-1][0] - before)
-        held_s, loads_ahead = held_s + kept.held_s, loads_ahead + kept.loads_ahead
-    return HoldingCost(cold_starts, held_s, loads_ahead)
+        kept = _gap_cost(rule.windows(model), arrivals[-1][0] - before)
+        held_s, prewarms = held_s + kept.held_s, prewarms + kept.prewarms
+    return HoldingCost(cold_starts, held_s, prewarms)
 
 
-def _between(windows: Iterable[KeepAliveWindow], gap_s: float) -> HoldingCost:
-    held_s, loads_ahead, is_there = 0.0, 0, False
+def _gap_cost(windows: Iterable[KeepAliveWindow], gap_s: float) -> HoldingCost:
+    held_s, prewarms, is_resident = 0.0, 0, False
     for from_s, until_s in windows:
         if from_s >= gap_s:
             break
-        loads_ahead += from_s > 0
+        prewarms += from_s > 0
         held_s += min(gap_s, until_s) - from_s
-        is_there = gap_s <= until_s
-    return HoldingCost(int(not is_there), held_s, loads_ahead)
+        is_resident = gap_s <= until_s
+    return HoldingCost(int(not is_resident), held_s, prewarms)
 
 
-def clairvoyant(asks: Asks, cold_start_s: float) -> HoldingCost:
+def clairvoyant(arrivals: ModelArrivals, cold_start_s: float) -> HoldingCost:
     """Evaluate an oracle that knows each model's next request and keeps the model if that is cheaper. It never prewarms."""
     last: dict[str, float] = {}
     cold_starts, held_s = 0, 0.0
-    for now, model in asks:
+    for now, model in arrivals:
         gap_s = now - last.get(model, -math.inf)
         if gap_s <= max(SHORTEST_S, cold_start_s):
             held_s += gap_s
@@ -160,18 +160,18 @@ def clairvoyant(asks: Asks, cold_start_s: float) -> HoldingCost:
     return HoldingCost(cold_starts, held_s)
 
 
-def least_recently_used(asks: Asks, room: int) -> HoldingCost:
+def least_recently_used(arrivals: ModelArrivals, capacity: int) -> HoldingCost:
     """Evaluate an LRU cache of `capacity` models, which evicts only when full."""
-    there: dict[str, None] = {}
-    cold_starts, held_s, before = 0, 0.0, asks[0][0]
-    for now, model in asks:
-        held_s += len(there) * (now - before)
+    resident: dict[str, None] = {}
+    cold_starts, held_s, before = 0, 0.0, arrivals[0][0]
+    for now, model in arrivals:
+        held_s += len(resident) * (now - before)
         before = now
-        if model in there:
-            del there[model]
+        if model in resident:
+            del resident[model]
         else:
             cold_starts += 1
-            if len(there) >= room:
-                del there[next(iter(there))]
-        there[model] = None
+            if len(resident) >= capacity:
+                del resident[next(iter(resident))]
+        resident[model] = None
     return HoldingCost(cold_starts, held_s)

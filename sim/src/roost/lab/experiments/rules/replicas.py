@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from roost.placement.cost.peaks import SlidingPeak
-from roost.placement.forecast.forecaster import LOOK_EVERY_S
+from roost.placement.forecast.forecaster import SAMPLE_INTERVAL_S
 
-Stay = tuple[float, float]
+SlotSpan = tuple[float, float]
 """A request's start and end time, in seconds."""
 MEAN_OVER_S: Final = 60.0
 
@@ -29,30 +29,30 @@ class ReplicaCost(NamedTuple):
 class ReplicaRule(Protocol):
     """A rule for the replica count, evaluated at a fixed interval."""
 
-    def wanted(self, in_flight: int, now: float) -> float:
+    def target_concurrency(self, in_flight: int, now: float) -> float:
         """Return the number of concurrent requests to provide slots for."""
         ...
 
 
-class Peak:
+class PeakRule:
     """Roost's rule: provide for the peak concurrency within a window as long as the cost of a cold start."""
 
     def __init__(self, cold_start_s: float) -> None:
         self._cold_start_s = cold_start_s
         self._peak = SlidingPeak()
 
-    def wanted(self, in_flight: int, now: float) -> float:
-        return self._peak.count(in_flight, now, for_s=self._cold_start_s)
+    def target_concurrency(self, in_flight: int, now: float) -> float:
+        return self._peak.add(in_flight, now, for_s=self._cold_start_s)
 
 
-class Mean:
+class MeanRule:
     """Provide for the recent mean concurrency (rate times service time), as most autoscalers do."""
 
     def __init__(self) -> None:
         self._counts: deque[tuple[float, int]] = deque()
         self._sum = 0
 
-    def wanted(self, in_flight: int, now: float) -> float:
+    def target_concurrency(self, in_flight: int, now: float) -> float:
         self._counts.append((now, in_flight))
         self._sum += in_flight
         while self._counts[0][0] < now - MEAN_OVER_S:
@@ -60,27 +60,27 @@ class Mean:
         return self._sum / len(self._counts)
 
 
-def play(stays: Sequence[Stay], rule: ReplicaRule, slots: int) -> ReplicaCost:
+def play(spans: Sequence[SlotSpan], rule: ReplicaRule, slots: int) -> ReplicaCost:
     """Evaluate a replica rule, with `slots` slots per replica."""
-    copies, in_flight, without_slot = 1, 0, 0
-    held_s, before, looks_at = 0.0, stays[0][0], stays[0][0]
-    for now, change in _changes(stays):
-        while looks_at <= now:
-            held_s += copies * (looks_at - before)
-            copies, before = max(1, math.ceil(max(in_flight, rule.wanted(in_flight, looks_at)) / slots)), looks_at
-            looks_at += LOOK_EVERY_S
-        held_s += copies * (now - before)
+    replicas, in_flight, without_slot = 1, 0, 0
+    held_s, before, next_check_at = 0.0, spans[0][0], spans[0][0]
+    for now, change in _changes(spans):
+        while next_check_at <= now:
+            held_s += replicas * (next_check_at - before)
+            replicas, before = max(1, math.ceil(max(in_flight, rule.target_concurrency(in_flight, next_check_at)) / slots)), next_check_at
+            next_check_at += SAMPLE_INTERVAL_S
+        held_s += replicas * (now - before)
         before = now
         in_flight += change
-        if in_flight > copies * slots:
+        if in_flight > replicas * slots:
             without_slot += 1
-            copies += 1
+            replicas += 1
     return ReplicaCost(without_slot, held_s)
 
 
-def clairvoyant_s(stays: Sequence[Stay], slots: int, cold_start_s: float) -> float:
+def clairvoyant_s(spans: Sequence[SlotSpan], slots: int, cold_start_s: float) -> float:
     """Return the replica-seconds of an oracle that keeps an idle replica only if that is cheaper than reloading it."""
-    changes = list(_changes(stays))
+    changes = list(_changes(spans))
     held_s, in_flight = changes[-1][0] - changes[0][0], 0
     since: list[float] = []  # start time of each extra replica in use
     until: dict[int, float] = {}  # time at which each idle replica was last used
@@ -96,6 +96,6 @@ def clairvoyant_s(stays: Sequence[Stay], slots: int, cold_start_s: float) -> flo
     return held_s
 
 
-def _changes(stays: Sequence[Stay]) -> Iterator[tuple[float, int]]:
+def _changes(spans: Sequence[SlotSpan]) -> Iterator[tuple[float, int]]:
     """Yield (time, +1 or -1) for each request's start and end, in time order. Ends sort before simultaneous starts."""
-    yield from sorted([(came, 1) for came, _ in stays] + [(left, -1) for _, left in stays])
+    yield from sorted([(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans])

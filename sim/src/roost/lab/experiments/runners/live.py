@@ -28,8 +28,8 @@ from roost.lab.experiments.runners.hit_rate import DECISIONS, HITS
 from roost.sim.load.clients import Delays
 from roost.sim.records import COLD_START, FAILED, HIT, JOIN, REFUSED, RequestRecord, RunRecord, WorkerSample
 
-START_BOUND_S = 180.0  # allows for many Python processes starting on a busy machine
-REQUEST_BOUND_S = 60.0  # client timeout
+START_TIMEOUT_S = 180.0  # allows for many Python processes starting on a busy machine
+REQUEST_TIMEOUT_S = 60.0  # client timeout
 SETTLE_S = 2.0  # lets the initial state propagate after startup
 HOST = "127.0.0.1"
 _RESULTS = {CacheResult.HIT: HIT, CacheResult.COLD_START: COLD_START, CacheResult.JOIN: JOIN}
@@ -81,19 +81,19 @@ class Cluster:
         self._processes = processes
         self._plans = plans
 
-    def _of(self, victim: str) -> list[ProcessPlan]:
+    def _plans_of(self, victim: str) -> list[ProcessPlan]:
         """Return the victim's process plans: the coordinator, or a worker and its sidecar."""
         names = {victim, victim.replace("worker", "sidecar")}
         return [plan for plan in self._plans if plan.name in names]
 
     def kill(self, victim: str) -> None:
-        plans = self._of(victim)
+        plans = self._plans_of(victim)
         for child in self._processes.children:
             if child.plan in plans and child.is_running:
                 child.kill()
 
-    async def revive(self, victim: str) -> list[Child]:
-        return [await self._processes.start(plan) for plan in self._of(victim)]
+    async def restart(self, victim: str) -> list[Child]:
+        return [await self._processes.start(plan) for plan in self._plans_of(victim)]
 
 
 @asynccontextmanager
@@ -122,12 +122,12 @@ async def cluster(plan: RunPlan, folder: Path) -> AsyncIterator[Cluster]:
     async with local_processes(folder) as processes:
         await start(processes, plans, HOST)
         async with RoostClient(options.targets) as client:
-            await wait_registered(processes, client, bound_s=START_BOUND_S, on_progress=lambda _: None)
+            await wait_registered(processes, client, timeout_s=START_TIMEOUT_S, on_progress=lambda _: None)
         yield Cluster(processes, plans, options.targets)
 
 
 @dataclass(slots=True)
-class _Seen:
+class _RequestProgress:
     """The events of one request so far. Times are seconds since its arrival."""
 
     worker: str = ""
@@ -150,53 +150,57 @@ class LiveClients:
 
     def __init__(self, clients: list[RoostClient], clock: Callable[[], float]) -> None:
         self.records: list[RequestRecord] = []
-        self.ways_s: list[float] = []
-        self._turns = itertools.cycle(clients)
+        self.round_trips_s: list[float] = []
+        self._rotation = itertools.cycle(clients)
         self._clock = clock
 
-    async def send(self, asks: tuple[PlannedRequest, ...], began_at: float) -> None:
+    async def send(self, planned: tuple[PlannedRequest, ...], began_at: float) -> None:
         """Send each request at its arrival time and wait for all to finish."""
         async with asyncio.TaskGroup() as requests:
-            for number, ask in enumerate(asks):
-                await asyncio.sleep(max(0.0, began_at + ask.arrival_s - self._clock()))
-                requests.create_task(self._request(number, ask, next(self._turns)))
+            for number, request in enumerate(planned):
+                await asyncio.sleep(max(0.0, began_at + request.arrival_s - self._clock()))
+                requests.create_task(self._request(number, request, next(self._rotation)))
         self.records.sort(key=lambda record: record.request_id)
 
-    async def _request(self, number: int, ask: PlannedRequest, client: RoostClient) -> None:
-        seen, sent_at = _Seen(), self._clock()
-        prompt = "x" * (4 * ask.prompt_tokens)
+    async def _request(self, number: int, request: PlannedRequest, client: RoostClient) -> None:
+        observed, sent_at = _RequestProgress(), self._clock()
+        prompt = "x" * (4 * request.prompt_tokens)
         try:
-            async with asyncio.timeout(REQUEST_BOUND_S), aclosing(self._events(client, ask, prompt)) as events:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S), aclosing(self._events(client, request, prompt)) as events:
                 async for event in events:
-                    self._note(seen, event, self._clock() - sent_at)
+                    self._record_event(observed, event, self._clock() - sent_at)
         except NoCapacity:
-            seen.result = REFUSED
+            observed.result = REFUSED
         except (RoostError, TimeoutError):
-            seen.result = FAILED
+            observed.result = FAILED
         sojourn_s = self._clock() - sent_at
-        if seen.result == HIT and seen.attempts == 1 and seen.ttft_s:
-            self.ways_s.append(max(0.0, seen.ttft_s - seen.scheduled_s - seen.queue_s - seen.load_s - seen.prefill_s))
-        wait_s = max(0.0, seen.ttft_s - seen.prefill_s) if seen.result in _RESULTS.values() else 0.0
-        at_worker = (seen.attempts, seen.queue_s, seen.load_s)
-        result = seen.result or FAILED
-        waits = (wait_s, seen.ttft_s, sojourn_s)
-        self.records.append(RequestRecord(number, ask.arrival_s, ask.model, seen.worker, seen.action, result, *waits, *at_worker))
+        if observed.result == HIT and observed.attempts == 1 and observed.ttft_s:
+            self.round_trips_s.append(
+                max(0.0, observed.ttft_s - observed.scheduled_s - observed.queue_s - observed.load_s - observed.prefill_s)
+            )
+        wait_s = max(0.0, observed.ttft_s - observed.prefill_s) if observed.result in _RESULTS.values() else 0.0
+        at_worker = (observed.attempts, observed.queue_s, observed.load_s)
+        result = observed.result or FAILED
+        waits = (wait_s, observed.ttft_s, sojourn_s)
+        self.records.append(
+            RequestRecord(number, request.arrival_s, request.model, observed.worker, observed.action, result, *waits, *at_worker)
+        )
 
-    def _events(self, client: RoostClient, ask: PlannedRequest, prompt: str) -> AsyncGenerator[Event, None]:
-        return client.generate(ask.model, prompt, max_tokens=ask.output_tokens, timeout_s=REQUEST_BOUND_S)
+    def _events(self, client: RoostClient, request: PlannedRequest, prompt: str) -> AsyncGenerator[Event, None]:
+        return client.generate(request.model, prompt, max_tokens=request.output_tokens, timeout_s=REQUEST_TIMEOUT_S)
 
     @staticmethod
-    def _note(seen: _Seen, event: Event, after_s: float) -> None:
+    def _record_event(observed: _RequestProgress, event: Event, after_s: float) -> None:
         match event:
             case Scheduled(decision, attempt):
-                seen.worker, seen.action = decision.worker_id, decision.action.name
-                seen.attempts, seen.scheduled_s = attempt, after_s
+                observed.worker, observed.action = decision.worker_id, decision.action.name
+                observed.attempts, observed.scheduled_s = attempt, after_s
             case Accepted(cache=cache):
-                seen.result = _RESULTS.get(cache, FAILED) if cache is not None else FAILED
+                observed.result = _RESULTS.get(cache, FAILED) if cache is not None else FAILED
             case Token(index=0):
-                seen.ttft_s = after_s
+                observed.ttft_s = after_s
             case Completed(timings=timings):
-                seen.queue_s, seen.load_s, seen.prefill_s = timings.queued_s, timings.load_s, timings.prefill_s
+                observed.queue_s, observed.load_s, observed.prefill_s = timings.queued_s, timings.load_s, timings.prefill_s
 
 
 def rotations_of(targets: tuple[str, ...]) -> list[tuple[str, ...]]:
@@ -216,32 +220,32 @@ async def run_measured(plan: RunPlan) -> tuple[RunRecord, Delays]:
         async with cluster(plan, folder) as running, AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(RoostClient(targets)) for targets in rotations_of(running.targets)]
             await asyncio.sleep(SETTLE_S)
-            return await _carry_out(plan, running, clients)
+            return await _execute(plan, running, clients)
 
 
-async def _carry_out(plan: RunPlan, running: Cluster, clients: list[RoostClient]) -> tuple[RunRecord, Delays]:
+async def _execute(plan: RunPlan, running: Cluster, clients: list[RoostClient]) -> tuple[RunRecord, Delays]:
     clock = asyncio.get_running_loop().time
     began_at = clock()
     senders = LiveClients(clients, clock)
     samples: list[WorkerSample] = []
-    asks_s: list[float] = []
+    call_times_s: list[float] = []
     events: list[tuple[float, str]] = []
-    beside = [asyncio.create_task(_sample(clients[-1], samples, asks_s, clock, began_at))]
-    beside += [asyncio.create_task(_strike(running, fault, events, clock, began_at)) for fault in plan.faults]
+    background = [asyncio.create_task(_sample(clients[-1], samples, call_times_s, clock, began_at))]
+    background += [asyncio.create_task(_inject_fault(running, fault, events, clock, began_at)) for fault in plan.faults]
     try:
-        await senders.send(plan.asks(), began_at)
+        await senders.send(plan.requests(), began_at)
     finally:
-        for task in beside:
+        for task in background:
             task.cancel()
-        await asyncio.gather(*beside, return_exceptions=True)
-    totals = await _decided(clients) if plan.plane == CENTRAL else {}
+        await asyncio.gather(*background, return_exceptions=True)
+    totals = await _scheduler_totals(clients) if plan.plane == CENTRAL else {}
     setup, requests = plan.setup, tuple(senders.records)
     kept = tuple(sample for sample in samples if sample.at_s <= setup.duration_s)
     record = RunRecord(plan.plane, setup.policy, plan.seed, setup.duration_s, setup.worker_names, requests, kept, tuple(events), totals)
-    return record, _delays(asks_s, senders.ways_s)
+    return record, _delays(call_times_s, senders.round_trips_s)
 
 
-async def _decided(clients: list[RoostClient]) -> dict[str, float]:
+async def _scheduler_totals(clients: list[RoostClient]) -> dict[str, float]:
     """Fetch the coordinator's hit counts. A request that waited there for a load is a miss, although its worker saw a hit.
 
     Gossip mode does not need this: sidecars bind requests immediately, so the workers' results are accurate.
@@ -255,39 +259,48 @@ async def _decided(clients: list[RoostClient]) -> dict[str, float]:
     return totals
 
 
-def _delays(asks_s: list[float], ways_s: list[float]) -> Delays:
+def _delays(call_times_s: list[float], round_trips_s: list[float]) -> Delays:
     """Estimate RPC delays as the medians of the samples; 0 without samples."""
-    way_s = median(ways_s or [0.0])
-    return Delays(ask_s=median(asks_s or [0.0]), send_s=way_s / 2, reply_s=way_s / 2)
+    round_trip_s = median(round_trips_s or [0.0])
+    return Delays(ask_s=median(call_times_s or [0.0]), send_s=round_trip_s / 2, reply_s=round_trip_s / 2)
 
 
 async def _sample(
-    client: RoostClient, samples: list[WorkerSample], asks_s: list[float], clock: Callable[[], float], began_at: float
+    client: RoostClient, samples: list[WorkerSample], call_times_s: list[float], clock: Callable[[], float], began_at: float
 ) -> None:
     """Sample the scheduler's view of each worker every SAMPLE_S seconds, and record the latency of those calls."""
     for number in itertools.count():
         await asyncio.sleep(max(0.0, began_at + number * SAMPLE_S - clock()))
-        asked_at = clock()
+        called_at = clock()
         try:
             state = await state_or_none(client)
         except RoostError:
             continue
         if state is not None:
-            asks_s.append(clock() - asked_at)
+            call_times_s.append(clock() - called_at)
         at_s = round(number * SAMPLE_S, 3)
         for worker in () if state is None else state.workers:
-            said = worker.state
-            samples.append(WorkerSample(at_s, said.node_id, said.queue_depth, said.busy_slots, said.slots, said.gpu_utilization))
+            worker_state = worker.state
+            samples.append(
+                WorkerSample(
+                    at_s,
+                    worker_state.node_id,
+                    worker_state.queue_depth,
+                    worker_state.busy_slots,
+                    worker_state.slots,
+                    worker_state.gpu_utilization,
+                )
+            )
 
 
-async def _strike(
+async def _inject_fault(
     running: Cluster, fault: PlannedFault, events: list[tuple[float, str]], clock: Callable[[], float], began_at: float
 ) -> None:
     await asyncio.sleep(max(0.0, began_at + fault.at_s - clock()))
     running.kill(fault.victim)
     events.append((round(clock() - began_at, 3), f"{fault.victim} killed"))
-    await asyncio.sleep(fault.back_after_s)
-    await running.revive(fault.victim)
+    await asyncio.sleep(fault.restart_after_s)
+    await running.restart(fault.victim)
     events.append((round(clock() - began_at, 3), f"{fault.victim} started anew"))
 
 

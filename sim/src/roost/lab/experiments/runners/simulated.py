@@ -15,17 +15,17 @@ from roost.sim.records import RunRecord
 from roost.sim.simulation import Simulation
 from roost.sim.workload import Ask
 
-CHANCE_STEP = 1_000_003  # larger than any plan's seed
+VARIANT_SEED_STEP = 1_000_003  # larger than any plan's seed
 TIMEOUT_S = 60.0  # same as the live runner's client timeout
 # Loopback RPC delays between CPython processes on an idle machine, as measured by `roost experiment reality`.
 LOOPBACK = Delays(ask_s=0.003, send_s=0.002, reply_s=0.001)
 
 
-def carry(
+def simulate_plan(
     plan: RunPlan,
     *,
     delays: Delays = LOOPBACK,
-    chance: int = 0,
+    variant: int = 0,
     granted: tuple[str, ...] = (),
     on_progress: Callable[[float], None] = lambda _: None,
 ) -> RunRecord:
@@ -34,20 +34,20 @@ def carry(
     `granted` names the coordinator knowledge that sidecars get from an oracle (`roost.sim.planes.oracles`).
     """
     setup = plan.setup
-    is_board = plan.plane == CENTRAL and plan.told_every_s > 0
+    uses_snapshots = plan.plane == CENTRAL and plan.report_interval_s > 0
     simulation = Simulation(
         workers=setup.workers,
         slots=setup.slots,
-        trace=_asks(plan),
+        trace=_requests(plan),
         policy=setup.policy,
         plane=plan.plane,
-        seed=plan.seed + CHANCE_STEP * chance,
+        seed=plan.seed + VARIANT_SEED_STEP * variant,
         models=_models(setup),
         memory_bytes=setup.memory_bytes,
         warm=False,
-        staleness_s=plan.told_every_s if is_board else 0.0,
-        gossip_interval_s=plan.told_every_s if plan.plane == GOSSIP else 0.0,
-        reports=None if is_board else Reports(delay_s=delays.send_s),  # one inter-process message
+        staleness_s=plan.report_interval_s if uses_snapshots else 0.0,
+        gossip_interval_s=plan.report_interval_s if plan.plane == GOSSIP else 0.0,
+        reports=None if uses_snapshots else Reports(delay_s=delays.send_s),  # one inter-process message
         delays=delays,
         may_queue=True,
         timeout_s=TIMEOUT_S,
@@ -67,14 +67,14 @@ def _models(setup: Setup) -> tuple[ModelSpec, ...]:
     )
 
 
-def _asks(plan: RunPlan) -> Iterator[Ask]:
+def _requests(plan: RunPlan) -> Iterator[Ask]:
     number_of = {name: number for number, name in enumerate(plan.setup.model_names)}
-    for ask in plan.asks():
-        yield Ask(ask.arrival_s, number_of[ask.model], ask.prompt_tokens, ask.output_tokens)
+    for request in plan.requests():
+        yield Ask(request.arrival_s, number_of[request.model], request.prompt_tokens, request.output_tokens)
 
 
 def _steps(setup: Setup, fault: PlannedFault) -> Iterator[SimulatedFault]:
-    back_at_s = fault.at_s + fault.back_after_s
+    back_at_s = fault.at_s + fault.restart_after_s
     if fault.victim in setup.worker_names:
         number = setup.worker_names.index(fault.victim)
         yield from kill_worker(fault.at_s, number)

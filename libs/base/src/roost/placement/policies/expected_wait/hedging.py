@@ -20,134 +20,140 @@ from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered, Deferral, QueueState
 from roost.placement.policies.expected_wait.late_binding import LOOKAHEAD_S
 from roost.placement.policies.expected_wait.load_placement import LoadPlacement
-from roost.placement.policies.expected_wait.pending_loads import MAX_LOOKED_AT, PendingLoads
+from roost.placement.policies.expected_wait.pending_loads import MAX_LOADS_CHECKED, PendingLoads
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import idle_slots
 
 # The minimum saving for a hedge, in load times. It is higher if the hedge evicts a model that must be reloaded later.
-HEDGE_LOADS, HEDGE_LOADS_IF_MISSED = 0.05, 0.15
-QUIET_COUNTS = 5.0  # at 20 the tail barely improves and the mean grows by 4%
-LEAVING_COUNTS = 2.0  # replaces QUIET_WEIGHT if a request that could run now would wait for a load; at 3 the median grows
-QUIET_ANSWERS = 2.0  # longest load in service times; during a longer load, one slot serves several requests
+HEDGE_LOADS, HEDGE_LOADS_IF_EVICTING = 0.05, 0.15
+QUIET_WEIGHT = 5.0  # at 20 the tail barely improves and the mean grows by 4%
+OVERTAKING_WEIGHT = 2.0  # replaces QUIET_WEIGHT if a request that could run now would wait for a load; at 3 the median grows
+QUIET_MAX_LOAD = 2.0  # longest load in service times; during a longer load, one slot serves several requests
 QUIET_HEADROOM = 1.5  # idle slots, in square roots of the busy slots; with fewer, the tail comes from moments with no idle slot
 
 
 class Hedging:
     """Decides when a load or a different worker is a safer bet than the cheapest choice. Stateless."""
 
-    def __init__(self, fleet: Fleet, costs: CostModel, homes: LoadPlacement, coming: PendingLoads) -> None:
+    def __init__(self, fleet: Fleet, costs: CostModel, load_placement: LoadPlacement, pending_loads: PendingLoads) -> None:
         self._fleet = fleet
         self._costs = costs
-        self._homes = homes
-        self._coming = coming
+        self._load_placement = load_placement
+        self._pending_loads = pending_loads
 
-    def of_wait(self, request: PlacementRequest, considered: Considered, waiting: QueueState, ready: Best) -> Best | Deferral | None:
+    def hedge_wait(self, request: PlacementRequest, considered: Considered, queue_state: QueueState, ready: Best) -> Best | Deferral | None:
         """Hedge the wait at `ready`, the best worker with the model. Return another worker, a Deferral that orders a load, or None."""
         holder, cost = ready
-        if not cost.queue_s and not waiting.backlog:
-            return self._of_overtaking(request, considered, waiting, ready)
+        if not cost.queue_s and not queue_state.backlog:
+            return self._avoid_overtaking(request, considered, queue_state, ready)
         model = request.model
         if self._is_quiet(holder, model):
-            counts, uncovered = QUIET_COUNTS, self._uncovered(request, waiting)
+            weight, uncovered = QUIET_WEIGHT, self._uncovered(request, queue_state)
         else:
-            counts, uncovered = 1.0, 0 if waiting.backlog or self._coming.is_any(model) else 1
+            weight, uncovered = 1.0, 0 if queue_state.backlog or self._pending_loads.may_have_load(model) else 1
         if uncovered <= 0:
             return None
         wait_s = cost.queue_s + (self._costs.backlog_s(holder, model, uncovered - 1) if uncovered > 1 else 0.0)
         if wait_s <= LOOKAHEAD_S:
             return None
-        load_s = self._costs.estimates.whole_load_s(holder, model)
-        return self._copy(request, considered, load_s, counts * _beyond_s(wait_s, load_s))
+        load_s = self._costs.estimates.full_load_s(holder, model)
+        return self._defer_with_replica(request, considered, load_s, weight * _excess_wait_s(wait_s, load_s))
 
-    def of_load(self, request: PlacementRequest, considered: Considered, best: Best) -> Best | None:
+    def hedge_load(self, request: PlacementRequest, considered: Considered, best: Best) -> Best | None:
         """Hedge a cold start: return a worker sure to have a slot when its load ends, if `best` may have none."""
-        model, (there, cost) = request.model, best
-        if (not cost.queue_s and not cost.memory_s and self._free(there, model) > 0) or not self._is_quiet(there, model):
+        model, (candidate, cost) = request.model, best
+        if (not cost.queue_s and not cost.memory_s and self._free_slots(candidate, model) > 0) or not self._is_quiet(candidate, model):
             return None
-        for loader in self._coming.to(request):
-            if self._free(loader, model) > 0:
+        for loader in self._pending_loads.workers_for(request):
+            if self._free_slots(loader, model) > 0:
                 return self._priced(loader, request, considered)
-        is_join = there.has_or_loads(model)
-        if self._coming.is_any(model) and not self._fleet.may_copy(model):
+        is_join = candidate.has_or_loads(model)
+        if self._pending_loads.may_have_load(model) and not self._fleet.can_add_replica(model):
             return None
-        load_s = self._costs.estimates.whole_load_s(there, model)
-        turn_s = self._costs.estimates.mixed_service_s(there, model) / there.state.slots
-        wait_s = cost.queue_s + cost.memory_s or _beyond_s(turn_s, load_s)  # or else another request has claimed its slot
-        dearer_s = cost.total_s - cost.first_token_s - load_s + (0.0 if is_join else HEDGE_LOADS_IF_MISSED * load_s)
-        return self._sure_home(request, considered, load_s, dearer_s + QUIET_COUNTS * _beyond_s(wait_s, max(0.0, load_s - cost.load_s)))
+        load_s = self._costs.estimates.full_load_s(candidate, model)
+        slot_interval_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
+        wait_s = cost.queue_s + cost.memory_s or _excess_wait_s(slot_interval_s, load_s)  # or else another request has claimed its slot
+        extra_s = cost.total_s - cost.first_token_s - load_s + (0.0 if is_join else HEDGE_LOADS_IF_EVICTING * load_s)
+        return self._cheapest_idle_worker(
+            request, considered, load_s, extra_s + QUIET_WEIGHT * _excess_wait_s(wait_s, max(0.0, load_s - cost.load_s))
+        )
 
-    def _of_overtaking(self, request: PlacementRequest, considered: Considered, waiting: QueueState, ready: Best) -> Best | Deferral | None:
+    def _avoid_overtaking(
+        self, request: PlacementRequest, considered: Considered, queue_state: QueueState, ready: Best
+    ) -> Best | Deferral | None:
         """Find an alternative if the holder's free slot is needed by requests that are waiting there for a load."""
         model, holder = request.model, ready[0]
         others_s = self._costs.overtaken_s(holder, model)
         if not others_s:
             return None
-        for other in islice(self._fleet.ready_on(model).values(), MAX_LOOKED_AT):
-            if other.node_id not in request.excluded and self._free(other, model) > 0:
+        for other in islice(self._fleet.ready_on(model).values(), MAX_LOADS_CHECKED):
+            if other.node_id not in request.excluded and self._free_slots(other, model) > 0:
                 found = self._priced(other, request, considered)
                 if not found[1].queue_s:
                     return found
         if not self._is_quiet(holder, model):
             return None
-        if self._uncovered(request, waiting) > 0:
-            load_s = self._costs.estimates.whole_load_s(holder, model)
-            return self._copy(request, considered, load_s, LEAVING_COUNTS * others_s - load_s)
-        copy = min([self._priced(each, request, considered) for each in self._coming.to(request)], key=lambda each: each[1].own_s)
-        return copy if copy[1].load_s < LEAVING_COUNTS * others_s else ready
+        if self._uncovered(request, queue_state) > 0:
+            load_s = self._costs.estimates.full_load_s(holder, model)
+            return self._defer_with_replica(request, considered, load_s, OVERTAKING_WEIGHT * others_s - load_s)
+        replica = min(
+            [self._priced(each, request, considered) for each in self._pending_loads.workers_for(request)], key=lambda each: each[1].own_s
+        )
+        return replica if replica[1].load_s < OVERTAKING_WEIGHT * others_s else ready
 
-    def _is_quiet(self, there: Candidate, model: str) -> bool:
+    def _is_quiet(self, candidate: Candidate, model: str) -> bool:
         """Return whether the cluster is quiet (see the module docstring). Always False until a service time has been measured."""
         estimates = self._costs.estimates
-        if idle_slots(there) - self._costs.demand.all_waiting < QUIET_HEADROOM * math.sqrt(there.group.outstanding):
+        if idle_slots(candidate) - self._costs.demand.total_queued < QUIET_HEADROOM * math.sqrt(candidate.group.outstanding):
             return False
-        if not estimates.is_service_known or 0 < there.room_bytes < there.state.slots * estimates.size_bytes(there, model):
+        if not estimates.is_service_known or 0 < candidate.unpinned_bytes < candidate.state.slots * estimates.size_bytes(candidate, model):
             return False
-        return estimates.whole_load_s(there, model) <= QUIET_ANSWERS * estimates.mixed_service_s(there, model)
+        return estimates.full_load_s(candidate, model) <= QUIET_MAX_LOAD * estimates.mixed_service_s(candidate, model)
 
-    def _uncovered(self, request: PlacementRequest, waiting: QueueState) -> int:
+    def _uncovered(self, request: PlacementRequest, queue_state: QueueState) -> int:
         """Count the model's waiting requests, including this one, that no loading worker has a slot for."""
         model = request.model
-        wanted = waiting.backlog + 1 if waiting.is_new else max(1, min(self._costs.demand.waiting(model), int(waiting.weight)))
-        for loader in self._coming.to(request):
+        wanted = queue_state.backlog + 1 if queue_state.is_new else max(1, min(self._costs.demand.queued(model), int(queue_state.weight)))
+        for loader in self._pending_loads.workers_for(request):
             # a load command's reservation occupies a slot
-            is_told = model not in loader.state.models and model in loader.reserved.loads.values()
-            wanted -= max(0, self._free(loader, model) + is_told)
+            is_commanded = model not in loader.state.models and model in loader.reserved.loads.values()
+            wanted -= max(0, self._free_slots(loader, model) + is_commanded)
         return wanted
 
-    def _free(self, there: Candidate, model: str) -> int:
+    def _free_slots(self, candidate: Candidate, model: str) -> int:
         """Count the worker's slots not taken, reserved, or awaited by requests in the scheduler's queues for its other loads."""
-        free, lines = there.state.slots - there.outstanding, self._costs.demand.lines
-        for other in there.loading:
-            if other != model and other in lines:
-                free -= math.ceil(lines[other] / len(self._fleet.loading_on(other)))
+        free, queued = candidate.state.slots - candidate.outstanding, self._costs.demand.queued_by_model
+        for other in candidate.loading:
+            if other != model and other in queued:
+                free -= math.ceil(queued[other] / len(self._fleet.loading_on(other)))
         return free
 
-    def _copy(self, request: PlacementRequest, considered: Considered, load_s: float, worth_s: float) -> Deferral | None:
-        found = self._sure_home(request, considered, load_s, worth_s) if self._fleet.may_copy(request.model) else None
+    def _defer_with_replica(self, request: PlacementRequest, considered: Considered, load_s: float, worth_s: float) -> Deferral | None:
+        found = self._cheapest_idle_worker(request, considered, load_s, worth_s) if self._fleet.can_add_replica(request.model) else None
         return None if found is None else Deferral(LOOKAHEAD_S, found[1], found[0].node_id, is_hedge=True)
 
-    def _sure_home(self, request: PlacementRequest, considered: Considered, load_s: float, worth_s: float) -> Best | None:
+    def _cheapest_idle_worker(self, request: PlacementRequest, considered: Considered, load_s: float, worth_s: float) -> Best | None:
         """Return the cheapest worker with a free slot and free memory, if its cost beyond a load of `load_s` is below `worth_s`."""
         if worth_s <= HEDGE_LOADS * load_s:
             return None
         best: Best | None = None
-        for there in self._homes.worth_a_look(request):
-            if there.has_or_loads(request.model) or self._free(there, request.model) <= 0:
+        for candidate in self._load_placement.shortlist(request):
+            if candidate.has_or_loads(request.model) or self._free_slots(candidate, request.model) <= 0:
                 continue
-            _, cost = found = self._priced(there, request, considered)
-            loader_s = (HEDGE_LOADS_IF_MISSED if cost.eviction_s else HEDGE_LOADS) * load_s
+            _, cost = found = self._priced(candidate, request, considered)
+            loader_s = (HEDGE_LOADS_IF_EVICTING if cost.eviction_s else HEDGE_LOADS) * load_s
             price_s = cost.load_s - load_s + loader_s + cost.eviction_s + cost.crowding_s
             if not cost.memory_s and not cost.queue_s and price_s < worth_s:
                 best, worth_s = found, price_s
         return best
 
-    def _priced(self, there: Candidate, request: PlacementRequest, considered: Considered) -> Best:
-        cost, _ = considered[there] = self._costs.of(there, request)
-        return there, cost
+    def _priced(self, candidate: Candidate, request: PlacementRequest, considered: Considered) -> Best:
+        cost, _ = considered[candidate] = self._costs.of(candidate, request)
+        return candidate, cost
 
 
-def _beyond_s(wait_s: float, first_s: float) -> float:
+def _excess_wait_s(wait_s: float, first_s: float) -> float:
     """Return the expected part of an exponential wait with mean `wait_s` that exceeds `first_s`."""
     return wait_s * math.exp(-first_s / wait_s) if wait_s else 0.0

@@ -18,20 +18,20 @@ LOOKAHEAD_S = 0.1
 # A slot idles about 10 ms between its report and its next request. That is 5% of a 0.2 s request, and adds 25% to waits in a busy cluster.
 # So workers get extra requests, in standard deviations of the slots freed within LOOKAHEAD_S. This applies if every worker has the model,
 # or if the queue is long enough to supply all workers.
-STOCK_IF_ALL_HAVE_IT, STOCK_FROM_A_LINE = 1.0, 2.0
-LONGEST_STOCK_S = 0.3
-UNTIL_TOLD_S = 0.01  # retry interval while waiting for the report that shows what a load evicted
+PREFETCH_IF_FULLY_REPLICATED, PREFETCH_IF_LONG_QUEUE = 1.0, 2.0
+MAX_PREFETCH_S = 0.3
+EVICTION_POLL_S = 0.01  # retry interval while waiting for the report that shows what a load evicted
 # A worker rejects requests beyond its queue capacity, which is 256 by default and is not reported.
-DEEPEST_QUEUE = 128
+MAX_WORKER_QUEUE = 128
 # A load that evicts a model in demand is deferred until its queue's total wait equals the eviction cost times this factor. This is the ski
 # rental rule, which costs at most twice the optimum.
-PATIENCE = 1.0
+DEFERRAL_FACTOR = 1.0
 NEGLIGIBLE_SHARE = 0.1  # in load times; smaller eviction costs do not justify a deferral
 # Do not defer if the eviction costs under CHEAP_LOADS load times and fewer than MIN_BATCH requests would arrive meanwhile. Deferring would
 # double the cold start and rarely save a load.
-CHEAP_LOADS, COMPANY = 2.0, 2.0
+CHEAP_LOADS, MIN_BATCH = 2.0, 2.0
 # A cold start waits for the first free slot on any worker if that is expected this many times sooner than on the best worker.
-SOONER = 2.0
+ANY_SLOT_RATIO = 2.0
 # Workers have no tenant fairness, so with tenants the work sent to wait for a load is capped at this many load times. In simulated
 # clusters, waits grow 5% at 0.25 and 12% at 0, where some models are evicted before their queue is served.
 TENANTS_BATCH_LOADS = 0.5
@@ -44,25 +44,25 @@ class LateBinding:
         self._fleet = fleet
         self._costs = costs
 
-    def patience(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
+    def deferral(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Return a Deferral if the request should stay queued, or None to bind it now to `candidate`, the best worker."""
-        if candidate.queue_depth >= DEEPEST_QUEUE:
+        if candidate.queue_depth >= MAX_WORKER_QUEUE:
             return Deferral(LOOKAHEAD_S, cost)
         if not candidate.has_or_loads(request.model):
             # Workers start loads in arrival order, so loads for different tenants must be ordered here.
-            is_due = waiting.is_due and (request.tenant is None or not _has_loads(candidate))
-            return None if is_due else self._patience_to_load(request, waiting, candidate, cost)
-        begins_at_once = not (cost.queue_s or cost.load_s or waiting.backlog)
-        if waiting.is_for_load or (begins_at_once and candidate.reserved.by_model.keys() <= candidate.state.models.keys()):
+            is_due = queue_state.is_due and (request.tenant is None or not _has_loads(candidate))
+            return None if is_due else self._defer_load(request, queue_state, candidate, cost)
+        begins_at_once = not (cost.queue_s or cost.load_s or queue_state.backlog)
+        if queue_state.is_for_load or (begins_at_once and candidate.reserved.by_model.keys() <= candidate.state.models.keys()):
             return None
-        return self._patience_for_slot(request, waiting, candidate, cost)
+        return self._defer_for_slot(request, queue_state, candidate, cost)
 
-    def _patience_for_slot(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
+    def _defer_for_slot(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Defer the request until the worker, which has the model or is loading it, can start it soon."""
         # binding would reload it and evict a third model
-        if not cost.load_s and self._costs.rooms.may_be_leaving(candidate, request.model):
-            return Deferral(UNTIL_TOLD_S, cost)
-        if waiting.backlog:  # requests ahead in the queue go first
+        if not cost.load_s and self._costs.eviction.may_be_evicted(candidate, request.model):
+            return Deferral(EVICTION_POLL_S, cost)
+        if queue_state.backlog:  # requests ahead in the queue go first
             return Deferral(max(LOOKAHEAD_S, cost.queue_s), cost)
         if cost.load_s and self._is_ready_for(request):  # stay queued for whichever replica is free first
             return Deferral(max(LOOKAHEAD_S, min(cost.queue_s, cost.load_s)), cost)
@@ -70,73 +70,73 @@ class LateBinding:
             return None
         # Otherwise one tenant's batches would keep the queue too long for another tenant's ready model.
         is_batch = cost.load_s or (request.tenant is not None and candidate.loading)
-        waits_there_s = self._batch_s(candidate, request) if is_batch else self._waits_there_s(candidate, request, waiting)
-        return None if cost.queue_s <= waits_there_s else Deferral(cost.queue_s - waits_there_s, cost)
+        max_wait_s = self._max_batch_wait_s(candidate, request) if is_batch else self._max_worker_wait_s(candidate, request, queue_state)
+        return None if cost.queue_s <= max_wait_s else Deferral(cost.queue_s - max_wait_s, cost)
 
-    def _batch_s(self, candidate: Candidate, request: PlacementRequest) -> float:
+    def _max_batch_wait_s(self, candidate: Candidate, request: PlacementRequest) -> float:
         """Return the longest slot wait allowed at a worker that is loading a model, beyond the load itself.
 
         The whole batch should go with its load: requests left in the scheduler do not keep the model from being evicted.
         """
         if request.tenant is None:
             return math.inf
-        return TENANTS_BATCH_LOADS * self._costs.estimates.whole_load_s(candidate, request.model)
+        return TENANTS_BATCH_LOADS * self._costs.estimates.full_load_s(candidate, request.model)
 
-    def _waits_there_s(self, candidate: Candidate, request: PlacementRequest, waiting: QueueState) -> float:
+    def _max_worker_wait_s(self, candidate: Candidate, request: PlacementRequest, queue_state: QueueState) -> float:
         """Return the longest slot wait allowed at the worker, sized so that its slots do not idle after unusually short requests.
 
         The limit is the same for all models, or a model with long requests would always bind first. With several tenants, a long queue
         gives a worker only its next request, because workers have no tenant fairness.
         """
         model, (ahead, _) = request.model, ahead_and_free(candidate, request.priority)
-        turn_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
-        long_line = ahead + (2 if has_slots_to_spare(candidate) else 1)  # keeps the last request free to use another worker or replica
-        if (waiting.is_one_tenant or not ahead) and self._in_line_for_each(candidate) >= long_line:
-            stock = STOCK_FROM_A_LINE
-        elif turn_s < LOOKAHEAD_S and any(len(self._fleet.ready_on(each)) == len(self._fleet) for each in candidate.ready):
-            stock = STOCK_IF_ALL_HAVE_IT
+        slot_interval_s = self._costs.estimates.mixed_service_s(candidate, model) / candidate.state.slots
+        long_queue = ahead + (2 if has_slots_to_spare(candidate) else 1)  # keeps the last request free to use another worker or replica
+        if (queue_state.is_one_tenant or not ahead) and self._queued_share(candidate) >= long_queue:
+            prefetch = PREFETCH_IF_LONG_QUEUE
+        elif slot_interval_s < LOOKAHEAD_S and any(len(self._fleet.ready_on(each)) == len(self._fleet) for each in candidate.ready):
+            prefetch = PREFETCH_IF_FULLY_REPLICATED
         else:
             return LOOKAHEAD_S
-        return min(LONGEST_STOCK_S, LOOKAHEAD_S + stock * math.sqrt(LOOKAHEAD_S * turn_s))
+        return min(MAX_PREFETCH_S, LOOKAHEAD_S + prefetch * math.sqrt(LOOKAHEAD_S * slot_interval_s))
 
-    def _in_line_for_each(self, candidate: Candidate) -> float:
+    def _queued_share(self, candidate: Candidate) -> float:
         """Return the worker's share of the requests queued in the scheduler for its ready models."""
-        lines = self._costs.demand.lines
-        return math.fsum([lines[model] / len(self._fleet.ready_on(model)) for model in lines.keys() & candidate.ready])
+        queued = self._costs.demand.queued_by_model
+        return math.fsum([queued[model] / len(self._fleet.ready_on(model)) for model in queued.keys() & candidate.ready])
 
-    def _patience_to_load(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
+    def _defer_load(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Defer a load until memory and a slot are free and the queue's wait outweighs the eviction, or while a new replica loads."""
-        is_copy = self._is_ready_for(request)
+        is_replica = self._is_ready_for(request)
         lacks_memory = cost.memory_s > LOOKAHEAD_S
         # Load the replica while the request stays queued, but not behind another load, which it would evict unused.
-        if is_copy and waiting.can_tell and not waiting.is_for_load and not (lacks_memory and candidate.loading):
+        if is_replica and queue_state.can_send_commands and not queue_state.is_for_load and not (lacks_memory and candidate.loading):
             return Deferral(LOOKAHEAD_S, cost, candidate.node_id)
-        if cost.queue_s > LOOKAHEAD_S and not is_copy and (patience := self._patience_for_any_slot(request, waiting, candidate, cost)):
-            return patience
+        if cost.queue_s > LOOKAHEAD_S and not is_replica and (deferral := self._defer_for_any_slot(request, queue_state, candidate, cost)):
+            return deferral
         if lacks_memory:
             return Deferral(cost.memory_s - LOOKAHEAD_S, cost)
-        loses_s = PATIENCE * cost.eviction_s - self._waited_elsewhere_s(request.model, waiting)
-        if loses_s <= max(waiting.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_copy:
+        loses_s = DEFERRAL_FACTOR * cost.eviction_s - self._remote_wait_s(request.model, queue_state)
+        if loses_s <= max(queue_state.waited_s, NEGLIGIBLE_SHARE * cost.load_s) or is_replica:
             return None
-        if loses_s < CHEAP_LOADS * cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < COMPANY:
+        if loses_s < CHEAP_LOADS * cost.load_s and self._costs.demand.rate(request.model, self._costs.now) * loses_s < MIN_BATCH:
             return None
-        return Deferral((loses_s - waiting.waited_s) / max(1.0, waiting.weight), cost)
+        return Deferral((loses_s - queue_state.waited_s) / max(1.0, queue_state.weight), cost)
 
-    def _patience_for_any_slot(self, request: PlacementRequest, waiting: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
+    def _defer_for_any_slot(self, request: PlacementRequest, queue_state: QueueState, candidate: Candidate, cost: Cost) -> Deferral | None:
         """Defer a cold start until any worker has a free slot, if that is expected much sooner than on this worker.
 
         Other requests may take those slots, so the deferral lasts no longer than the wait at this worker would.
         """
         estimates = self._costs.estimates
-        if waiting.is_for_load or not estimates.is_service_known or waiting.waited_s >= waiting.weight * cost.queue_s:
+        if queue_state.is_for_load or not estimates.is_service_known or queue_state.waited_s >= queue_state.weight * cost.queue_s:
             return None
-        turns = max(0, -idle_slots(candidate)) + self._costs.demand.all_waiting + 1
-        any_s = turns * estimates.mixed_service_s(candidate, request.model) / (candidate.state.slots * len(candidate.group.members))
-        return Deferral(any_s / 2, cost) if SOONER * any_s + LOOKAHEAD_S < cost.queue_s else None
+        releases = max(0, -idle_slots(candidate)) + self._costs.demand.total_queued + 1
+        any_s = releases * estimates.mixed_service_s(candidate, request.model) / (candidate.state.slots * len(candidate.group.members))
+        return Deferral(any_s / 2, cost) if ANY_SLOT_RATIO * any_s + LOOKAHEAD_S < cost.queue_s else None
 
-    def _waited_elsewhere_s(self, model: str, waiting: QueueState) -> float:
+    def _remote_wait_s(self, model: str, queue_state: QueueState) -> float:
         """Estimate the total wait of the requests that other schedulers have queued for the same load."""
-        return self._costs.demand.told_rate(model) * (waiting.waited_s / waiting.weight) ** 2 / 2
+        return self._costs.demand.remote_rate(model) * (queue_state.waited_s / queue_state.weight) ** 2 / 2
 
     def _is_ready_for(self, request: PlacementRequest) -> bool:
         """Return whether a worker that the request does not exclude has its model ready."""

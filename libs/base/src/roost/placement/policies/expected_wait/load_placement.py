@@ -17,12 +17,12 @@ from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByGroup, IndexByModel
-from roost.placement.state.load_index import lightest
+from roost.placement.state.load_index import pick_min
 from roost.placement.state.sampling import draw
 
-ALL_LOOKED_AT = 8
-LOOKED_AT = 3  # pricing each one costs as much as the rest of a decision
-DRAWN = 1  # finds workers that are better in ways no index tracks, such as load speed
+FULL_SCAN_WORKERS = 8
+MAX_VICTIM_HOLDERS = 3  # pricing each one costs as much as the rest of a decision
+RANDOM_PICKS = 1  # finds workers that are better in ways no index tracks, such as load speed
 VICTIM_ORDER_FOR_S = 0.25
 MAX_VICTIMS = 32  # length of the cached list of cheapest evictions
 
@@ -35,14 +35,14 @@ class LoadPlacement:
         self._rng = rng
         self._costs = costs
         self._ready = ready
-        self._lightest = IndexByGroup(fleet, load)
-        self._roomiest = IndexByGroup(fleet, self._fullness)
+        self._by_load = IndexByGroup(fleet, load)
+        self._by_free_memory = IndexByGroup(fleet, self._fullness)
         self._order: tuple[str, ...] = ()
         self._order_as_of = -math.inf
 
     def least_loaded(self, request: PlacementRequest) -> Candidate | None:
         """Return the least loaded worker that can take the request."""
-        return lightest(self._lightest.for_model(request.model), self._rng, request.excluded)
+        return pick_min(self._by_load.for_model(request.model), self._rng, request.excluded)
 
     def cheapest(
         self,
@@ -51,7 +51,7 @@ class LoadPlacement:
         at_most: float = math.inf,
         *,
         weight: float = 1.0,
-        has_room: bool = False,
+        without_eviction: bool = False,
         spared_s: float = 0.0,
     ) -> Best | None:
         """Return the cheapest shortlisted worker that would have to load the model, if its cost is below `at_most`.
@@ -62,8 +62,12 @@ class LoadPlacement:
         model = request.model
         best: Best | None = None
         seen: list[Candidate] = []
-        for candidate in self.worth_a_look(request):
-            if candidate in seen or candidate.has_or_loads(model) or (has_room and not self._costs.rooms.has_room(candidate, model)):
+        for candidate in self.shortlist(request):
+            if (
+                candidate in seen
+                or candidate.has_or_loads(model)
+                or (without_eviction and not self._costs.eviction.fits_without_eviction(candidate, model))
+            ):
                 continue
             seen.append(candidate)
             cost, estimate = self._costs.of(candidate, request, at_most)
@@ -76,17 +80,17 @@ class LoadPlacement:
                 at_most = total_s
         return best
 
-    def worth_a_look(self, request: PlacementRequest) -> list[Candidate]:
+    def shortlist(self, request: PlacementRequest) -> list[Candidate]:
         """Return the workers worth pricing for a load. The list may contain duplicates and workers that have the model."""
-        if len(self._fleet) <= ALL_LOOKED_AT:
-            return draw(self._fleet, request, self._rng, ALL_LOOKED_AT)  # random order, because ties go to the first
-        firsts = [self.least_loaded(request), lightest(self._roomiest.for_model(request.model), self._rng, request.excluded)]
+        if len(self._fleet) <= FULL_SCAN_WORKERS:
+            return draw(self._fleet, request, self._rng, FULL_SCAN_WORKERS)  # random order, because ties go to the first
+        firsts = [self.least_loaded(request), pick_min(self._by_free_memory.for_model(request.model), self._rng, request.excluded)]
         found = [each for each in firsts if each is not None]
-        found.extend(draw(self._fleet, request, self._rng, DRAWN))
-        groups, most = self._fleet.groups_for(request.model), len(found) + LOOKED_AT
+        found.extend(draw(self._fleet, request, self._rng, RANDOM_PICKS))
+        groups, most = self._fleet.groups_for(request.model), len(found) + MAX_VICTIM_HOLDERS
         for victim in self._victims():
             holders = self._ready.get(victim)
-            candidate = None if holders is None or victim == request.model else holders.lightest(self._rng)
+            candidate = None if holders is None or victim == request.model else holders.pick_min(self._rng)
             if candidate is not None and candidate.group in groups and candidate.node_id not in request.excluded:
                 found.append(candidate)
                 if len(found) == most:
@@ -98,12 +102,12 @@ class LoadPlacement:
         now = self._costs.now
         if not 0 <= now - self._order_as_of <= VICTIM_ORDER_FOR_S:
             self._order_as_of = now
-            self._order = tuple(sorted(self._fleet.ready_models(), key=self._absence_s)[:MAX_VICTIMS])
+            self._order = tuple(sorted(self._fleet.ready_models(), key=self._eviction_cost_s)[:MAX_VICTIMS])
         return self._order
 
-    def _absence_s(self, model: str) -> float:
+    def _eviction_cost_s(self, model: str) -> float:
         holders = self._fleet.ready_on(model)
-        return self._costs.rooms.absence_s(next(iter(holders.values())), model)
+        return self._costs.eviction.eviction_cost_s(next(iter(holders.values())), model)
 
     def _fullness(self, candidate: Candidate) -> float:
-        return -self._costs.rooms.free_bytes(candidate)
+        return -self._costs.eviction.free_bytes(candidate)

@@ -9,7 +9,7 @@ from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-MAX_LOOKED_AT = 16  # concurrent loads of one model to consider; among more, any will do
+MAX_LOADS_CHECKED = 16  # concurrent loads of one model to consider; among more, any will do
 
 
 class PendingLoads:
@@ -20,28 +20,28 @@ class PendingLoads:
         self._sent: dict[str, list[str]] = {}
         for candidate in fleet.candidates():  # after a restore, rebuild from the reservations
             for model in candidate.reserved.by_model:
-                self.sending(candidate, model)
+                self.record(candidate, model)
 
-    def is_any(self, model: str) -> bool:
+    def may_have_load(self, model: str) -> bool:
         """Return whether the model may have a pending load. May be a false positive."""
         return model in self._sent or bool(self._fleet.loading_on(model))
 
-    def to(self, request: PlacementRequest) -> Iterator[Candidate]:
+    def workers_for(self, request: PlacementRequest) -> Iterator[Candidate]:
         """Yield the workers that are loading the request's model, then those about to, up to MAX_LOADS_CHECKED of each."""
         if loading := self._fleet.loading_on(request.model):
-            yield from islice((each for name, each in loading.items() if name not in request.excluded), MAX_LOOKED_AT)
+            yield from islice((each for name, each in loading.items() if name not in request.excluded), MAX_LOADS_CHECKED)
         sent = self._sent.get(request.model)
         if sent is not None:
             groups = self._fleet.groups_for(request.model)
             found = (self._fleet.get(name) for name in sent)
-            still = [each for each in found if each is not None and each.group in groups and _is_on_its_way(each, request.model)]
+            still = [each for each in found if each is not None and each.group in groups and _is_unreported(each, request.model)]
             if still:
                 self._sent[request.model] = [each.node_id for each in still]
             else:
                 del self._sent[request.model]
-            yield from islice((each for each in still if each.node_id not in request.excluded), MAX_LOOKED_AT)
+            yield from islice((each for each in still if each.node_id not in request.excluded), MAX_LOADS_CHECKED)
 
-    def sending(self, candidate: Candidate, model: str) -> None:
+    def record(self, candidate: Candidate, model: str) -> None:
         """Record that a request or command for the model was sent to the worker, in case it starts a load."""
         if model not in candidate.state.models:
             sent = self._sent.setdefault(model, [])
@@ -49,6 +49,6 @@ class PendingLoads:
                 sent.append(candidate.node_id)
 
 
-def _is_on_its_way(candidate: Candidate, model: str) -> bool:
+def _is_unreported(candidate: Candidate, model: str) -> bool:
     """Return whether the worker has a reservation for the model but has not reported the model yet."""
     return model in candidate.reserved.by_model and model not in candidate.state.models

@@ -22,10 +22,10 @@ class PrefixAffinity:
         self._costs = costs
         self._prefixes = PrefixIndex()
 
-    def sending(self, candidate: Candidate, request: PlacementRequest) -> None:
+    def record(self, candidate: Candidate, request: PlacementRequest) -> None:
         """Record that the request's prefix was sent to the worker."""
         if self._costs.prompt_token_s(candidate, request.model):
-            self._prefixes.sent(request.model, request.prefix, candidate.node_id, self._costs.now)
+            self._prefixes.record(request.model, request.prefix, candidate.node_id, self._costs.now)
 
     def best(self, request: PlacementRequest, considered: dict[Candidate, Priced], other: Cost) -> tuple[Candidate, Cost] | None:
         """Return the worker with the lowest TTFT after prefix cache savings, or None if none beats `other`.
@@ -34,7 +34,7 @@ class PrefixAffinity:
         """
         model, least_s, found = request.model, other.own_s, None
         holders = self._fleet.ready_on(model)
-        for node_id, known in self._prefixes.known(model, request.prefix).items():
+        for node_id, known in self._prefixes.lookup(model, request.prefix).items():
             candidate = holders.get(node_id)
             if candidate is None or node_id in request.excluded or candidate.ready_since.get(model, -math.inf) > known.sent_at:
                 continue  # includes a model reloaded since, whose cache is empty

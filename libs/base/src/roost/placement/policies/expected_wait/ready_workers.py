@@ -16,7 +16,7 @@ from roost.placement.state.fleet import Fleet
 from roost.placement.state.indexes import IndexByModel
 
 LOAD_WEIGHT_S = 1e-6
-ANYWHERE = math.inf  # marks an indexed key with no known upper bound
+UNBOUNDED_KEY = math.inf  # marks an indexed key with no known upper bound
 
 
 def holders_by_wait(fleet: Fleet, estimates: WaitEstimator) -> IndexByModel:
@@ -40,37 +40,39 @@ class ReadyWorkerKeys:
         def key(candidate: Candidate) -> float:
             base_s = candidate.base_s
             if base_s is not None:
-                filed_at = base_s
+                indexed_key = base_s
             else:
                 wait_s = estimates.ready_wait_s(candidate, request)
-                base_s = filed_at = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
-                if candidate.plain is DEPENDS_ON_MODEL:
-                    filed_at = ANYWHERE
+                base_s = indexed_key = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
+                if candidate.base_estimate is DEPENDS_ON_MODEL:
+                    indexed_key = UNBOUNDED_KEY
                 else:
-                    candidate.keep_base(base_s)
-            if filed_at:
-                candidate.filed_at[model] = filed_at
-            elif model in candidate.filed_at:  # a key of 0 cannot drop, so it needs no tracking
-                del candidate.filed_at[model]
-            if filed_at > candidate.filed_below:
-                candidate.keep_filed_below(filed_at)
-            if candidate.node_id in services.longer_by_worker:
-                return base_s + FIRST_TOKEN_SHARE * services.longer_s(candidate.node_id, model)
+                    candidate.cache_base_key(base_s)
+            if indexed_key:
+                candidate.indexed_keys[model] = indexed_key
+            elif model in candidate.indexed_keys:  # a key of 0 cannot drop, so it needs no tracking
+                del candidate.indexed_keys[model]
+            if indexed_key > candidate.max_indexed_key:
+                candidate.cache_max_indexed_key(indexed_key)
+            if candidate.node_id in services.offset_by_worker:
+                return base_s + FIRST_TOKEN_SHARE * services.offset_s(candidate.node_id, model)
             return base_s
 
         return key
 
     def lowered(self, candidate: Candidate) -> list[str]:
         """Return the models whose indexed key for this candidate may now be too high. Most reports yield none."""
-        wait_s, remeasured, ready = self._estimates.plain_wait_s(candidate), candidate.remeasured, candidate.ready
+        wait_s, remeasured, ready = self._estimates.base_wait_s(candidate), candidate.remeasured, candidate.ready
         if wait_s is None or remeasured is None:
             return list(ready)
         base_s = wait_s + LOAD_WEIGHT_S * candidate.outstanding / candidate.state.slots
         lowered = [model for model in remeasured if model in ready] if remeasured else []
-        if candidate.filed_below > base_s:
+        if candidate.max_indexed_key > base_s:
             lowered += [
-                model for model, filed_at in candidate.filed_at.items() if filed_at > base_s and model in ready and model not in remeasured
+                model
+                for model, indexed_key in candidate.indexed_keys.items()
+                if indexed_key > base_s and model in ready and model not in remeasured
             ]
-            candidate.keep_filed_below(base_s)  # `key` raises it again if needed
-        candidate.keep_base(base_s)
+            candidate.cache_max_indexed_key(base_s)  # `key` raises it again if needed
+        candidate.cache_base_key(base_s)
         return lowered

@@ -24,44 +24,50 @@ from roost.placement.rng import Rng
 from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 
-NEAR = 1  # largest difference in outstanding requests between workers that count as equal
+MAX_REQUEST_GAP = 1  # largest difference in outstanding requests between workers that count as equal
 # Largest cost ratio between workers that count as equal. Request counts alone miss slot waits and evictions.
-NEARLY = 1.1
-BUSIER = 0.5  # share of the local worker's slots; keeps one sidecar that gets all traffic from filling its worker while others idle
+MAX_COST_RATIO = 1.1
+MAX_LOCAL_EXCESS = (
+    0.5  # share of the local worker's slots; keeps one sidecar that gets all traffic from filling its worker while others idle
+)
 PERSISTENCE = 0.3  # probability of claiming memory per retry; higher if the load is shorter than the retries would be
-NEXT_LOOK_S = 0.1  # by then other schedulers have seen the load
+RETRY_S = 0.1  # by then other schedulers have seen the load
 # Up to this many workers, a cluster's first loads are shared however short they are. In larger clusters one replica is too few: with 300
 # workers, the hit rate fell by 4 percentage points.
-FEW = 20
-LOOKED_AT = 8  # per shared load; each adds 10% to the decision time
+SMALL_CLUSTER = 20
+MAX_WORKERS_CHECKED = 8  # per shared load; each adds 10% to the decision time
 
 
 class TwoChoices(Policy):
     """Wraps a policy and randomizes its near-ties. Deferrals pass through. `local_worker` is the sidecar's own worker."""
 
-    def __init__(self, policy: Policy, rng: Rng, fleet: Fleet, costs: CostModel, beside: str = "") -> None:
+    def __init__(self, policy: Policy, rng: Rng, fleet: Fleet, costs: CostModel, local_worker: str = "") -> None:
         self._policy = policy
-        self._beside = beside
+        self._local_worker = local_worker
         self._rng = rng
         self._fleet = fleet
         self._costs = costs
         self.because = policy.because
-        self.is_patient = policy.is_patient
+        self.can_defer = policy.can_defer
         self.is_spread = True
 
-    def choose(self, request: PlacementRequest, waiting: QueueState | None = None) -> Choice | Deferral | None:
-        first = self._policy.choose(request, waiting)
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | Deferral | None:
+        first = self._policy.choose(request, queue_state)
         if not isinstance(first, Choice) or len(request.excluded) >= MAX_EXCLUDED:
             return first
-        if (certain := self._certain(first, request)) is not None:
-            return certain
-        if waiting is not None and first.cost is not None and self._stands_back(first, request.model, waiting):
-            return Deferral(NEXT_LOOK_S, first.cost)
-        return self._agreed(first, request) if self._is_shared(first, request.model) else self._by_coin(first, request, waiting)
+        if (local := self._prefer_local(first, request)) is not None:
+            return local
+        if queue_state is not None and first.cost is not None and self._should_yield(first, request.model, queue_state):
+            return Deferral(RETRY_S, first.cost)
+        return (
+            self._agreed_worker(first, request)
+            if self._is_shared_load(first, request.model)
+            else self._break_tie(first, request, queue_state)
+        )
 
-    def _by_coin(self, first: Choice, request: PlacementRequest, waiting: QueueState | None) -> Choice:
+    def _break_tie(self, first: Choice, request: PlacementRequest, queue_state: QueueState | None) -> Choice:
         """Return the first choice or, with probability 0.5, an equally good second choice."""
-        second = self._policy.choose(request.excluding((first.candidate.node_id,)), waiting)
+        second = self._policy.choose(request.excluding((first.candidate.node_id,)), queue_state)
         if not isinstance(second, Choice) or not _is_near(first, second, request.model):
             return first
         if request.prefix and first.cost and second.cost and first.cost.first_token_s < second.cost.first_token_s:
@@ -69,27 +75,27 @@ class TwoChoices(Policy):
         chosen = first if self._rng.random() < 0.5 else second
         return Choice(chosen.candidate, chosen.cost, {**first.considered, **second.considered}, chosen.moves)
 
-    def _certain(self, first: Choice, request: PlacementRequest) -> Choice | None:
+    def _prefer_local(self, first: Choice, request: PlacementRequest) -> Choice | None:
         """Return the local worker if it can start at once, costs about as much as the first choice, and is not much busier."""
-        own = self._fleet.get(self._beside)
+        own = self._fleet.get(self._local_worker)
         if own is None or first.cost is None or request.model not in own.ready or own.node_id in request.excluded:
             return None
-        if own.outstanding >= own.state.slots or own.outstanding > first.candidate.outstanding + BUSIER * own.state.slots:
+        if own.outstanding >= own.state.slots or own.outstanding > first.candidate.outstanding + MAX_LOCAL_EXCESS * own.state.slots:
             return None
         cost, _ = priced = first.considered.get(own) or self._costs.of(own, request)
-        return Choice(own, cost, {**first.considered, own: priced}) if cost.total_s <= NEARLY * first.cost.total_s else None
+        return Choice(own, cost, {**first.considered, own: priced}) if cost.total_s <= MAX_COST_RATIO * first.cost.total_s else None
 
-    def _stands_back(self, choice: Choice, model: str, waiting: QueueState) -> bool:
+    def _should_yield(self, choice: Choice, model: str, queue_state: QueueState) -> bool:
         """Decide at random whether a queued request that needs an eviction yields to other schedulers until its next retry."""
         candidate, cost = choice.candidate, choice.cost
-        if cost is None or waiting.is_new or waiting.is_due or not waiting.waited_s or candidate.node_id == self._beside:
+        if cost is None or queue_state.is_new or queue_state.is_due or not queue_state.waited_s or candidate.node_id == self._local_worker:
             return False
-        if candidate.has_or_loads(model) or self._costs.rooms.has_room(candidate, model):
+        if candidate.has_or_loads(model) or self._costs.eviction.fits_without_eviction(candidate, model):
             return False
-        chance = self._rng.random()
-        return chance > PERSISTENCE and chance * cost.load_s > NEXT_LOOK_S
+        roll = self._rng.random()
+        return roll > PERSISTENCE and roll * cost.load_s > RETRY_S
 
-    def _is_shared(self, choice: Choice, model: str) -> bool:
+    def _is_shared_load(self, choice: Choice, model: str) -> bool:
         """Return whether all schedulers should share this load.
 
         The load must not compete for memory, and must outlast the request or be among a small cluster's first.
@@ -97,38 +103,38 @@ class TwoChoices(Policy):
         candidate, cost, estimates = choice.candidate, choice.cost, self._costs.estimates
         if cost is None or model in candidate.ready:
             return False
-        is_first = not (estimates.is_service_known or self._fleet.has_ready(model)) and len(self._fleet) <= FEW
-        if not is_first and cost.load_s <= estimates.own_service_s(candidate, model):
+        is_first = not (estimates.is_service_known or self._fleet.has_ready(model)) and len(self._fleet) <= SMALL_CLUSTER
+        if not is_first and cost.load_s <= estimates.model_service_s(candidate, model):
             return False
-        return self._fleet.has_room_for_all() or self._costs.rooms.has_room(candidate, model)
+        return self._fleet.all_models_fit() or self._costs.eviction.fits_without_eviction(candidate, model)
 
-    def _agreed(self, first: Choice, request: PlacementRequest) -> Choice:
+    def _agreed_worker(self, first: Choice, request: PlacementRequest) -> Choice:
         """Return the first worker in the model's agreed order that is about as cheap as `first`. A load in progress is always joined."""
         model = request.model
         if first.cost is None or first.candidate.has_or_loads(model):
             return first
         others = (each for each in self._fleet.in_order_for(model) if each.node_id not in request.excluded)
-        for candidate in islice(others, LOOKED_AT):
+        for candidate in islice(others, MAX_WORKERS_CHECKED):
             if candidate is first.candidate:
                 return first
             priced = self._costs.of(candidate, request)
-            if not candidate.has_or_loads(model) and priced[0].total_s <= NEARLY * first.cost.total_s:
+            if not candidate.has_or_loads(model) and priced[0].total_s <= MAX_COST_RATIO * first.cost.total_s:
                 return Choice(candidate, priced[0], {**first.considered, candidate: priced}, first.moves)
         return first
 
-    def taken(self, request: PlacementRequest, choice: Choice) -> None:
-        self._policy.taken(request, choice)
+    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
+        self._policy.on_placed(request, choice)
 
-    def told_to_load(self, candidate: Candidate, model: str) -> None:
-        self._policy.told_to_load(candidate, model)
+    def on_load_command(self, candidate: Candidate, model: str) -> None:
+        self._policy.on_load_command(candidate, model)
 
 
 def _is_near(first: Choice, second: Choice, model: str) -> bool:
     one, other = first.candidate, second.candidate
-    if (model in one.ready) is not (model in other.ready) or abs(one.outstanding - other.outstanding) > NEAR:
+    if (model in one.ready) is not (model in other.ready) or abs(one.outstanding - other.outstanding) > MAX_REQUEST_GAP:
         return False
     if one.has_or_loads(model) is not other.has_or_loads(model):  # join a load in progress; a second one costs memory
         return False
     if first.cost is None or second.cost is None:
         return True
-    return second.cost.total_s <= NEARLY * first.cost.total_s
+    return second.cost.total_s <= MAX_COST_RATIO * first.cost.total_s

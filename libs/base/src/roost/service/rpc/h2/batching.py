@@ -14,42 +14,42 @@ class Batching:
     def __init__(self, h2: ngh2.Connection) -> None:
         self._h2 = h2
         self._messages: list[bytes] = []
-        self._messages_for = 0
-        self._room = 0
-        self._room_for = 0
+        self._messages_stream_id = 0
+        self._window_bytes = 0
+        self._window_stream_id = 0
 
     def send(self, stream_id: int, data: bytes) -> None:
         """Append data to a stream's output."""
-        if stream_id != self._messages_for:
-            self._send()
-            self._messages_for = stream_id
+        if stream_id != self._messages_stream_id:
+            self._flush_messages()
+            self._messages_stream_id = stream_id
         self._messages.append(data)
 
-    def give_room(self, stream_id: int, size: int) -> None:
+    def grant_window(self, stream_id: int, size: int) -> None:
         """Let the peer send `size` more bytes on a stream."""
-        if stream_id != self._room_for:
-            self._give_room()
-            self._room_for = stream_id
-        self._room += size
+        if stream_id != self._window_stream_id:
+            self._flush_window()
+            self._window_stream_id = stream_id
+        self._window_bytes += size
 
-    def hand_over(self) -> None:
+    def flush(self) -> None:
         """Pass all buffered data and window updates to libnghttp2."""
-        self._send()
-        self._give_room()
+        self._flush_messages()
+        self._flush_window()
 
-    def _send(self) -> None:
+    def _flush_messages(self) -> None:
         if self._messages:
             data = b"".join(self._messages)
             self._messages.clear()
             try:
-                self._h2.send_data(self._messages_for, data)
+                self._h2.send_data(self._messages_stream_id, data)
             except ngh2.NGH2Error:
                 return
 
-    def _give_room(self) -> None:
-        if self._room:
-            size, self._room = self._room, 0
+    def _flush_window(self) -> None:
+        if self._window_bytes:
+            size, self._window_bytes = self._window_bytes, 0
             try:
-                self._h2.acknowledge_received_data(size, self._room_for)
+                self._h2.acknowledge_received_data(size, self._window_stream_id)
             except ngh2.NGH2Error:
                 return

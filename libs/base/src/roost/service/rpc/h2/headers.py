@@ -10,13 +10,13 @@ from typing import Final, TypeAlias
 Header: TypeAlias = tuple[bytes, bytes]
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
 
-BINARY: Final = "-bin"
-ANSWER: Final[tuple[Header, ...]] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
-DONE: Final[tuple[Header, ...]] = ((b"grpc-status", b"0"),)
+BINARY_SUFFIX: Final = "-bin"
+RESPONSE_HEADERS: Final[tuple[Header, ...]] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+OK_TRAILERS: Final[tuple[Header, ...]] = ((b"grpc-status", b"0"),)
 _GRPC_CONTENT_TYPE: Final = re.compile(rb"application/grpc(\+|\s*;|$)", re.IGNORECASE)  # not application/grpc-web
 _SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _MAX_DIGITS: Final = 8  # limit set by the gRPC protocol
-_TRANSPORTS: Final = frozenset({b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"})
+_PROTOCOL_HEADERS: Final = frozenset({b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"})
 
 
 def http_rejection(fields: Mapping[bytes, bytes]) -> tuple[Header, ...]:
@@ -32,7 +32,7 @@ def http_rejection(fields: Mapping[bytes, bytes]) -> tuple[Header, ...]:
     return ()
 
 
-def seconds_of(timeout: bytes) -> float:
+def parse_timeout(timeout: bytes) -> float:
     """Parse a `grpc-timeout` header into seconds. Raises ValueError."""
     digits, unit = timeout[:-1], timeout[-1:]
     if not digits.isdigit() or len(digits) > _MAX_DIGITS or unit not in _SECONDS:
@@ -44,10 +44,10 @@ def metadata_from_wire(headers: Iterable[Header]) -> tuple[tuple[str, str | byte
     """Extract a call's custom metadata from its headers, skipping protocol headers and undecodable values."""
     found: list[tuple[str, str | bytes]] = []
     for name, value in headers:
-        if name[:1] == b":" or name in _TRANSPORTS:
+        if name[:1] == b":" or name in _PROTOCOL_HEADERS:
             continue
         key = name.decode("latin-1")
-        if not key.endswith(BINARY):
+        if not key.endswith(BINARY_SUFFIX):
             found.append((key, value.decode("latin-1")))
             continue
         for part in value.split(b","):  # a header may hold several values
@@ -63,7 +63,7 @@ def metadata_to_wire(metadata: Metadata) -> list[Header]:
     return [
         (
             key.lower().encode("ascii"),
-            binascii.b2a_base64(_bytes(value), newline=False).rstrip(b"=") if key.endswith(BINARY) else _bytes(value),
+            binascii.b2a_base64(_bytes(value), newline=False).rstrip(b"=") if key.endswith(BINARY_SUFFIX) else _bytes(value),
         )
         for key, value in metadata
     ]

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from roost.service.rpc.h2.messages import MessageReader, Packed
+from roost.service.rpc.h2.messages import CompressedMessage, MessageReader
 from roost.service.rpc.receive_limit import ReceiveLimiter
-from roost.service.rpc.streams import Rest
+from roost.service.rpc.streams import Continuation
 
 UNREAD_BYTES: Final = 64 * 1024
 # Yield to the event loop after this many buffered messages. Otherwise 100 streams with unread tokens can block it for 3 s.
-IN_A_ROW: Final = 64
+MAX_CONSECUTIVE_READS: Final = 64
 
 
 class Inbox:
@@ -27,106 +27,106 @@ class Inbox:
     handler's errors and awaits its continuation; messages that arrive meanwhile are buffered.
     """
 
-    def __init__(self, reader: MessageReader, gate: ReceiveLimiter, give_room: Callable[[int], None]) -> None:
+    def __init__(self, reader: MessageReader, limiter: ReceiveLimiter, grant_window: Callable[[int], None]) -> None:
         self.is_complete = False
-        self.taker: Callable[[bytes], Rest | None] | None = None
+        self.handler: Callable[[bytes], Continuation | None] | None = None
         self._reader = reader
-        self._gate = gate
-        self._give_room = give_room
-        self._messages: deque[bytes | Packed] = deque()
+        self._limiter = limiter
+        self._grant_window = grant_window
+        self._messages: deque[bytes | CompressedMessage] = deque()
         self._unread = 0
-        self._owed = 0
-        self._in_a_row = 0
-        self._turn: asyncio.Task[None] | None = None  # acquires a limiter slot for the large message being received
+        self._unacknowledged = 0
+        self._consecutive_reads = 0
+        self._slot: asyncio.Task[None] | None = None  # acquires a limiter slot for the large message being received
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._news: asyncio.Future[Rest | None] | None = None
+        self._wakeup: asyncio.Future[Continuation | None] | None = None
 
     def feed(self, data: bytes) -> None:
         """Process received bytes. Raises TooLarge, NotGrpc."""
-        self._owed += len(data)
+        self._unacknowledged += len(data)
         for message in self._reader.feed(data):
-            self._end_turn(len(message))
-            if self._messages or not self._is_taken(message):
+            self._release_slot(len(message))
+            if self._messages or not self._deliver_directly(message):
                 self._messages.append(message)
                 self._unread += len(message)
-        if self._reader.awaited > UNREAD_BYTES and self._turn is None:
-            self._turn = asyncio.get_running_loop().create_task(self._gate.enter())
-            self._turn.add_done_callback(lambda _: self._settle())
-        self._settle()
+        if self._reader.pending_size > UNREAD_BYTES and self._slot is None:
+            self._slot = asyncio.get_running_loop().create_task(self._limiter.acquire())
+            self._slot.add_done_callback(lambda _: self._update_window())
+        self._update_window()
         if self._messages:
-            self._tell()
+            self._wake_reader()
 
     def complete(self) -> None:
         """Mark the end of the stream."""
         self.is_complete = True
-        self._tell()
+        self._wake_reader()
 
-    def only(self) -> bytes | Packed | None:
+    def single_message(self) -> bytes | CompressedMessage | None:
         """Return the buffered message if there is exactly one and no partial message, else None."""
-        return self._messages[0] if len(self._messages) == 1 and not self._reader.is_amid else None
+        return self._messages[0] if len(self._messages) == 1 and not self._reader.has_partial_message else None
 
     async def next(self) -> bytes | None:
         """Wait for the next message, or return None at the end of the stream. Raises TooLarge, NotGrpc."""
-        self._in_a_row += 1
-        if self._in_a_row > IN_A_ROW and self._messages:
-            self._in_a_row = 1
+        self._consecutive_reads += 1
+        if self._consecutive_reads > MAX_CONSECUTIVE_READS and self._messages:
+            self._consecutive_reads = 1
             await asyncio.sleep(0)
         while not self._messages:
             if self.is_complete:
                 return None
-            self._in_a_row = 1
+            self._consecutive_reads = 1
             loop = self._loop = self._loop or asyncio.get_running_loop()  # cached: the lookup makes a system call
-            self._news = loop.create_future()
-            if (rest := await self._news) is not None:
-                await rest()
+            self._wakeup = loop.create_future()
+            if (continuation := await self._wakeup) is not None:
+                await continuation()
         message = self._messages.popleft()
         self._unread -= len(message)
-        if self._owed:
-            self._settle()
-        return message if isinstance(message, bytes) else await self.unpacked(message)
+        if self._unacknowledged:
+            self._update_window()
+        return message if isinstance(message, bytes) else await self.decompress(message)
 
-    async def unpacked(self, message: Packed) -> bytes:
+    async def decompress(self, message: CompressedMessage) -> bytes:
         """Decompress a message while holding a limiter slot, since the result may be large. Raises TooLarge, NotGrpc."""
-        await self._gate.enter()
+        await self._limiter.acquire()
         size_bytes = 0
         try:
-            whole = message.unpack()
-            size_bytes = len(whole)
+            data = message.decompress()
+            size_bytes = len(data)
         finally:
-            self._gate.leave(size_bytes)
-        return whole
+            self._limiter.release(size_bytes)
+        return data
 
     def close(self) -> None:
         """Detach the handler and release the limiter slot."""
-        self.taker = None
-        self._end_turn()
+        self.handler = None
+        self._release_slot()
 
-    def _is_taken(self, message: bytes | Packed) -> bool:
-        taker, news = self.taker, self._news
-        if taker is None or news is None or news.done() or not isinstance(message, bytes):
+    def _deliver_directly(self, message: bytes | CompressedMessage) -> bool:
+        handler, wakeup = self.handler, self._wakeup
+        if handler is None or wakeup is None or wakeup.done() or not isinstance(message, bytes):
             return False
         try:
-            if (rest := taker(message)) is not None and not news.done():
-                news.set_result(rest)
+            if (continuation := handler(message)) is not None and not wakeup.done():
+                wakeup.set_result(continuation)
         except Exception as error:  # noqa: BLE001 - fail only this call, not the whole connection
-            if not news.done():
-                news.set_exception(error)
+            if not wakeup.done():
+                wakeup.set_exception(error)
         return True
 
-    def _settle(self) -> None:
-        may_come = self._turn is None or self._turn.done()
-        if self._owed and may_come and self._unread <= UNREAD_BYTES:
-            owed, self._owed = self._owed, 0
-            self._give_room(owed)
+    def _update_window(self) -> None:
+        may_receive = self._slot is None or self._slot.done()
+        if self._unacknowledged and may_receive and self._unread <= UNREAD_BYTES:
+            unacknowledged, self._unacknowledged = self._unacknowledged, 0
+            self._grant_window(unacknowledged)
 
-    def _end_turn(self, size_bytes: int = 0) -> None:
-        if self._turn is not None:
-            if self._turn.done():
-                self._gate.leave(size_bytes)
+    def _release_slot(self, size_bytes: int = 0) -> None:
+        if self._slot is not None:
+            if self._slot.done():
+                self._limiter.release(size_bytes)
             else:
-                self._turn.cancel()
-            self._turn = None
+                self._slot.cancel()
+            self._slot = None
 
-    def _tell(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+    def _wake_reader(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)

@@ -11,23 +11,23 @@ from roost.service.rpc.channels import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S
 class Keepalive:
     """A keepalive timer. Set `has_received` whenever data arrives. `on_timeout` is called if nothing follows a ping."""
 
-    def __init__(self, ask: Callable[[], None], give_up: Callable[[], None]) -> None:
-        self.has_heard = True
-        self._ask = ask
-        self._give_up = give_up
+    def __init__(self, send_ping: Callable[[], None], on_timeout: Callable[[], None]) -> None:
+        self.has_received = True
+        self._send_ping = send_ping
+        self._on_timeout = on_timeout
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(KEEPALIVE_S, self._look, False)
+        self._timer = self._loop.call_later(KEEPALIVE_S, self._check, False)
 
     def stop(self) -> None:
         """Cancel the timer."""
         self._timer.cancel()
 
-    def _look(self, was_asked: bool) -> None:  # noqa: FBT001 - only the event loop calls it
-        if was_asked and not self.has_heard:
-            self._give_up()
+    def _check(self, was_pinged: bool) -> None:  # noqa: FBT001 - only the event loop calls it
+        if was_pinged and not self.has_received:
+            self._on_timeout()
             return
-        asks = not self.has_heard
-        if asks:
-            self._ask()
-        self.has_heard = False
-        self._timer = self._loop.call_later(KEEPALIVE_TIMEOUT_S if asks else KEEPALIVE_S, self._look, asks)
+        should_ping = not self.has_received
+        if should_ping:
+            self._send_ping()
+        self.has_received = False
+        self._timer = self._loop.call_later(KEEPALIVE_TIMEOUT_S if should_ping else KEEPALIVE_S, self._check, should_ping)

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import Final
 
 PREFIX: Final = struct.Struct(">BI")
-_SHORT: Final = [PREFIX.pack(0, size) for size in range(512)]  # precomputed prefixes for small messages
+_SHORT_PREFIXES: Final = [PREFIX.pack(0, size) for size in range(512)]  # precomputed prefixes for small messages
 _PREFIX_BYTES: Final = 5
-ACCEPTED: Final = "identity,deflate,gzip"
+ACCEPTED_ENCODINGS: Final = "identity,deflate,gzip"
 _WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}  # zlib's `wbits` for each format
 
 
@@ -21,33 +21,33 @@ class NotGrpc(Exception):
 class TooLarge(Exception):
     """A message exceeds the size limit."""
 
-    def __init__(self, size: int | None, longest: int) -> None:
-        super().__init__(f"message too large{'' if size is None else f' ({size} bytes)'}; the limit is {longest} bytes")
+    def __init__(self, size: int | None, max_bytes: int) -> None:
+        super().__init__(f"message too large{'' if size is None else f' ({size} bytes)'}; the limit is {max_bytes} bytes")
 
 
-class Packed:
+class CompressedMessage:
     """A compressed message, which may expand 1,000-fold."""
 
-    __slots__ = ("_bits", "_body", "_longest")
+    __slots__ = ("_bits", "_body", "_max_bytes")
 
-    def __init__(self, body: bytes, bits: int, longest: int) -> None:
+    def __init__(self, body: bytes, bits: int, max_bytes: int) -> None:
         self._body = body
         self._bits = bits
-        self._longest = longest
+        self._max_bytes = max_bytes
 
     def __len__(self) -> int:
         return len(self._body)
 
-    def unpack(self) -> bytes:
+    def decompress(self) -> bytes:
         """Decompress the message. Raises TooLarge, NotGrpc."""
-        unpacking = zlib.decompressobj(self._bits)
+        decompressor = zlib.decompressobj(self._bits)
         try:
-            message = unpacking.decompress(self._body, self._longest + 1)
+            message = decompressor.decompress(self._body, self._max_bytes + 1)
         except zlib.error as error:
             raise NotGrpc(f"a message cannot be decompressed: {error}") from error
-        if len(message) > self._longest:
-            raise TooLarge(None, self._longest)
-        if not unpacking.eof:
+        if len(message) > self._max_bytes:
+            raise TooLarge(None, self._max_bytes)
+        if not decompressor.eof:
             raise NotGrpc("a message cannot be decompressed: it is truncated")
         return message
 
@@ -58,62 +58,62 @@ def framed(message: bytes) -> bytes:
 
 
 def _prefix(size: int) -> bytes:
-    return _SHORT[size] if size < len(_SHORT) else PREFIX.pack(0, size)
+    return _SHORT_PREFIXES[size] if size < len(_SHORT_PREFIXES) else PREFIX.pack(0, size)
 
 
 class MessageReader:
     """Splits a byte stream into gRPC messages. `pending_size` is the length of the incomplete message, or 0 if unknown."""
 
-    __slots__ = ("_encoding", "_held", "_longest", "awaited")
+    __slots__ = ("_buffer", "_encoding", "_max_bytes", "pending_size")
 
-    def __init__(self, longest: int, encoding: bytes = b"identity") -> None:
+    def __init__(self, max_bytes: int, encoding: bytes = b"identity") -> None:
         """Create a reader. Raises NotGrpc for an unsupported `encoding`."""
         if encoding != b"identity" and encoding not in _WINDOW_BITS:
-            raise NotGrpc(f"grpc-encoding {encoding.decode('latin-1')!r} is not supported; use one of {ACCEPTED}")
-        self._longest = longest
+            raise NotGrpc(f"grpc-encoding {encoding.decode('latin-1')!r} is not supported; use one of {ACCEPTED_ENCODINGS}")
+        self._max_bytes = max_bytes
         self._encoding = encoding
-        self._held = bytearray()
-        self.awaited = 0
+        self._buffer = bytearray()
+        self.pending_size = 0
 
-    def feed(self, data: bytes) -> Sequence[bytes | Packed]:
+    def feed(self, data: bytes) -> Sequence[bytes | CompressedMessage]:
         """Add bytes and return the messages that they complete, in order. Raises TooLarge, NotGrpc."""
-        if not self._held and (message := only_message(data, self._longest)) is not None:
+        if not self._buffer and (message := parse_single_message(data, self._max_bytes)) is not None:
             return (message,)
-        self._held += data
-        return self._whole()
+        self._buffer += data
+        return self._extract_messages()
 
     @property
-    def is_amid(self) -> bool:
+    def has_partial_message(self) -> bool:
         """Whether an incomplete message is buffered."""
-        return bool(self._held)
+        return bool(self._buffer)
 
-    def _whole(self) -> Sequence[bytes | Packed]:
-        held, found, start = self._held, list[bytes | Packed](), 0
-        self.awaited = 0
-        with memoryview(held) as view:
-            while len(held) - start >= _PREFIX_BYTES:
-                flag, size = PREFIX.unpack_from(held, start)
-                if size > self._longest:
-                    raise TooLarge(size, self._longest)
+    def _extract_messages(self) -> Sequence[bytes | CompressedMessage]:
+        buffer, found, start = self._buffer, list[bytes | CompressedMessage](), 0
+        self.pending_size = 0
+        with memoryview(buffer) as view:
+            while len(buffer) - start >= _PREFIX_BYTES:
+                flag, size = PREFIX.unpack_from(buffer, start)
+                if size > self._max_bytes:
+                    raise TooLarge(size, self._max_bytes)
                 end = start + _PREFIX_BYTES + size
-                if end > len(held):
-                    self.awaited = size
+                if end > len(buffer):
+                    self.pending_size = size
                     break
-                found.append(self._as_it_came(flag, bytes(view[start + _PREFIX_BYTES : end])))
+                found.append(self._wrap_body(flag, bytes(view[start + _PREFIX_BYTES : end])))
                 start = end
-        del held[:start]
+        del buffer[:start]
         return found
 
-    def _as_it_came(self, flag: int, body: bytes) -> bytes | Packed:
+    def _wrap_body(self, flag: int, body: bytes) -> bytes | CompressedMessage:
         if not flag:
             return body
         bits = _WINDOW_BITS.get(self._encoding)
         if flag != 1 or bits is None:
             raise NotGrpc("a message is marked as compressed, but grpc-encoding names no compression")
-        return Packed(body, bits, self._longest)
+        return CompressedMessage(body, bits, self._max_bytes)
 
 
-def only_message(data: bytes, longest: int) -> bytes | None:
+def parse_single_message(data: bytes, max_bytes: int) -> bytes | None:
     """Return the message if `data` is exactly one uncompressed message (the common case), else None."""
     size = len(data) - _PREFIX_BYTES
-    return data[_PREFIX_BYTES:] if 0 <= size <= longest and data.startswith(_prefix(size)) else None
+    return data[_PREFIX_BYTES:] if 0 <= size <= max_bytes and data.startswith(_prefix(size)) else None

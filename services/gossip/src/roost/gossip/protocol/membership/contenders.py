@@ -16,7 +16,7 @@ class Contenders:
         self._capacity = capacity
         self._claims: dict[str, Alive] = {}
 
-    def note(self, claim: Alive) -> None:
+    def add(self, claim: Alive) -> None:
         """Store a claim, unless a later one for the same name is already stored."""
         held = self._claims.pop(claim.name, None)
         if held is None and len(self._claims) >= self._capacity:

@@ -22,10 +22,10 @@ from roost.gossip.protocol.messages import Alive, Claim, Dead, Left, Status, Sus
 from roost.gossip.protocol.recipients import Recipients
 from roost.gossip.protocol.rng import GossipRng, sample
 
-Place = tuple[int, bool, int, int]
+Precedence = tuple[int, bool, int, int]
 
 
-def place(epoch: int, incarnation: int, status: Status) -> Place:
+def precedence(epoch: int, incarnation: int, status: Status) -> Precedence:
     """Return the sort key that decides which of two claims about one member wins."""
     if status is Status.LEFT:
         return (epoch, True, 0, Status.LEFT)
@@ -56,11 +56,11 @@ class ClaimResult(enum.Enum):
     LEFT = "left"
 
     @property
-    def is_news(self) -> bool:
-        return self not in _NO_NEWS
+    def is_change(self) -> bool:
+        return self not in _UNCHANGED_RESULTS
 
 
-_NO_NEWS = frozenset({ClaimResult.STALE, ClaimResult.UNKNOWN, ClaimResult.CONFLICT, ClaimResult.FULL})
+_UNCHANGED_RESULTS = frozenset({ClaimResult.STALE, ClaimResult.UNKNOWN, ClaimResult.CONFLICT, ClaimResult.FULL})
 _OUTCOME_OF_STATUS = {Status.SUSPECT: ClaimResult.SUSPECTED, Status.DEAD: ClaimResult.DIED, Status.LEFT: ClaimResult.LEFT}
 _GONE = (Status.DEAD, Status.LEFT)
 
@@ -78,8 +78,8 @@ class Member:
     owner: int
 
     @property
-    def place(self) -> Place:
-        return place(self.epoch, self.incarnation, self.status)
+    def precedence(self) -> Precedence:
+        return precedence(self.epoch, self.incarnation, self.status)
 
     @property
     def is_gone(self) -> bool:
@@ -99,10 +99,10 @@ class Members:
         self._reachable: list[str] = []
         self._positions: dict[str, int] = {}
         self._gone: dict[str, None] = {}  # dead and left members, oldest first
-        self._tombstones: dict[str, tuple[Place, float]] = {}  # name -> (precedence, expiry time)
+        self._tombstones: dict[str, tuple[Precedence, float]] = {}  # name -> (precedence, expiry time)
         self._names_by_owner: dict[int, str] = {}
-        self.edition = 0  # incremented whenever `owners` may have changed
-        self.addressees = Recipients(2 * bounds.members)  # a member that moves has two addresses for a while
+        self.generation = 0  # incremented whenever `owners` may have changed
+        self.recipients = Recipients(2 * bounds.members)  # a member that moves has two addresses for a while
 
     # --- reading ---
 
@@ -144,7 +144,7 @@ class Members:
         """The names of alive and suspect members by owner ID. Do not modify."""
         return self._names_by_owner
 
-    def tombstone(self, name: str) -> Place | None:
+    def tombstone(self, name: str) -> Precedence | None:
         """Return the precedence of the last claim about a pruned member, or None."""
         entry = self._tombstones.get(name)
         return None if entry is None else entry[0]
@@ -166,7 +166,7 @@ class Members:
         if isinstance(claim, Alive) and claim.address != member.address and claim.epoch >= member.epoch and not member.is_gone:
             return ClaimResult.CONFLICT
         status = STATUS_OF[type(claim)]
-        if place(claim.epoch, claim.incarnation, status) <= member.place:
+        if precedence(claim.epoch, claim.incarnation, status) <= member.precedence:
             return ClaimResult.STALE
         if claim.epoch > member.epoch and not isinstance(claim, Alive):
             return ClaimResult.UNKNOWN  # an unknown epoch, whose address may differ
@@ -178,33 +178,33 @@ class Members:
             del self._tombstones[oldest]  # tombstones are in order of creation
         due = [m for m in self.gone() if now - m.since >= (left_after_s if m.status is Status.LEFT else dead_after_s)]
         for member in due:
-            self._bury(member, now)
+            self._replace_with_tombstone(member, now)
         return due
 
     def _admit(self, claim: Alive, now: float) -> ClaimResult:
         tombstone = self._tombstones.get(claim.name)
-        if tombstone is not None and place(claim.epoch, claim.incarnation, Status.ALIVE) <= tombstone[0]:
+        if tombstone is not None and precedence(claim.epoch, claim.incarnation, Status.ALIVE) <= tombstone[0]:
             return ClaimResult.STALE
         if len(self._rows) >= self._bounds.members:
             longest_gone = next(iter(self._gone), None)
             if longest_gone is None:
                 return ClaimResult.FULL
-            self._bury(self._rows[longest_gone], now)
+            self._replace_with_tombstone(self._rows[longest_gone], now)
         self._tombstones.pop(claim.name, None)
         owner = owner_id(claim.name, claim.epoch)
         member = Member(claim.name, claim.address, claim.epoch, claim.incarnation, Status.ALIVE, now, owner)
         self._rows[claim.name] = member
-        self.addressees.learn(claim.address, claim.name)
-        self._enter(member)
+        self.recipients.learn(claim.address, claim.name)
+        self._add_to_indexes(member)
         return ClaimResult.JOINED
 
     def _change(self, member: Member, claim: Claim, status: Status, now: float) -> ClaimResult:
         was = member.status
         is_new_epoch = claim.epoch > member.epoch
-        self._withdraw(member)
+        self._remove_from_indexes(member)
         if isinstance(claim, Alive):
             if is_new_epoch or claim.address != member.address:
-                self.addressees.learn(claim.address, claim.name)
+                self.recipients.learn(claim.address, claim.name)
             member.address = claim.address
             member.epoch = claim.epoch
             member.owner = owner_id(claim.name, claim.epoch)
@@ -212,15 +212,15 @@ class Members:
         if status is not was or is_new_epoch:
             member.since = now
         member.status = status
-        self._enter(member)
+        self._add_to_indexes(member)
         if status is not Status.ALIVE:
             return _OUTCOME_OF_STATUS[status]
         if is_new_epoch:
             return ClaimResult.RESTARTED
         return ClaimResult.RENEWED if was is Status.ALIVE else ClaimResult.RECOVERED
 
-    def _enter(self, member: Member) -> None:
-        self.edition += 1
+    def _add_to_indexes(self, member: Member) -> None:
+        self.generation += 1
         if member.is_gone:
             self._gone[member.name] = None
             return
@@ -228,7 +228,7 @@ class Members:
         self._reachable.append(member.name)
         self._names_by_owner.setdefault(member.owner, member.name)
 
-    def _withdraw(self, member: Member) -> None:
+    def _remove_from_indexes(self, member: Member) -> None:
         if member.is_gone:
             self._gone.pop(member.name, None)
             return
@@ -240,13 +240,13 @@ class Members:
         if self._names_by_owner.get(member.owner) == member.name:
             del self._names_by_owner[member.owner]
 
-    def _bury(self, member: Member, now: float) -> None:
-        self._withdraw(member)
+    def _replace_with_tombstone(self, member: Member, now: float) -> None:
+        self._remove_from_indexes(member)
         del self._rows[member.name]
         self._tombstones.pop(member.name, None)
         if len(self._tombstones) >= self._bounds.tombstones:
             del self._tombstones[next(iter(self._tombstones))]
-        self._tombstones[member.name] = (member.place, now + self._tombstone_s)
+        self._tombstones[member.name] = (member.precedence, now + self._tombstone_s)
 
     def __repr__(self) -> str:
         return f"<Members {len(self._reachable)} reachable, {len(self._gone)} gone, {len(self._tombstones)} tombstones>"

@@ -11,7 +11,7 @@ from roost.gossip.protocol.config import Address
 from roost.gossip.protocol.rng import GossipRng, shuffle
 
 
-class Ring:
+class ProbeRing:
     """Shuffled round-robin probe order, so each member is probed within 2n - 1 rounds (SWIM, section 4.3). Members enter at random."""
 
     def __init__(self, rng: GossipRng) -> None:
@@ -72,7 +72,7 @@ class Prober:
     """Holds the ring, pending probes and relays. Probes and relays share sequence numbers, so every ack is unambiguous."""
 
     def __init__(self, rng: GossipRng, capacity: int) -> None:
-        self.ring = Ring(rng)
+        self.ring = ProbeRing(rng)
         self.probes: dict[int, Probe] = {}  # by sequence number
         self.relays: dict[int, Relay] = {}
         self._capacity = capacity

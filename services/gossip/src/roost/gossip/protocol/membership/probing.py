@@ -22,17 +22,17 @@ from roost.gossip.protocol.timers import TimerKey
 
 PROBE: TimerKey = ("probe", 0)
 
-FEW_PROBES = 4  # extra probes start only while fewer than this many are pending; regular probes are not limited
+MAX_EXTRA_PROBES = 4  # extra probes start only while fewer than this many are pending; regular probes are not limited
 
 
-class StateSide(Protocol):
+class StateLayer(Protocol):
     """The part of the state layer that membership uses. A Protocol, so that membership can be tested alone."""
 
     def forget(self, owner: int) -> None:
         """Drop the state of an owner that is gone or has a new epoch."""
         ...
 
-    def stamp(self) -> tuple[Frame, ...]:
+    def own_load_frames(self) -> tuple[Frame, ...]:
         """Return this node's load record, to piggyback on a reply."""
         ...
 
@@ -43,10 +43,10 @@ class Probing:
     def __init__(
         self,
         context: NodeContext,
-        state: StateSide,
+        state: StateLayer,
         health: LocalHealth,
         accuse: Callable[[Claim, float], None],
-        vouch_for: Callable[[str], None],
+        on_ack: Callable[[str], None],
     ) -> None:
         self._context = context
         self._swim = context.config.swim
@@ -56,7 +56,7 @@ class Probing:
         self._outbox = context.outbox
         self._state = state
         self._accuse = accuse
-        self._vouch_for = vouch_for
+        self._on_ack = on_ack
         self.health = health
         self.prober = Prober(context.rng, context.config.bounds.relays)
         self._accused: dict[str, tuple[int, int]] = {}  # member name -> (epoch, incarnation) at its last failed probe
@@ -69,12 +69,12 @@ class Probing:
         for probe in list(self.prober.probes.values()):
             self._end(probe)
 
-    def void(self) -> None:
+    def invalidate_probes(self) -> None:
         """Invalidate all pending probes, because this process stalled."""
         for probe in self.prober.probes.values():
             probe.is_void = True
 
-    def follow(self, member: Member) -> None:
+    def update_ring(self, member: Member) -> None:
         """Add `member` to the probe ring or remove it, according to whether it is reachable."""
         ring = self.prober.ring
         is_in_ring = member.name in ring
@@ -93,15 +93,15 @@ class Probing:
             self._probe(target, now)
         self._timers.set(PROBE, now + self.health.scale(self._swim.probe_interval_s))  # set last, so it fires after this probe's verdict
 
-    def doubt(self, name: str, now: float) -> None:
+    def probe_now(self, name: str, now: float) -> None:
         """Start an extra probe of `name` immediately, for example after a missed digest response.
 
         This detects simultaneous failures in parallel. It is skipped if the member already failed a probe or this node is unhealthy.
         """
         member = self._members.get(name)
-        if not self._swim.is_doubting or self.health.score > 0 or member is None or member.is_gone or self._me.is_leaving:
+        if not self._swim.probes_on_missed_digest or self.health.score > 0 or member is None or member.is_gone or self._me.is_leaving:
             return
-        if not self.has_failed(member) and len(self.prober.probes) < FEW_PROBES and not self.prober.is_probing(name):
+        if not self.has_failed(member) and len(self.prober.probes) < MAX_EXTRA_PROBES and not self.prober.is_probing(name):
             self._probe(member, now)
 
     def has_failed(self, member: Member) -> bool:
@@ -136,14 +136,14 @@ class Probing:
         probe.stream_request = self._context.streams.next_request()
         left_s = max(0.05, (self._timers.deadline(("verdict", sequence)) or now) - now)
         ping = StreamPing(probe.stream_request, target.name)
-        self._context.streams.ask(PendingExchange(probe.stream_request, Purpose.PING, target.address, ping, left_s), now)
+        self._context.streams.submit(PendingExchange(probe.stream_request, Purpose.PING, target.address, ping, left_s), now)
 
     def _helpers(self) -> list[Member]:
         """Pick helpers among the alive members that are not being probed. A probed member may be dead too, and would send no nack."""
-        fit = [m for m in self._members.reachable() if m.status is Status.ALIVE and not self.prober.is_probing(m.name)]
-        return sample(fit, self._swim.indirect_probes, self._context.rng)
+        eligible = [m for m in self._members.reachable() if m.status is Status.ALIVE and not self.prober.is_probing(m.name)]
+        return sample(eligible, self._swim.indirect_probes, self._context.rng)
 
-    def judge(self, sequence: int, now: float) -> None:
+    def fail_probe(self, sequence: int, now: float) -> None:
         """End a probe that got no direct or indirect ack, and suspect its target."""
         probe = self.prober.probes.get(sequence)
         if probe is None:
@@ -157,10 +157,10 @@ class Probing:
         self._accused[member.name] = (member.epoch, member.incarnation)
         self._accuse(Suspect(member.name, member.epoch, member.incarnation, self._me.name), now)
 
-    def _answered(self, probe: Probe) -> None:
+    def _on_probe_acked(self, probe: Probe) -> None:
         self._end(probe)
         self.health.probe_succeeded()
-        self._vouch_for(probe.target)
+        self._on_ack(probe.target)
 
     def _end(self, probe: Probe) -> None:
         del self.prober.probes[probe.sequence]
@@ -187,8 +187,8 @@ class Probing:
             self._context.counters.count("pings_for_others")
             return
         accusation = self._accusation(sender)
-        news = () if accusation is None else (accusation,)
-        self._outbox.put(address, Ack(frame.sequence), *self._state.stamp(), *news)
+        claims = () if accusation is None else (accusation,)
+        self._outbox.put(address, Ack(frame.sequence), *self._state.own_load_frames(), *claims)
 
     def receive_indirect_ping(self, frame: IndirectPing, address: Address, now: float) -> None:
         sequence = self.prober.relay(address, frame.sequence)
@@ -206,7 +206,7 @@ class Probing:
             return
         probe = self.prober.probes.get(frame.sequence)
         if probe is not None:
-            self._answered(probe)
+            self._on_probe_acked(probe)
 
     def receive_nack(self, frame: Nack) -> None:
         probe = self.prober.probes.get(frame.sequence)
@@ -216,7 +216,7 @@ class Probing:
     def receive_stream_ack(self, request: int) -> None:
         for probe in list(self.prober.probes.values()):
             if probe.stream_request == request:
-                self._answered(probe)
+                self._on_probe_acked(probe)
 
     def end_relay(self, sequence: int, now: float) -> None:
         """Handle a relay timeout: send a nack the first time, and drop the relay the second time."""

@@ -37,7 +37,7 @@ class Rumours:
             if held == key or not _is_same_suspicion(claim, other):
                 self._remove(held)
         if len(self._tier_of) >= self._capacity:
-            self._drop_most_told()
+            self._drop_most_sent()
         self._tiers[0][key] = (claim, self._frame_size(claim))
         self._tier_of[key] = 0
         self._claims_of.setdefault(claim.name, {})[key] = claim
@@ -56,7 +56,7 @@ class Rumours:
         if not claims:
             del self._claims_of[key[0]]
 
-    def take(self, room_bytes: int, limit: int, *, is_silent: bool = False) -> list[Claim]:
+    def take(self, max_bytes: int, limit: int, *, is_silent: bool = False) -> list[Claim]:
         """Return the claims for `max_bytes` of packet space. Each counts as sent once more, and is dropped after `limit` sends.
 
         Sends to an unresponsive member (`is_silent`) do not count. It may be dead, and in a small cluster it could use up all the sends.
@@ -64,30 +64,30 @@ class Rumours:
         if not self._tier_of:
             return []
         taken: list[tuple[int, Claim, int]] = []
-        for told, tier in enumerate(self._tiers):
+        for sends, tier in enumerate(self._tiers):
             for claim, size in reversed(tier.values()):
-                if size <= room_bytes:
-                    room_bytes -= size
-                    taken.append((told, claim, size))
-                if room_bytes < _SMALLEST_RUMOUR:
+                if size <= max_bytes:
+                    max_bytes -= size
+                    taken.append((sends, claim, size))
+                if max_bytes < _SMALLEST_RUMOUR:
                     break
-        for told, claim, size in () if is_silent else reversed(taken):
-            self._told_again(told, claim, size, limit)
+        for sends, claim, size in () if is_silent else reversed(taken):
+            self._count_send(sends, claim, size, limit)
         return [claim for _, claim, _ in taken]
 
-    def _told_again(self, told: int, claim: Claim, size: int, limit: int) -> None:
+    def _count_send(self, sends: int, claim: Claim, size: int, limit: int) -> None:
         key = _key(claim)
-        del self._tiers[told][key]
-        if told + 1 >= limit:
+        del self._tiers[sends][key]
+        if sends + 1 >= limit:
             del self._tier_of[key]
             self._forget(key)
             return
-        if told + 1 == len(self._tiers):
+        if sends + 1 == len(self._tiers):
             self._tiers.append({})
-        self._tiers[told + 1][key] = (claim, size)
-        self._tier_of[key] = told + 1
+        self._tiers[sends + 1][key] = (claim, size)
+        self._tier_of[key] = sends + 1
 
-    def _drop_most_told(self) -> None:
+    def _drop_most_sent(self) -> None:
         for tier in reversed(self._tiers):
             for key in tier:
                 self._remove(key)

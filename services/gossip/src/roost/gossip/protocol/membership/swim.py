@@ -14,7 +14,7 @@ from roost.gossip.protocol.events import LeaveCompleted, MemberChanged, MemberTr
 from roost.gossip.protocol.membership.contenders import Contenders
 from roost.gossip.protocol.membership.local_health import LocalHealth
 from roost.gossip.protocol.membership.members import ClaimResult
-from roost.gossip.protocol.membership.probing import Probing, StateSide
+from roost.gossip.protocol.membership.probing import Probing, StateLayer
 from roost.gossip.protocol.membership.rumours import Rumours, retransmissions
 from roost.gossip.protocol.membership.suspicion import Suspicion, expected_confirmations, minimum_timeout_s
 from roost.gossip.protocol.messages import Alive, Claim, Dead, Left, Suspect
@@ -27,8 +27,8 @@ LEAVE: TimerKey = ("leave", 0)
 RESEED: TimerKey = ("reseed", 0)
 
 _PRUNE_INTERVAL_S = 1.0
-_FIT_SCORE = 1  # the health score after one failed probe without helpers; above it, this node's own probes are unreliable
-_HAPPENING_OF = {
+_MAX_HEALTHY_SCORE = 1  # the health score after one failed probe without helpers; above it, this node's own probes are unreliable
+_TRANSITION_OF = {
     ClaimResult.JOINED: MemberTransition.JOINED,
     ClaimResult.RESTARTED: MemberTransition.RESTARTED,
     ClaimResult.RECOVERED: MemberTransition.RECOVERED,
@@ -41,7 +41,7 @@ _HAPPENING_OF = {
 class Swim:
     """The membership layer of a node."""
 
-    def __init__(self, context: NodeContext, rumours: Rumours, state: StateSide, be_reborn: Callable[[int, float], None]) -> None:
+    def __init__(self, context: NodeContext, rumours: Rumours, state: StateLayer, raise_epoch: Callable[[int, float], None]) -> None:
         self._context = context
         self._swim = context.config.swim
         self._me = context.identity
@@ -49,10 +49,10 @@ class Swim:
         self._timers = context.timers
         self._outbox = context.outbox
         self._state = state
-        self._be_reborn = be_reborn
+        self._raise_epoch = raise_epoch
         self.rumours = rumours
         self.health = LocalHealth(self._swim.max_health_score if self._swim.is_lifeguard_enabled else 0)
-        self.probing = Probing(context, state, self.health, self.receive_claim, self._vouch_for)
+        self.probing = Probing(context, state, self.health, self.receive_claim, self._confirm_holder)
         self.suspicions: dict[str, Suspicion] = {}
         self.contenders = Contenders(context.config.bounds.conflicts)
         self._conflicts: dict[tuple[str, Address], None] = {}
@@ -88,25 +88,25 @@ class Swim:
 
     # --- claims ---
 
-    def receive_claim(self, claim: Claim, now: float, *, is_hearsay: bool = False) -> None:
+    def receive_claim(self, claim: Claim, now: float, *, is_second_hand: bool = False) -> None:
         """Apply a claim. A second-hand claim from a push/pull (`is_second_hand`) can start a suspicion, but never confirms one."""
         if claim.name == self._me.name:
-            self._answer_for_myself(claim, now)
+            self._handle_claim_about_self(claim, now)
             return
         before = self._members.get(claim.name)
         address = before.address if before is not None else ("", 0)
         owner = before.owner if before is not None else None
         outcome = self._members.apply(claim, now)
-        if outcome.is_news:
-            self._take_in(outcome, claim, owner, now)
+        if outcome.is_change:
+            self._on_member_changed(outcome, claim, owner, now)
         elif outcome is ClaimResult.CONFLICT and isinstance(claim, Alive):
             self._contend(claim, address, now)
-        elif outcome is ClaimResult.STALE and isinstance(claim, Suspect) and not is_hearsay:
+        elif outcome is ClaimResult.STALE and isinstance(claim, Suspect) and not is_second_hand:
             self._confirm(claim, now)
         else:
             self._context.counters.count(f"claims_{outcome.value}")
-        if isinstance(claim, Suspect) and claim.accuser == self._me.name and not is_hearsay:
-            self._settle(claim.name, now)  # this node's own probe failed
+        if isinstance(claim, Suspect) and claim.accuser == self._me.name and not is_second_hand:
+            self._resolve_contender(claim.name, now)  # this node's own probe failed
 
     # --- name conflicts ---
 
@@ -119,11 +119,11 @@ class Swim:
             self.report_conflict(claim.name, holder, claim.address)
             return
         self._context.counters.count("claims_contending")
-        self.contenders.note(claim)
-        self._settle(claim.name, now)
-        self.probing.doubt(claim.name, now)
+        self.contenders.add(claim)
+        self._resolve_contender(claim.name, now)
+        self.probing.probe_now(claim.name, now)
 
-    def _settle(self, name: str, now: float) -> None:
+    def _resolve_contender(self, name: str, now: float) -> None:
         """Admit a contender for `name` once the holder is gone or has failed this node's own probe.
 
         Declaring the holder dead before its suspicion expires needs both a later epoch of that name and a failed probe by a healthy node.
@@ -132,20 +132,20 @@ class Swim:
         if member is None or self.contenders.get(name) is None:
             return
         if not member.is_gone:
-            if self.health.score <= _FIT_SCORE and self.probing.has_failed(member):
+            if self.health.score <= _MAX_HEALTHY_SCORE and self.probing.has_failed(member):
                 self.receive_claim(Dead(name, member.epoch, member.incarnation, self._me.name), now)  # calls this method again
             return
         claim = self.contenders.take(name)
         if claim is not None:
             self.receive_claim(claim, now)
 
-    def _vouch_for(self, name: str) -> None:
+    def _confirm_holder(self, name: str) -> None:
         """Record that the holder of `name` is alive. A contender from another address is then a name conflict."""
         claim, member = self.contenders.take(name), self._members.get(name)
         if claim is not None and member is not None and claim.address != member.address:
             self.report_conflict(name, member.address, claim.address)
 
-    def is_second(self, name: str, address: Address) -> bool:
+    def is_conflicting(self, name: str, address: Address) -> bool:
         """Return whether `address` is known to claim a name that a live member holds elsewhere."""
         return (name, address) in self._conflicts
 
@@ -169,30 +169,30 @@ class Swim:
             self._timers.set(("suspicion", claim.name), max(now, suspicion.deadline))
             self.rumours.add(claim)
 
-    def _take_in(self, outcome: ClaimResult, claim: Claim, old_owner: int | None, now: float) -> None:
+    def _on_member_changed(self, outcome: ClaimResult, claim: Claim, old_owner: int | None, now: float) -> None:
         member = self._members.get(claim.name)
         if member is None:
             return
         self._end_suspicion(claim.name)
         if isinstance(claim, Suspect):
             self._begin_suspicion(claim, now)
-        self.probing.follow(member)
+        self.probing.update_ring(member)
         if old_owner is not None and (member.is_gone or member.owner != old_owner):
             self._state.forget(old_owner)
         self.rumours.add(claim)
         if isinstance(claim, Suspect | Dead) and claim.accuser == self._me.name:
             self._timers.set(GOSSIP, now)  # broadcast this node's own accusation without waiting for the next round
-        happening = _HAPPENING_OF.get(outcome)
-        if happening is not None:
-            self._context.emit(MemberChanged(happening, member.peer()))
+        transition = _TRANSITION_OF.get(outcome)
+        if transition is not None:
+            self._context.emit(MemberChanged(transition, member.peer()))
         if member.is_gone:
             self._reseed_sooner(now)
         if member.owner == self._me.owner and (self._me.epoch, self._me.name) > (member.epoch, member.name):
-            self._be_reborn(self._me.epoch, now)  # owner ID collision: the two members' records would be confused
+            self._raise_epoch(self._me.epoch, now)  # owner ID collision: the two members' records would be confused
         if member.is_gone:
-            self._settle(claim.name, now)
+            self._resolve_contender(claim.name, now)
         elif isinstance(claim, Alive) and outcome is not ClaimResult.RESTARTED:
-            self._vouch_for(claim.name)
+            self._confirm_holder(claim.name)
 
     def _reseed_sooner(self, now: float) -> None:
         """Bring the next seed contact forward after a member is gone. Contact a seed immediately if no member is reachable."""
@@ -227,20 +227,20 @@ class Swim:
         for name, suspicion in self.suspicions.items():
             suspicion.postpone(lateness_s)
             self._timers.set(("suspicion", name), suspicion.deadline)
-        self.probing.void()
+        self.probing.invalidate_probes()
 
-    def _answer_for_myself(self, claim: Claim, now: float) -> None:
+    def _handle_claim_about_self(self, claim: Claim, now: float) -> None:
         me = self._me
         if me.is_leaving:
             return
         if isinstance(claim, Alive) and claim.address != me.address:
             self.report_conflict(me.name, claim.address, me.address)
         elif isinstance(claim, Alive) and claim.epoch > me.epoch:
-            self._be_reborn(claim.epoch, now)  # the cluster knows a later epoch, so the clock went backwards
+            self._raise_epoch(claim.epoch, now)  # the cluster knows a later epoch, so the clock went backwards
         elif claim.epoch == me.epoch and isinstance(claim, Left):
-            self._be_reborn(claim.epoch, now)  # a leave is final for its epoch
+            self._raise_epoch(claim.epoch, now)  # a leave is final for its epoch
         elif claim.epoch == me.epoch and claim.incarnation >= me.incarnation + (1 if isinstance(claim, Alive) else 0):
-            me.outbid(claim.incarnation)
+            me.raise_incarnation(claim.incarnation)
             if not isinstance(claim, Alive):
                 self.health.refuted()
             self.rumours.add(me.alive())

@@ -26,7 +26,7 @@ from roost.gossip.protocol.state.versions import expand, is_newer
 from roost.gossip.protocol.timers import TimerKey
 
 STATE: TimerKey = ("state", 0)
-DOUBT: TimerKey = ("doubt", 0)
+DIGEST_TIMEOUT: TimerKey = ("doubt", 0)
 HOT: TimerKey = ("hot", 0)
 COLLECT: TimerKey = ("collect", 0)
 
@@ -38,24 +38,24 @@ _WANT_SHARE = 4  # a Want takes at most a quarter of a reply
 class AntiEntropy:
     """The state replication layer of a node."""
 
-    def __init__(self, context: NodeContext, pace: RateLimiter, doubt: Callable[[str, float], None], now: float) -> None:
+    def __init__(self, context: NodeContext, rate_limiter: RateLimiter, probe_now: Callable[[str, float], None], now: float) -> None:
         self._context = context
         self._parameters = context.config.state
         self._me = context.identity
         self._members = context.members
         self._timers = context.timers
         self._outbox = context.outbox
-        self._doubt = doubt
-        self.pace = pace
+        self._probe_now = probe_now
+        self.rate_limiter = rate_limiter
         self.hot = HotTable(self._parameters.clock_window_s)
         self.cold: dict[int, ColdState] = {self._me.owner: ColdState(self._me.owner)}
         self._versions = Versions(())
         self._versions_of: int | None = None  # the member table generation that `_versions` was built for; None forces a rebuild
         self._publisher = self._new_publisher(now)
         self._deleted: dict[str, tuple[int, float]] = {}  # this node's tombstones: key -> (version, written at)
-        self._unanswered: dict[str, float] = {}
+        self._awaiting_response: dict[str, float] = {}
         self._cursor = 0
-        self._room = context.outbox.room - self._parameters.membership_room_bytes
+        self._payload_bytes = context.outbox.payload_bytes - self._parameters.membership_reserve_bytes
 
     def start(self, now: float) -> None:
         if self._parameters.is_enabled:
@@ -73,19 +73,23 @@ class AntiEntropy:
         record = self._publisher.write(now)
         if record is not None:
             self.hot.merge(record, now)
-            self._versions.note_hot(record.owner, record.version)
-            self._tell_at_once(now, *self.stamp())
+            self._versions.set_hot(record.owner, record.version)
+            self._push_now(now, *self.own_load_frames())
         due_at = self._publisher.due_at()
         if due_at is not None:
             self._timers.set(HOT, due_at)
 
-    def _tell_at_once(self, now: float, *news: Frame) -> None:
+    def _push_now(self, now: float, *frames: Frame) -> None:
         """Push new local state to several members immediately. These small packets save half a round of delay."""
         parameters = self._parameters
         if parameters.is_enabled:
-            count = parameters.first_told(len(self._members.owners) + 1) if self.pace.has_spare(now) else parameters.fewest_told
+            count = (
+                parameters.push_fanout(len(self._members.owners) + 1)
+                if self.rate_limiter.has_spare_budget(now)
+                else parameters.min_push_fanout
+            )
             for member in self._members.pick(count, self._context.rng):
-                self._outbox.put(member.address, *news)
+                self._outbox.put(member.address, *frames)
 
     def publish_keys(self, changes: Mapping[str, bytes | None], now: float) -> None:
         """Set or delete this node's cold keys. Raises ColdLimit without changing anything."""
@@ -97,22 +101,22 @@ class AntiEntropy:
                 self._deleted.pop(entry.key, None)
         if self._deleted and self._timers.deadline(COLLECT) is None:
             self._timers.set(COLLECT, now + self._parameters.tombstone_s)
-        self._versions.note_cold(self._me.owner, self.own_cold.version)
-        delta = self.own_cold.delta_after(held, self._room, self._outbox.frame_size)
-        if delta is not None and self.pace.has_room(now):
-            self._tell_at_once(now, delta)
+        self._versions.set_cold(self._me.owner, self.own_cold.version)
+        delta = self.own_cold.delta_after(held, self._payload_bytes, self._outbox.frame_size)
+        if delta is not None and self.rate_limiter.has_budget(now):
+            self._push_now(now, delta)
 
     def collect_tombstones(self, now: float) -> None:
         """Drop this node's expired tombstones."""
         due = {key: v for key, (v, written_at) in self._deleted.items() if written_at + self._parameters.tombstone_s <= now}
         self.own_cold.collect(due)
-        self._versions.note_cold(self._me.owner, self.own_cold.version)
+        self._versions.set_cold(self._me.owner, self.own_cold.version)
         for key in due:
             del self._deleted[key]
         if self._deleted:
             self._timers.set(COLLECT, min(at for _, at in self._deleted.values()) + self._parameters.tombstone_s)
 
-    def be_reborn(self, old_owner: int, now: float) -> None:
+    def change_owner(self, old_owner: int, now: float) -> None:
         """Rewrite all local state under the new owner ID, after this node changed its epoch."""
         keys = self.cold.pop(old_owner).items()
         self.hot.forget(old_owner)
@@ -142,7 +146,7 @@ class AntiEntropy:
         self.cold.pop(owner, None)
         self._versions_of = None
 
-    def stamp(self) -> tuple[Frame, ...]:
+    def own_load_frames(self) -> tuple[Frame, ...]:
         record = self.hot.get(self._me.owner)
         return () if record is None else (HotRecords((record,)),)
 
@@ -150,50 +154,50 @@ class AntiEntropy:
 
     def round(self, now: float) -> None:
         """Run one round of state exchange."""
-        self.pace.adjust(now)
-        self._timers.set(STATE, now + self.pace.interval_s)
-        self.doubt_the_silent(now)
-        if not self.pace.has_room(now):
+        self.rate_limiter.adjust(now)
+        self._timers.set(STATE, now + self.rate_limiter.interval_s)
+        self.probe_unresponsive(now)
+        if not self.rate_limiter.has_budget(now):
             self._context.counters.count("rounds_over_budget")
             return
-        targets = self._members.pick(self.pace.fanout, self._context.rng)
+        targets = self._members.pick(self.rate_limiter.fanout, self._context.rng)
         if not targets:
             return
-        own, versions = self.stamp(), self._held_versions()
-        if len(versions) * DIGEST_ENTRY_BYTES + HOT_RECORD_BYTES + 2 * _FRAME_BYTES <= self._room:
-            asked, frames = targets, (*own, versions.digest())
+        own, versions = self.own_load_frames(), self._held_versions()
+        if len(versions) * DIGEST_ENTRY_BYTES + HOT_RECORD_BYTES + 2 * _FRAME_BYTES <= self._payload_bytes:
+            digest_targets, frames = targets, (*own, versions.digest())
         else:
-            count = min(self._parameters.push_records, self._records_in(self._room))
+            count = min(self._parameters.push_records, self._records_in(self._payload_bytes))
             freshest = HotRecords(tuple([entry.record for entry in self.hot.freshest(count)]))
             for target in targets:
                 self._outbox.put(target.address, freshest)
-            asked, frames = self._members.pick(1, self._context.rng), (*own, self._sample(versions))
-        for target in asked:
+            digest_targets, frames = self._members.pick(1, self._context.rng), (*own, self._sample(versions))
+        for target in digest_targets:
             self._outbox.put(target.address, *frames)
-            self._unanswered.setdefault(target.name, now)
-        self._timers.set(DOUBT, now + self._parameters.answer_s)
+            self._awaiting_response.setdefault(target.name, now)
+        self._timers.set(DIGEST_TIMEOUT, now + self._parameters.digest_timeout_s)
 
-    def heard(self, name: str) -> None:
+    def record_response(self, name: str) -> None:
         """Record that a packet arrived from `name`."""
-        if self._unanswered.pop(name, None) is not None and not self._unanswered:
-            self._timers.cancel(DOUBT)  # all members responded, so the timer is not needed
+        if self._awaiting_response.pop(name, None) is not None and not self._awaiting_response:
+            self._timers.cancel(DIGEST_TIMEOUT)  # all members responded, so the timer is not needed
 
-    def doubt_the_silent(self, now: float) -> None:
+    def probe_unresponsive(self, now: float) -> None:
         """Probe each member that has not responded to a digest in time."""
-        silent = [name for name, asked_at in self._unanswered.items() if asked_at + self._parameters.answer_s <= now]
+        silent = [name for name, sent_at in self._awaiting_response.items() if sent_at + self._parameters.digest_timeout_s <= now]
         for name in silent:
-            del self._unanswered[name]
-            self._doubt(name, now)
+            del self._awaiting_response[name]
+            self._probe_now(name, now)
 
     def _sample(self, versions: Versions) -> Digest:
         """Return a digest of the next owners in rotation, so that a few rounds cover all of them."""
-        count = min(self._parameters.sampled_owners, (self._room - HOT_RECORD_BYTES - 2 * _FRAME_BYTES) // DIGEST_ENTRY_BYTES)
+        count = min(self._parameters.sampled_owners, (self._payload_bytes - HOT_RECORD_BYTES - 2 * _FRAME_BYTES) // DIGEST_ENTRY_BYTES)
         self._cursor += count
         return versions.sample(self._cursor - count, count)
 
     def _held_versions(self) -> Versions:
-        if self._versions_of != self._members.edition:
-            self._versions_of = self._members.edition
+        if self._versions_of != self._members.generation:
+            self._versions_of = self._members.generation
             self._versions = Versions(self._row(owner) for owner in {self._me.owner, *self._members.owners})
         return self._versions
 
@@ -201,44 +205,46 @@ class AntiEntropy:
         record, keys = self.hot.get(owner), self.cold.get(owner)
         return owner, 0 if record is None else record.version, 0 if keys is None else keys.version
 
-    def _records_in(self, room: int) -> int:
-        return max(0, (room - _FRAME_BYTES) // HOT_RECORD_BYTES)
+    def _records_in(self, free_bytes: int) -> int:
+        return max(0, (free_bytes - _FRAME_BYTES) // HOT_RECORD_BYTES)
 
     # --- receiving ---
 
     def receive_digest(self, digest: Digest, address: Address, now: float) -> bool:
         """Respond to a digest with newer data and a Want. Return True if a cold state is too large for a datagram and needs a push/pull."""
-        if not self.pace.has_room(now):
+        if not self.rate_limiter.has_budget(now):
             self._context.counters.count("replies_over_budget")
-            self._outbox.put(address, *(self.stamp() or (HotRecords(()),)))  # a minimal reply, so that the sender does not probe this node
+            self._outbox.put(
+                address, *(self.own_load_frames() or (HotRecords(()),))
+            )  # a minimal reply, so that the sender does not probe this node
             return False
         hot, cold = self._held_versions().differences(digest)
         newer, lacking = self._compare_hot(hot)
         ahead, behind = self._compare_cold(cold)
-        asking = self._room // _WANT_SHARE
-        want = Want(tuple(lacking[: asking // 8]), tuple(behind[: asking // 16]))
-        room = self._room - 4 * len(want.hot) - 8 * len(want.cold) - 2 * _FRAME_BYTES - HOT_RECORD_BYTES
-        told = newer[: self._records_in(room)]
+        want_bytes = self._payload_bytes // _WANT_SHARE
+        want = Want(tuple(lacking[: want_bytes // 8]), tuple(behind[: want_bytes // 16]))
+        free_bytes = self._payload_bytes - 4 * len(want.hot) - 8 * len(want.cold) - 2 * _FRAME_BYTES - HOT_RECORD_BYTES
+        outgoing = newer[: self._records_in(free_bytes)]
         own = self.hot.get(self._me.owner)
-        if own is not None and own not in told:
-            told.append(own)
-        frames: list[Frame] = [HotRecords(tuple(told))]  # sent even if empty, because the sender waits for a response
+        if own is not None and own not in outgoing:
+            outgoing.append(own)
+        frames: list[Frame] = [HotRecords(tuple(outgoing))]  # sent even if empty, because the sender waits for a response
         if want.hot or want.cold:
             frames.append(want)
-        deltas, is_stream_needed = deltas_after(self.cold, ahead, self._room, self._outbox.frame_size)
+        deltas, is_stream_needed = deltas_after(self.cold, ahead, self._payload_bytes, self._outbox.frame_size)
         self._outbox.put(address, *frames, *deltas)
         return is_stream_needed
 
     def receive_want(self, want: Want, address: Address, now: float) -> bool:
         """Send the data that a Want requests. Return True if a cold state is too large for a datagram and needs a push/pull."""
-        if not self.pace.has_room(now):
+        if not self.rate_limiter.has_budget(now):
             self._context.counters.count("replies_over_budget")
             return False
         records = [entry.record for owner in want.hot if (entry := self.hot.entries.get(owner)) is not None]
-        deltas, is_stream_needed = deltas_after(self.cold, want.cold, self._room, self._outbox.frame_size)
-        told = (HotRecords(tuple(records[: self._records_in(self._room)])),) if records else ()
-        if told or deltas:
-            self._outbox.put(address, *told, *deltas)
+        deltas, is_stream_needed = deltas_after(self.cold, want.cold, self._payload_bytes, self._outbox.frame_size)
+        outgoing = (HotRecords(tuple(records[: self._records_in(self._payload_bytes)])),) if records else ()
+        if outgoing or deltas:
+            self._outbox.put(address, *outgoing, *deltas)
         return is_stream_needed
 
     def receive_records(self, records: Iterable[HotRecord], now: float) -> None:
@@ -248,7 +254,7 @@ class AntiEntropy:
             name = owners.get(record.owner)
             if name is not None:
                 if self.hot.merge(record, now):
-                    self._versions.note_hot(record.owner, record.version)
+                    self._versions.set_hot(record.owner, record.version)
                     changed.append(name)
             elif (own := self.hot.get(record.owner)) is None or record.version > own.version:
                 self._context.counters.count("records_of_strangers")
@@ -263,9 +269,9 @@ class AntiEntropy:
         state = self.cold.get(delta.owner) or ColdState(delta.owner)
         applied = state.apply(delta)
         self._context.counters.count(f"deltas_{applied.value}")
-        if applied is DeltaResult.NEWS:
+        if applied is DeltaResult.APPLIED:
             self.cold[delta.owner] = state
-            self._versions.note_cold(delta.owner, state.version)
+            self._versions.set_cold(delta.owner, state.version)
             self._context.emit(ColdChanged(name))
 
     def _compare_hot(self, differences: list[Difference]) -> tuple[list[HotRecord], list[int]]:

@@ -29,7 +29,7 @@ class ColdLimit(ValueError):
 class DeltaResult(enum.Enum):
     """The outcome of applying a delta."""
 
-    NEWS = "news"
+    APPLIED = "news"
     STALE = "stale"
     GAP = "gap"
     OVERSIZED = "oversized"
@@ -96,23 +96,23 @@ class ColdState:
                 raise ColdLimit(f"a key must have 1-{MAX_COLD_KEY_BYTES} bytes (got {key[:40]!r})")
             if value is not None and len(value) > MAX_COLD_VALUE_BYTES:
                 raise ColdLimit(f"the value of {key[:40]!r} has {len(value)} bytes; at most {MAX_COLD_VALUE_BYTES} are allowed")
-        if not self._has_room([ColdEntry(key, 0, value) for key, value in changes.items()]):
+        if not self._fits_limits([ColdEntry(key, 0, value) for key, value in changes.items()]):
             raise ColdLimit(f"more than {MAX_COLD_KEYS} keys or {MAX_COLD_BYTES} bytes, deleted keys included")
 
     # --- exchange ---
 
-    def delta_after(self, held: int, room_bytes: int, size_of: Callable[[ColdDelta], int]) -> ColdDelta | None:
+    def delta_after(self, held: int, max_bytes: int, size_of: Callable[[ColdDelta], int]) -> ColdDelta | None:
         """Return as many changes after version `held` as fit. Return None if there are none, or a required complete state does not fit."""
         if held >= self.version:
             return None
         if held < self.floor:
             complete = ColdDelta(self.owner, 0, self.version, self.floor, True, self.entries())
-            return complete if size_of(complete) <= room_bytes else None
+            return complete if size_of(complete) <= max_bytes else None
         missing = list(takewhile(lambda entry: entry.version > held, reversed(self._entries.values())))[::-1]
-        room = room_bytes - size_of(ColdDelta(self.owner, held, 0, 0, False, ()))
-        fitting = _prefix_that_fits(missing, room)
+        free_bytes = max_bytes - size_of(ColdDelta(self.owner, held, 0, 0, False, ()))
+        fitting = _prefix_that_fits(missing, free_bytes)
         if len(fitting) == len(missing):
-            return ColdDelta(self.owner, held, self.version, self.floor, held == 0, tuple(fitting)) if room >= 0 else None
+            return ColdDelta(self.owner, held, self.version, self.floor, held == 0, tuple(fitting)) if free_bytes >= 0 else None
         return ColdDelta(self.owner, held, fitting[-1].version, self.floor, False, tuple(fitting)) if fitting else None
 
     def apply(self, delta: ColdDelta) -> DeltaResult:
@@ -123,16 +123,16 @@ class ColdState:
             return self._replace(delta)
         if delta.after > self.version or self.version < delta.floor:
             return DeltaResult.GAP
-        news = [entry for entry in delta.entries if entry.version > self.version]
-        if not self._has_room(news):
+        new_entries = [entry for entry in delta.entries if entry.version > self.version]
+        if not self._fits_limits(new_entries):
             return DeltaResult.OVERSIZED
-        for entry in news:
+        for entry in new_entries:
             self._put(entry)
         self.version = delta.version
         if delta.floor > self.floor:
             self.floor = delta.floor
             self._sweep()
-        return DeltaResult.NEWS
+        return DeltaResult.APPLIED
 
     def _replace(self, delta: ColdDelta) -> DeltaResult:
         if len(delta.entries) > MAX_COLD_KEYS or sum(map(entry_bytes, delta.entries)) > MAX_COLD_BYTES:
@@ -141,12 +141,12 @@ class ColdState:
         self._bytes = sum(map(entry_bytes, self._entries.values()))
         self.version = delta.version
         self.floor = delta.floor
-        return DeltaResult.NEWS
+        return DeltaResult.APPLIED
 
-    def _has_room(self, news: list[ColdEntry]) -> bool:
-        keys = len(self._entries) + len({entry.key for entry in news if entry.key not in self._entries})
-        replaced = sum(entry_bytes(self._entries[e.key]) for e in news if e.key in self._entries)
-        return keys <= MAX_COLD_KEYS and self._bytes - replaced + sum(map(entry_bytes, news)) <= MAX_COLD_BYTES
+    def _fits_limits(self, new_entries: list[ColdEntry]) -> bool:
+        keys = len(self._entries) + len({entry.key for entry in new_entries if entry.key not in self._entries})
+        replaced = sum(entry_bytes(self._entries[e.key]) for e in new_entries if e.key in self._entries)
+        return keys <= MAX_COLD_KEYS and self._bytes - replaced + sum(map(entry_bytes, new_entries)) <= MAX_COLD_BYTES
 
     def _put(self, entry: ColdEntry) -> None:
         old = self._entries.pop(entry.key, None)
@@ -162,11 +162,11 @@ class ColdState:
         return f"<ColdState of {self.owner:08x} v{self.version} floor {self.floor}: {len(self._entries)} entries, {self._bytes} B>"
 
 
-def _prefix_that_fits(entries: list[ColdEntry], room_bytes: int) -> list[ColdEntry]:
+def _prefix_that_fits(entries: list[ColdEntry], max_bytes: int) -> list[ColdEntry]:
     fitting: list[ColdEntry] = []
     for entry in entries:
-        room_bytes -= ENTRY_OVERHEAD_BYTES + entry_bytes(entry)
-        if room_bytes < 0:
+        max_bytes -= ENTRY_OVERHEAD_BYTES + entry_bytes(entry)
+        if max_bytes < 0:
             break
         fitting.append(entry)
     return fitting

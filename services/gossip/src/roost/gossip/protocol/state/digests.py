@@ -44,22 +44,22 @@ class Versions:
         ordered = sorted(rows)
         whole = digest_of(ordered)
         self._owners = [row[0] for row in ordered]
-        self._places = {owner: place for place, owner in enumerate(self._owners)}
+        self._indexes = {owner: index for index, owner in enumerate(self._owners)}
         self._column = whole.owners
         self._hot = bytearray(whole.hot)
         self._cold = bytearray(whole.cold)
 
-    def note_hot(self, owner: int, version: int) -> None:
-        self._note(self._hot, owner, version)
+    def set_hot(self, owner: int, version: int) -> None:
+        self._set(self._hot, owner, version)
 
-    def note_cold(self, owner: int, version: int) -> None:
-        self._note(self._cold, owner, version)
+    def set_cold(self, owner: int, version: int) -> None:
+        self._set(self._cold, owner, version)
 
-    def _note(self, column: bytearray, owner: int, version: int) -> None:
-        place = self._places.get(owner)
-        if place is not None:
-            column[2 * place] = low(version) >> 8
-            column[2 * place + 1] = version & 0xFF
+    def _set(self, column: bytearray, owner: int, version: int) -> None:
+        index = self._indexes.get(owner)
+        if index is not None:
+            column[2 * index] = low(version) >> 8
+            column[2 * index + 1] = version & 0xFF
 
     def digest(self) -> Digest:
         """Return a digest of all owners."""
@@ -68,7 +68,10 @@ class Versions:
     def sample(self, first: int, count: int) -> Digest:
         """Return a digest of up to `count` owners starting at index `first`, wrapping around."""
         whole, first, count = self.digest(), first % len(self), min(count, len(self))
-        return Digest(_around(whole.owners, 4 * first, 4 * count), *(_around(c, 2 * first, 2 * count) for c in (whole.hot, whole.cold)))
+        return Digest(
+            _wrapping_slice(whole.owners, 4 * first, 4 * count),
+            *(_wrapping_slice(c, 2 * first, 2 * count) for c in (whole.hot, whole.cold)),
+        )
 
     def differences(self, theirs: Digest) -> tuple[list[Difference], list[Difference]]:
         """Return the hot and the cold version differences for the owners in `theirs`, in that digest's order."""
@@ -76,29 +79,29 @@ class Versions:
         hot, cold = bytes(self._hot), bytes(self._cold)
         if theirs.owners != self._column:
             owners = struct.unpack(f">{entries_in(theirs)}I", theirs.owners)
-            places = list(map(self._places.get, owners, repeat(len(self))))
-            hot, cold = _gathered(hot, places), _gathered(cold, places)
+            indexes = list(map(self._indexes.get, owners, repeat(len(self))))
+            hot, cold = _gathered(hot, indexes), _gathered(cold, indexes)
         return _differences(owners, hot, theirs.hot), _differences(owners, cold, theirs.cold)
 
     def __len__(self) -> int:
         return len(self._owners)
 
 
-def _around(column: bytes, start: int, size: int) -> bytes:
+def _wrapping_slice(column: bytes, start: int, size: int) -> bytes:
     return (column + column)[start : start + size]
 
 
-def _gathered(column: bytes, places: list[int]) -> bytes:
+def _gathered(column: bytes, indexes: list[int]) -> bytes:
     """Return the versions at the given indexes. The index after the last gives version 0."""
-    return array("H", map(array("H", column + b"\0\0").__getitem__, places)).tobytes()
+    return array("H", map(array("H", column + b"\0\0").__getitem__, indexes)).tobytes()
 
 
 def _differences(owners: Sequence[int], mine: bytes, theirs: bytes) -> list[Difference]:
     if mine == theirs:
         return []
     differs = array("H", (int.from_bytes(mine) ^ int.from_bytes(theirs)).to_bytes(len(mine)))
-    return [(owners[place], _at(mine, place), _at(theirs, place)) for place in compress(range(len(owners)), differs)]
+    return [(owners[index], _at(mine, index), _at(theirs, index)) for index in compress(range(len(owners)), differs)]
 
 
-def _at(column: bytes, place: int) -> int:
-    return column[2 * place] << 8 | column[2 * place + 1]
+def _at(column: bytes, index: int) -> int:
+    return column[2 * index] << 8 | column[2 * index + 1]

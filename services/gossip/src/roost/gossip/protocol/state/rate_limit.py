@@ -35,17 +35,17 @@ class RateLimiter:
         self._spent += size_bytes
         self._tokens -= size_bytes
 
-    def has_room(self, now: float) -> bool:
+    def has_budget(self, now: float) -> bool:
         """Return whether the budget allows a state frame now."""
         budget = self._parameters.bytes_per_s
         self._tokens = min(budget * _BURST_S, self._tokens + budget * (now - self._filled_at))
         self._filled_at = now
         return self._tokens > 0
 
-    def has_spare(self, now: float) -> bool:
+    def has_spare_budget(self, now: float) -> bool:
         """Return whether optional pushes fit in the budget without slowing the regular rounds, which repair missed updates."""
         budget = self._parameters.bytes_per_s
-        return self.rate_bytes_per_s < _LOW * budget and self.has_room(now) and self._tokens > _LOW * budget * _BURST_S
+        return self.rate_bytes_per_s < _LOW * budget and self.has_budget(now) and self._tokens > _LOW * budget * _BURST_S
 
     def adjust(self, now: float) -> None:
         """Update the smoothed rate and adapt the interval and fan-out. Call once per round."""

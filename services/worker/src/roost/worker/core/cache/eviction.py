@@ -18,41 +18,41 @@ LoadSeconds = Callable[[str], float]
 """Returns a model's expected load time in seconds, given its name."""
 
 WINDOWS_S: Final = (30.0, 300.0, 3_000.0)  # demand windows, covering request rates from one per second to one per hour
-FADES: Final = 0.998  # decay per request of the saved load time: about the last 500 requests count
+DECAY: Final = 0.998  # decay per request of the saved load time: about the last 500 requests count
 
 
-class Shadow:
+class GhostCache:
     """Simulates one eviction policy and tracks the load time that it would have saved recently."""
 
     def __init__(self, order: VictimOrder, budget_bytes: int) -> None:
         self.order = order
-        self.spared_s = 0.0
+        self.saved_s = 0.0
         self._free_bytes = budget_bytes
-        self._kept: dict[str, Residency] = {}
+        self._resident: dict[str, Residency] = {}
         self._uses = 0
 
     def used(self, name: str, size_bytes: int, load_s: float, now: float) -> None:
         """Simulate one request for the model, crediting `load_s` on a hit."""
         self.order.used(name, size_bytes, now)
-        self.spared_s *= FADES
+        self.saved_s *= DECAY
         self._uses += 1
-        kept = self._kept.get(name)
+        kept = self._resident.get(name)
         if kept is None:
             kept = self._load(name, size_bytes, now)
         else:
-            self.spared_s += load_s
+            self.saved_s += load_s
         kept.last_use = self._uses
 
     def _load(self, name: str, size_bytes: int, now: float) -> Residency:
         self._free_bytes -= size_bytes
-        while self._free_bytes < 0 and self._kept:
-            victim = min(self._kept.values(), key=lambda each: self.order.rank(each, now))
-            self._free_bytes += self._kept.pop(victim.name).size_bytes
-        loaded = self._kept[name] = Residency(self._uses, name, size_bytes, ready_at=-math.inf)
+        while self._free_bytes < 0 and self._resident:
+            victim = min(self._resident.values(), key=lambda each: self.order.rank(each, now))
+            self._free_bytes += self._resident.pop(victim.name).size_bytes
+        loaded = self._resident[name] = Residency(self._uses, name, size_bytes, ready_at=-math.inf)
         return loaded
 
     def __repr__(self) -> str:
-        return f"<GhostCache of {type(self.order).__name__}: {len(self._kept)} models, {self.spared_s:.1f} s spared>"
+        return f"<GhostCache of {type(self.order).__name__}: {len(self._resident)} models, {self.saved_s:.1f} s spared>"
 
 
 class Adaptive:
@@ -64,25 +64,25 @@ class Adaptive:
 
     def __init__(self, load_s: LoadSeconds, budget_bytes: int) -> None:
         orders: tuple[VictimOrder, ...] = (LeastRecentlyUsed(), *(CostAware(load_s, window_s) for window_s in WINDOWS_S))
-        self._shadows = tuple(Shadow(order, budget_bytes) for order in orders)
-        self._leads = self._shadows[0]
+        self._ghosts = tuple(GhostCache(order, budget_bytes) for order in orders)
+        self._leader = self._ghosts[0]
         self._load_s = load_s
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
         if not size_bytes:  # a model that uses no memory is never evicted
             return
         load_s = self._load_s(name)
-        for shadow in self._shadows:
-            shadow.used(name, size_bytes, load_s, now)
-        best = max(self._shadows, key=lambda each: each.spared_s)
-        if best.spared_s > self._leads.spared_s + load_s:
-            self._leads = best
+        for ghost in self._ghosts:
+            ghost.used(name, size_bytes, load_s, now)
+        best = max(self._ghosts, key=lambda each: each.saved_s)
+        if best.saved_s > self._leader.saved_s + load_s:
+            self._leader = best
 
     def rank(self, residency: Residency, now: float) -> Rank:
-        return self._leads.order.rank(residency, now)
+        return self._leader.order.rank(residency, now)
 
     def __repr__(self) -> str:
-        return f"<Adaptive, led by the {self._leads!r}>"
+        return f"<Adaptive, led by the {self._leader!r}>"
 
 
 EVICTIONS: Mapping[str, Callable[[LoadSeconds, int], VictimOrder]] = MappingProxyType(

@@ -113,8 +113,8 @@ class ModelCache:
         resident = self._resident.get(name)
         if resident is not None and resident.takes_new_requests:
             return _HIT
-        is_coming = name in self._waiting or (resident is not None and resident.stage is Stage.LOADING)
-        return _JOIN if is_coming else _COLD_START
+        is_loading = name in self._waiting or (resident is not None and resident.stage is Stage.LOADING)
+        return _JOIN if is_loading else _COLD_START
 
     def fits(self, name: str, size_bytes: int, in_place_of: tuple[str, ...]) -> bool:
         """Return whether the model can be served by evicting only `in_place_of` and models that are already closing or retiring.
@@ -138,7 +138,7 @@ class ModelCache:
         result = self.find(name)
         self._order.used(name, size_bytes, now)
         if result is _COLD_START:
-            self._check_room(name, size_bytes)
+            self._check_capacity(name, size_bytes)
             self._waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes, in_place_of=in_place_of)
             self._changed[name] = None
         residency = self._waiting.get(name) or self._resident[name]
@@ -221,15 +221,15 @@ class ModelCache:
         idle = {each.name for each in self.idle()}
         return tuple([name for name in names if name in idle])
 
-    def dispensable(self, names: tuple[str, ...]) -> tuple[str, ...]:
+    def evictable_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
         """Filter `names` to the idle models that the catalogue does not mark as kept."""
         return tuple([name for name in self.idle_of(names) if not self._keeps(name)])
 
     def load_failed(self, residency: Residency, error: RoostError, now: float) -> tuple[CacheEffect, ...]:
         """Free a failed load's memory and reject all of its leases with `error`."""
-        refusal = self._refuse(residency, error)
+        rejection = self._reject(residency, error)
         self._drop(residency)
-        return (refusal, *self._plan(now)) if refusal.leases else self._plan(now)
+        return (rejection, *self._plan(now)) if rejection.leases else self._plan(now)
 
     def lost(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
         """Close a model that has become unusable. Queued leases move to a new load; running leases must be released by their holders."""
@@ -238,7 +238,7 @@ class ModelCache:
         close = self._close(residency, is_eviction=False)
         stranded = [lease for lease in residency.leases if not lease.is_running]
         if stranded:
-            self._move(stranded, residency, self._next_stay(residency))
+            self._move(stranded, residency, self._queue_reload(residency))
         return (close, *self._plan(now))
 
     def closed(self, residency: Residency, now: float) -> tuple[CacheEffect, ...]:
@@ -248,7 +248,7 @@ class ModelCache:
 
     # --- load planning ---
 
-    def _check_room(self, name: str, size_bytes: int) -> None:
+    def _check_capacity(self, name: str, size_bytes: int) -> None:
         if size_bytes > self.budget_bytes:
             raise ModelTooLarge(name, size_bytes, self.budget_bytes)
         self._check_pins(name, size_bytes)
@@ -271,7 +271,7 @@ class ModelCache:
         while self._waiting:
             head = next(iter(self._waiting.values()))
             if not self._advance(head, effects, now):
-                retiring = self._make_room(head, effects, now)
+                retiring = self._free_memory(head, effects, now)
                 break
         for name in [each for each in self._retiring if each not in retiring and each not in self._waiting]:
             self._retire(self._retiring[name], is_retiring=False)
@@ -294,14 +294,14 @@ class ModelCache:
         except NoCapacity as error:
             self._stop_waiting(head)
             head.stage = Stage.GONE
-            effects.append(self._refuse(head, error))
+            effects.append(self._reject(head, error))
             return True
         if resident is not None or head.size_bytes > self.budget_bytes - self.used_bytes:
             return False
         effects.append(self._start(head, now))
         return True
 
-    def _make_room(self, head: Residency, effects: list[CacheEffect], now: float) -> set[str]:
+    def _free_memory(self, head: Residency, effects: list[CacheEffect], now: float) -> set[str]:
         """Evict idle models and retire busy ones, in eviction order, until `head` will fit. Return the retiring models."""
         closing = sum(residency.size_bytes for residency in self._resident.values() if residency.stage is Stage.CLOSING)
         missing = head.size_bytes - (self.budget_bytes - self.used_bytes) - closing
@@ -370,13 +370,13 @@ class ModelCache:
         del self._waiting[residency.name]
         self._changed[residency.name] = None
 
-    def _refuse(self, residency: Residency, error: RoostError) -> RejectLeases:
-        refused = tuple(residency.leases)
+    def _reject(self, residency: Residency, error: RoostError) -> RejectLeases:
+        rejected = tuple(residency.leases)
         residency.leases.clear()
         residency.running = 0
-        return RejectLeases(refused, error)
+        return RejectLeases(rejected, error)
 
-    def _next_stay(self, lost: Residency) -> Residency:
+    def _queue_reload(self, lost: Residency) -> Residency:
         """Return the waiting residency that reloads a lost model. It ignores the queue limit, because its requests were accepted."""
         fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
         self._changed[lost.name] = None

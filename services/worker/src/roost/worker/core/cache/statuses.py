@@ -8,14 +8,14 @@ from types import MappingProxyType
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import edited
-from roost.cluster.worker_state import SOONEST_READY_S, ModelPhase, ModelStatus
+from roost.cluster.worker_state import MIN_READY_IN_S, ModelPhase, ModelStatus
 from roost.worker.core.cache.model_cache import ModelCache
 from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.expectations import Expectations
 from roost.worker.core.slots import Slots
 
 # Cached because enum member lookup is slow and every report uses these.
-_READY, _COMING, _LOADING_STAGE = ModelPhase.READY, ModelPhase.LOADING, Stage.LOADING
+_READY, _LOADING_PHASE, _LOADING_STAGE = ModelPhase.READY, ModelPhase.LOADING, Stage.LOADING
 
 
 class Statuses:
@@ -32,59 +32,59 @@ class Statuses:
         self._cache = cache
         self._slots = slots
         self._expected = expected
-        self._shown: Mapping[str, ModelStatus] = MappingProxyType({})
-        self._new: dict[str, ModelStatus] = {}  # changes for the next snapshot
-        self._unsettled: dict[str, Residency] = {}
+        self._snapshot: Mapping[str, ModelStatus] = MappingProxyType({})
+        self._pending: dict[str, ModelStatus] = {}  # changes for the next snapshot
+        self._in_transition: dict[str, Residency] = {}
 
     def refresh(self, now: float) -> Mapping[str, ModelStatus]:
         """Return an immutable snapshot of all ready and loading models. It keeps its identity until something changes."""
         touched = self._slots.take_changed()
-        if stays := self._cache.take_changed():
-            touched = list(dict.fromkeys(stays + touched))
+        if residency_changes := self._cache.take_changed():
+            touched = list(dict.fromkeys(residency_changes + touched))
         absent: list[str] = []
         for name in touched:
-            if not self._settle(name):
+            if not self._update_model(name):
                 absent.append(name)  # noqa: PERF401  # a comprehension would add a function call to every report
         removed: list[str] = []
-        if absent or self._unsettled or self._cache.has_waiting:
-            coming = {status.name: status for status in self._coming(now)}
-            removed += [name for name in absent if name not in coming and name in self._shown]
+        if absent or self._in_transition or self._cache.has_waiting:
+            loading = {status.name: status for status in self._loading_statuses(now)}
+            removed += [name for name in absent if name not in loading and name in self._snapshot]
             for name in removed:
-                self._count_pinned(self._shown[name], None)
+                self._count_pinned(self._snapshot[name], None)
                 self.log.changed(name)
-            for status in coming.values():
+            for status in loading.values():
                 self._set(status)
-        if self._new or removed:
-            self._shown, self._new = edited(self._shown, self._new, removed), {}
-        return self._shown
+        if self._pending or removed:
+            self._snapshot, self._pending = edited(self._snapshot, self._pending, removed), {}
+        return self._snapshot
 
-    def _settle(self, name: str) -> bool:
+    def _update_model(self, name: str) -> bool:
         """Recompute one model's status. Return True if the model is ready for new requests."""
         residency = self._cache.get(name)
         if residency is not None and residency.takes_new_requests:
-            self._unsettled.pop(name, None)
+            self._in_transition.pop(name, None)
             self._set(self._status(residency, _READY, 0.0, residency.max_parallel))
             return True
         if residency is not None and (residency.is_retiring or residency.stage is _LOADING_STAGE):
-            self._unsettled[name] = residency
+            self._in_transition[name] = residency
         else:
-            self._unsettled.pop(name, None)
+            self._in_transition.pop(name, None)
         return False
 
-    def _coming(self, now: float) -> Iterator[ModelStatus]:
+    def _loading_statuses(self, now: float) -> Iterator[ModelStatus]:
         """Yield the statuses of loading models, then of those waiting for memory, each with its estimated time until ready."""
         expected, waiting_s, service_s = self._expected, 0.0, 0.0
-        for residency in self._unsettled.values():
+        for residency in self._in_transition.values():
             if residency.is_retiring:
                 service_s = max(service_s, expected.service_s(residency.name))
                 continue
-            remaining_s = max(SOONEST_READY_S, residency.load_started_at + expected.load_s(residency.name) - now)
+            remaining_s = max(MIN_READY_IN_S, residency.load_started_at + expected.load_s(residency.name) - now)
             waiting_s = max(waiting_s, remaining_s)
-            yield self._status(residency, _COMING, remaining_s, self._catalogue.get(residency.name).max_parallel)
+            yield self._status(residency, _LOADING_PHASE, remaining_s, self._catalogue.get(residency.name).max_parallel)
         waiting_s += service_s
         for residency in self._cache.waiting:
-            waiting_s += max(SOONEST_READY_S, expected.load_s(residency.name))
-            yield self._status(residency, _COMING, waiting_s, self._catalogue.get(residency.name).max_parallel)
+            waiting_s += max(MIN_READY_IN_S, expected.load_s(residency.name))
+            yield self._status(residency, _LOADING_PHASE, waiting_s, self._catalogue.get(residency.name).max_parallel)
 
     def _status(self, residency: Residency, phase: ModelPhase, ready_in_s: float, max_parallel: int) -> ModelStatus:
         name, slots = residency.name, self._slots
@@ -92,9 +92,9 @@ class Statuses:
         return ModelStatus(name, phase, size_bytes, slots.running(name), slots.queued(name), ready_in_s, residency.is_pinned, max_parallel)
 
     def _set(self, status: ModelStatus) -> None:
-        before = self._shown.get(status.name)
+        before = self._snapshot.get(status.name)
         if before is None or before.in_flight != status.in_flight or before != status:
-            self._new[status.name] = status
+            self._pending[status.name] = status
             self._count_pinned(before, status)
             self.log.changed(status.name)
 

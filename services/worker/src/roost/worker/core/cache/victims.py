@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from roost.placement.cost.demand import WINDOW_S, Demand, cost_of_absence_s
+from roost.placement.cost.demand import WINDOW_S, Demand, eviction_delay_s
 from roost.placement.cost.eviction import RESIDENCY_LOADS
 from roost.worker.core.cache.residency import Residency
 
@@ -51,10 +51,10 @@ class CostAware:
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
         del size_bytes
-        self._demand.arrived(name, now)
+        self._demand.record_arrival(name, now)
 
     def rank(self, residency: Residency, now: float) -> Rank:
         load_s = self._load_s(residency.name)
         is_young = now < residency.ready_at + RESIDENCY_LOADS * load_s
-        cost_s = cost_of_absence_s(self._demand.rate(residency.name, now), load_s)
+        cost_s = eviction_delay_s(self._demand.rate(residency.name, now), load_s)
         return (is_young, cost_s / residency.size_bytes, residency.last_use)

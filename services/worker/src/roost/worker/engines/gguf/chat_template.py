@@ -19,9 +19,9 @@ from jinja2.ext import loopcontrols
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from roost.cluster.chat import MAX_CHAT_BYTES
-from roost.cluster.errors import words_of
+from roost.cluster.errors import message_of
 
-TIME_S: Final = 2.0  # CPU time; thousands of messages take a few milliseconds
+RENDER_TIMEOUT_S: Final = 2.0  # CPU time; thousands of messages take a few milliseconds
 MAX_TEMPLATE_CHARACTERS: Final = 1024 * 1024  # real templates have tens of thousands at most
 MAX_FACTOR: Final = 10_000  # limit on string repetition and exponents in a template
 
@@ -50,23 +50,23 @@ class ChatTemplate:
             raise TemplateFailed(f"the model's chat template has {len(source)} characters; the limit is {MAX_TEMPLATE_CHARACTERS}")
         environment = _Environment(trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols])
         environment.filters["tojson"] = _to_json  # Jinja's built-in filter escapes for HTML
-        environment.globals |= {"raise_exception": _refuse, "strftime_now": _strftime_now}
+        environment.globals |= {"raise_exception": _raise_exception, "strftime_now": _strftime_now}
         self._end_mark = end_mark
         try:
             self._template = environment.from_string(source)
         except TemplateError as error:
             raise TemplateFailed(f"the model's chat template cannot be parsed: {error}") from error
 
-    def write(self, messages: Sequence[dict[str, object]]) -> str:
+    def render(self, messages: Sequence[dict[str, object]]) -> str:
         """Render the prompt up to the start of the assistant's reply, without BOS (the tokenizer adds it). Raises TemplateFailed."""
         parts = self._template.generate(messages=messages, add_generation_prompt=True, bos_token="", eos_token=self._end_mark, tools=None)
         try:
-            with _at_most(TIME_S):
+            with _cpu_time_limit(RENDER_TIMEOUT_S):
                 return _joined(parts)
         except TemplateFailed:
             raise
         except (TemplateError, TypeError, ValueError, KeyError, IndexError, ArithmeticError, RecursionError, MemoryError) as error:
-            raise TemplateFailed(f"the model's chat template rejected them: {words_of(error)}") from error
+            raise TemplateFailed(f"the model's chat template rejected them: {message_of(error)}") from error
 
 
 def _joined(parts: Iterator[str]) -> str:
@@ -81,13 +81,13 @@ def _joined(parts: Iterator[str]) -> str:
 
 
 @contextmanager
-def _at_most(seconds: float) -> Iterator[None]:
+def _cpu_time_limit(seconds: float) -> Iterator[None]:
     """Raise TemplateFailed if the block uses more CPU time than this. Wall time would blame the template for a busy machine."""
 
-    def strike(_number: int, _frame: FrameType | None) -> NoReturn:
+    def on_timeout(_number: int, _frame: FrameType | None) -> NoReturn:
         raise TemplateFailed(f"the model's chat template took longer than {seconds:g} s")
 
-    before = signal.signal(signal.SIGPROF, strike)
+    before = signal.signal(signal.SIGPROF, on_timeout)
     signal.setitimer(signal.ITIMER_PROF, seconds)
     try:
         yield
@@ -96,7 +96,7 @@ def _at_most(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGPROF, before)
 
 
-def _refuse(why: str) -> NoReturn:
+def _raise_exception(why: str) -> NoReturn:
     raise TemplateFailed(f"the model's chat template rejected them: {why}")
 
 

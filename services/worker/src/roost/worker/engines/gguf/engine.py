@@ -14,7 +14,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
 from roost.worker.engines.gguf.header import chat_template_of
 from roost.worker.engines.process.model_process import expected_load_s
-from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN
+from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 
 DEFAULT_BATCH_TOKENS: Final = {
     LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
@@ -36,7 +36,7 @@ class FileSource(Protocol):
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the file is known to be unobtainable or incomplete."""
 
-    def file_there(self, spec: ModelSpec) -> Path | None:
+    def existing_file(self, spec: ModelSpec) -> Path | None:
         """Return the model's file, or another with the same dimensions, if one is on disk. Blocking. Raises OSError."""
 
     async def sha256_of(self, spec: ModelSpec, path: Path) -> str:
@@ -78,8 +78,8 @@ class GgufEngine(ABC, Generic[M]):
     def expected_load_s(self, spec: ModelSpec) -> float:
         return expected_load_s(spec)
 
-    def least_tokens(self, prompt: str) -> int:
-        return len(prompt) // MOST_CHARACTERS_PER_TOKEN
+    def min_tokens(self, prompt: str) -> int:
+        return len(prompt) // MAX_CHARACTERS_PER_TOKEN
 
     async def check(self, spec: ModelSpec) -> None:
         """Raise ModelLoadFailed if the engine's package is missing or the model's file is unusable."""
@@ -87,14 +87,14 @@ class GgufEngine(ABC, Generic[M]):
             raise ModelLoadFailed(spec.name, self.missing)
         await self._files.check(spec)
 
-    async def has_chats(self, spec: ModelSpec) -> bool:
+    async def supports_chat(self, spec: ModelSpec) -> bool:
         """Return whether the model has a chat template. Assume that it does if its file is not on disk yet."""
 
-        def look() -> bool:
-            path = self._files.file_there(spec)
+        def has_template() -> bool:
+            path = self._files.existing_file(spec)
             return path is None or bool(chat_template_of(path))
 
-        return "chat_template" in spec.options or await asyncio.to_thread(look)
+        return "chat_template" in spec.options or await asyncio.to_thread(has_template)
 
     async def load(self, spec: ModelSpec) -> M:
         """Prepare the model's file and load it in a child process."""

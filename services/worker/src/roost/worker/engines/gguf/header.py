@@ -30,7 +30,7 @@ _BLOCKS: Final = {
     20: (32, 18), 21: (256, 110), 22: (256, 82), 23: (256, 136), 24: (1, 1), 25: (1, 2), 26: (1, 4), 27: (1, 8), 28: (1, 8),
     29: (256, 56), 30: (1, 2), 34: (256, 54), 35: (256, 66), 39: (32, 17),
 }  # fmt: skip
-_PART: Final = re.compile(r"^(.*)-(\d{5})-of-(\d{5})\.gguf$")
+_SHARD: Final = re.compile(r"^(.*)-(\d{5})-of-(\d{5})\.gguf$")
 
 Scalar = str | int | float | bool
 
@@ -54,14 +54,14 @@ class Header:
     metadata: Mapping[str, Scalar | Array]
     needed_bytes: int = 0
 
-    def whole(self, key: str, default: int = 0) -> int:
+    def get_int(self, key: str, default: int = 0) -> int:
         """Return an integer architecture parameter, such as "block_count". For a per-layer array, return the maximum."""
         value = self.metadata.get(f"{self.metadata.get('general.architecture', '')}.{key}", default)
         if isinstance(value, Array):
             value = max(value.numbers, default=default)
         return int(value) if isinstance(value, int | float) else default
 
-    def wholes(self, key: str) -> tuple[int, ...]:
+    def get_ints(self, key: str) -> tuple[int, ...]:
         """Return a per-layer architecture parameter, or () if it is not an array."""
         value = self.metadata.get(f"{self.metadata.get('general.architecture', '')}.{key}")
         return tuple(map(int, value.numbers)) if isinstance(value, Array) else ()
@@ -70,7 +70,7 @@ class Header:
     def vocabulary(self) -> int:
         """The vocabulary size, or 0 if the file does not specify it."""
         tokens = self.metadata.get(TOKENS)
-        return tokens.length if isinstance(tokens, Array) else self.whole("vocab_size")
+        return tokens.length if isinstance(tokens, Array) else self.get_int("vocab_size")
 
 
 def read_shape(path: Path) -> Header:
@@ -97,17 +97,17 @@ def chat_template_of(path: Path) -> str:
     return found if isinstance(found, str) else ""
 
 
-def parts_of(path: Path) -> tuple[Path, ...]:
+def shards_of(path: Path) -> tuple[Path, ...]:
     """Return all shards of a split model, given the first. For any other file, return just `path`."""
-    found = _PART.match(path.name)
+    found = _SHARD.match(path.name)
     if found is None or int(found[2]) != 1:
         return (path,)
     return tuple(path.with_name(f"{found[1]}-{part:05d}-of-{found[3]}.gguf") for part in range(1, int(found[3]) + 1))
 
 
-def further_part(path: Path) -> int:
+def later_shard_number(path: Path) -> int:
     """Return the shard number from the file name, or 0 for a first shard or an unsplit model."""
-    found = _PART.match(path.name)
+    found = _SHARD.match(path.name)
     return 0 if found is None or int(found[2]) == 1 else int(found[2])
 
 

@@ -38,33 +38,35 @@ CELL_BYTES_BY_TYPE: Final = {
 }  # fmt: skip
 
 
-def needs_of(header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int) -> MemoryNeeds:
+def estimate_memory(header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int) -> MemoryNeeds:
     """Estimate the memory needs under the llamacpp engine, where each context has its own compute buffer."""
     return MemoryNeeds(
         weights_bytes,
-        cache_bytes(header, context_tokens) + compute_bytes(header, context_tokens, batch_tokens),
+        kv_cache_bytes(header, context_tokens) + compute_bytes(header, context_tokens, batch_tokens),
         PROCESS_BYTES + header.vocabulary * TOKEN_BYTES,
     )
 
 
-def server_needs_of(
+def estimate_server_memory(
     header: Header, *, weights_bytes: int, context_tokens: int, batch_tokens: int, cache_types: tuple[str, str], is_flash: bool = True
 ) -> MemoryNeeds:
     """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type)."""
     return MemoryNeeds(
         weights_bytes,
-        cache_bytes(header, context_tokens, cache_types),
+        kv_cache_bytes(header, context_tokens, cache_types),
         PROCESS_BYTES + header.vocabulary * TOKEN_BYTES + compute_bytes(header, context_tokens, batch_tokens, is_flash=is_flash),
     )
 
 
-def cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16")) -> int:
+def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16")) -> int:
     """Return the KV cache size of one full context. Sliding-window layers count at full length, as Roost configures them."""
     tokens = -(-context_tokens // CONTEXT_STEP) * CONTEXT_STEP
-    width, heads = header.whole("embedding_length"), max(1, header.whole("attention.head_count"))
-    key = header.whole("attention.key_length", width // heads)
-    value = header.whole("attention.value_length", width // heads)
-    layers = header.wholes("attention.head_count_kv") or (header.whole("attention.head_count_kv", heads),) * header.whole("block_count")
+    width, heads = header.get_int("embedding_length"), max(1, header.get_int("attention.head_count"))
+    key = header.get_int("attention.key_length", width // heads)
+    value = header.get_int("attention.value_length", width // heads)
+    layers = header.get_ints("attention.head_count_kv") or (header.get_int("attention.head_count_kv", heads),) * header.get_int(
+        "block_count"
+    )
     key_bytes, value_bytes = (CELL_BYTES_BY_TYPE[name] for name in cache_types)
     return round(tokens * sum(layers) * (key * key_bytes + value * value_bytes))
 
@@ -72,7 +74,7 @@ def cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str
 def compute_bytes(header: Header, context_tokens: int, batch_tokens: int, *, is_flash: bool = False) -> int:
     """Return the compute buffer size for one batch: attention scores, intermediate activations and the logits."""
     batch = min(batch_tokens, context_tokens)
-    heads, width = max(1, header.whole("attention.head_count")), header.whole("embedding_length")
+    heads, width = max(1, header.get_int("attention.head_count")), header.get_int("embedding_length")
     attention = 0 if is_flash else context_tokens * batch * heads  # flash attention never materialises the scores
-    rows = batch * (WORKING_ROWS * width + 2 * header.whole("feed_forward_length"))
+    rows = batch * (WORKING_ROWS * width + 2 * header.get_int("feed_forward_length"))
     return (attention + rows + header.vocabulary) * FLOAT_BYTES

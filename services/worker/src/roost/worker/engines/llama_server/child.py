@@ -15,45 +15,45 @@ from typing import Final
 import xllamacpp
 
 from roost.cluster.fingerprints import PROCESSOR
-from roost.worker.engines.gguf.cpu_features import processor
+from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.gguf.header import Header, chat_template_of, read_shape
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, cache_bytes
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, kv_cache_bytes
 from roost.worker.engines.process.child_pipe import Pipe
-from roost.worker.engines.process.frames import Message, text_of, whole_of
+from roost.worker.engines.process.frames import Message, get_int, get_str
 
 HOST = "127.0.0.1"
 # On a CPU, larger batches barely speed up prefill, and each batch delays the other requests.
-PROCESSOR_BATCH_TOKENS: Final = 64
+CPU_BATCH_TOKENS: Final = 64
 
 
-def with_fitting_batch(order: Message) -> Message:
+def with_cpu_batch_size(command: Message) -> Message:
     """Reduce the batch size for CPU inference, unless it was set explicitly or the model embeds (an input must fit in one batch)."""
-    is_fitting = order["is_batch_chosen"] or order["pooling"] or (order["n_gpu_layers"] and has_gpu())
-    return order if is_fitting else {**order, "batch_tokens": max(PROCESSOR_BATCH_TOKENS, whole_of(order, "parallel"))}
+    is_fitting = command["is_batch_chosen"] or command["pooling"] or (command["n_gpu_layers"] and has_gpu())
+    return command if is_fitting else {**command, "batch_tokens": max(CPU_BATCH_TOKENS, get_int(command, "parallel"))}
 
 
-def parameters_of(order: Message) -> xllamacpp.CommonParams:
+def parameters_of(command: Message) -> xllamacpp.CommonParams:
     """Build the server's parameters from the load command."""
-    parallel, threads, layers = whole_of(order, "parallel"), whole_of(order, "threads"), whole_of(order, "n_gpu_layers")
+    parallel, threads, layers = get_int(command, "parallel"), get_int(command, "threads"), get_int(command, "n_gpu_layers")
     parameters = xllamacpp.CommonParams()
-    parameters.model.path = text_of(order, "path")
-    parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [text_of(order, "key")]
-    parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, text_of(order, "slot_folder")
-    parameters.n_parallel, parameters.n_ctx = parallel, parallel * whole_of(order, "context_tokens")
-    parameters.n_batch = parameters.n_ubatch = whole_of(order, "batch_tokens")
+    parameters.model.path = get_str(command, "path")
+    parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
+    parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
+    parameters.n_parallel, parameters.n_ctx = parallel, parallel * get_int(command, "context_tokens")
+    parameters.n_batch = parameters.n_ubatch = get_int(command, "batch_tokens")
     parameters.cpuparams.n_threads = parameters.cpuparams_batch.n_threads = threads
     parameters.n_gpu_layers = layers
     parameters.fit_params = layers < 0 and has_gpu()  # probes how many layers fit on the GPU; as slow as a load
-    parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[text_of(order, 'flash_attn')]}")
-    parameters.cache_type_k = cache_type(text_of(order, "cache_type_k"))
-    parameters.cache_type_v = cache_type(text_of(order, "cache_type_v"))
+    parameters.flash_attn_type = getattr(xllamacpp.llama_flash_attn_type, f"LLAMA_FLASH_ATTN_TYPE_{_FLASH[get_str(command, 'flash_attn')]}")
+    parameters.cache_type_k = cache_type(get_str(command, "cache_type_k"))
+    parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.swa_full = True  # otherwise every chat turn repeats the prefill of the whole conversation
     parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # these would use memory outside the budget
-    if pooling := text_of(order, "pooling"):
+    if pooling := get_str(command, "pooling"):
         parameters.embedding = parameters.kv_unified = True  # otherwise batched inputs are split and only a part is embedded
         parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{pooling.upper()}")
     parameters.warmup = False
-    parameters.use_jinja, parameters.chat_template = True, text_of(order, "chat_template")
+    parameters.use_jinja, parameters.chat_template = True, get_str(command, "chat_template")
     return parameters
 
 
@@ -74,12 +74,12 @@ def has_gpu() -> bool:
     )
 
 
-def token_bytes(shape: Header, order: Message) -> int:
+def token_bytes(shape: Header, command: Message) -> int:
     """Return the KV cache bytes per token."""
-    return cache_bytes(shape, CONTEXT_STEP, (text_of(order, "cache_type_k"), text_of(order, "cache_type_v"))) // CONTEXT_STEP
+    return kv_cache_bytes(shape, CONTEXT_STEP, (get_str(command, "cache_type_k"), get_str(command, "cache_type_v"))) // CONTEXT_STEP
 
 
-def fingerprint_of(order: Message) -> str:
+def fingerprint_of(command: Message) -> str:
     """Build the engine fingerprint: everything that affects output, except the weights and concurrent requests."""
     named = (
         "batch_tokens",
@@ -92,27 +92,27 @@ def fingerprint_of(order: Message) -> str:
         "cache_type_v",
         "pooling",
     )
-    parts = {"engine": "llama-server", "xllamacpp": version("xllamacpp"), PROCESSOR: processor()}
-    return ";".join(f"{name}={value}" for name, value in (parts | {name: str(order[name]) for name in named}).items())
+    parts = {"engine": "llama-server", "xllamacpp": version("xllamacpp"), PROCESSOR: cpu_fingerprint()}
+    return ";".join(f"{name}={value}" for name, value in (parts | {name: str(command[name]) for name in named}).items())
 
 
 def main() -> int:
     """Load the model named in the first frame, then serve until stdin closes."""
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
-        order = with_fitting_batch(pipe.first())
+        command = with_cpu_batch_size(pipe.first())
         try:
-            path = Path(text_of(order, "path"))
-            shape, chats = read_shape(path), bool(text_of(order, "chat_template") or chat_template_of(path))
-            server = xllamacpp.Server(parameters_of(order))
+            path = Path(get_str(command, "path"))
+            shape, chats = read_shape(path), bool(get_str(command, "chat_template") or chat_template_of(path))
+            server = xllamacpp.Server(parameters_of(command))
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1
         known: Message = {
             "vocabulary": shape.vocabulary,
-            "token_bytes": token_bytes(shape, order),
+            "token_bytes": token_bytes(shape, command),
             "chats": chats,
-            "fingerprint": fingerprint_of(order),
+            "fingerprint": fingerprint_of(command),
         }
         pipe.send({"is": "ready", "address": server.listening_address, **known})
         while True:

@@ -26,8 +26,8 @@ from roost.worker.engines.openai.client import CONNECT_TIMEOUT_S
 from roost.worker.engines.openai.dialects import LlamaServer
 from roost.worker.engines.openai.model import MAX_WAIT_S, OpenAIModel
 from roost.worker.engines.openai.wire import Server
-from roost.worker.engines.process.frames import Message, text_of, whole_of
-from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S, ModelProcess
+from roost.worker.engines.process.frames import Message, get_int, get_str
+from roost.worker.engines.process.model_process import DEFAULT_STALL_TIMEOUT_S, ModelProcess
 
 KEY_BYTES: Final = 32
 
@@ -42,11 +42,11 @@ def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
 class LlamaServerModel:
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client."""
 
-    def __init__(self, spec: ModelSpec, *, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+    def __init__(self, spec: ModelSpec, *, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S) -> None:
         self._spec = spec
-        self._process = ModelProcess(spec, self, patience_s=patience_s)
+        self._process = ModelProcess(spec, self, stall_timeout_s=stall_timeout_s)
         self._client: httpx.AsyncClient | None = None
-        self._line: OpenAIModel | None = None
+        self._upstream: OpenAIModel | None = None
         self._memory: SlotMemory | None = None
 
     @property
@@ -55,7 +55,7 @@ class LlamaServerModel:
 
     @property
     def fingerprint(self) -> str:
-        return "engine=llama-server" if self._line is None else self._line.fingerprint
+        return "engine=llama-server" if self._upstream is None else self._upstream.fingerprint
 
     @property
     def is_open(self) -> bool:
@@ -74,8 +74,8 @@ class LlamaServerModel:
             self._memory = memory = SlotMemory(0 if "pooling" in self._spec.options else self._spec.max_parallel)
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create the files for KV cache transfer: {error}") from error
-        ready = await self._process.open(_CHILD, _load_order(self._spec, path, threads, key), sha256, memory.files)
-        address = text_of(ready, "address")
+        ready = await self._process.open(_CHILD, _load_command(self._spec, path, threads, key), sha256, memory.files)
+        address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
             timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),  # long: the stall detector handles hangs
@@ -83,29 +83,29 @@ class LlamaServerModel:
             trust_env=False,  # never use a proxy to reach the child
         )
         server = Server.of(self._spec, source=f"{address}/v1#{self._spec.name}")
-        dialect = LlamaServer(address, text_of(ready, "fingerprint"), whole_of(ready, "vocabulary"), can_chat=ready.get("chats") is True)
-        memory.reach(self._client, address, whole_of(ready, "token_bytes"))
-        self._line = OpenAIModel(self._spec, server, self._client, dialect, seats=memory)
+        dialect = LlamaServer(address, get_str(ready, "fingerprint"), get_int(ready, "vocabulary"), can_chat=ready.get("chats") is True)
+        memory.connect(self._client, address, get_int(ready, "token_bytes"))
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, seats=memory)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        async with aclosing(self._heard(lambda line: line.generate(prompt, sampling, resume))) as events:
+        async with aclosing(self._relay(lambda upstream: upstream.generate(prompt, sampling, resume))) as events:
             async for event in events:
                 yield event
 
     async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
         """Compute embeddings. The server rejects the request unless `options.pooling` is set."""
-        async with aclosing(self._heard(lambda line: line.embed(embedding, request_id))) as events:
+        async with aclosing(self._relay(lambda upstream: upstream.embed(embedding, request_id))) as events:
             async for event in events:
                 yield event
 
-    async def _heard(self, ask: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
+    async def _relay(self, call: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
         """Relay a request's events, counting each as activity for the stall detector. Report a dead process as a lost model."""
-        if self._line is None or not self.is_open:
+        if self._upstream is None or not self.is_open:
             raise self._process.failure()
         try:
-            async with aclosing(ask(self._line)) as events:
+            async with aclosing(call(self._upstream)) as events:
                 async for event in events:
-                    self._process.heard += 1
+                    self._process.activity += 1
                     yield event
         except EngineFailed as error:
             if await self._process.is_gone():
@@ -124,21 +124,21 @@ class LlamaServerModel:
 
     # --- ProcessClient ---
 
-    def owes(self) -> bool:
-        return self._line is not None and self._line.is_waiting
+    def has_pending(self) -> bool:
+        return self._upstream is not None and self._upstream.is_waiting
 
     def receive(self, message: Message) -> None:
         """Ignore the message: after loading, the server responds only over HTTP."""
 
-    def bereave(self) -> None:
-        if self._line is not None:
-            self._line.hang_up()
+    def fail_pending(self) -> None:
+        if self._upstream is not None:
+            self._upstream.hang_up()
 
     def __repr__(self) -> str:
         return f"<LlamaServerModel {self._process}>"
 
 
-def _load_order(spec: ModelSpec, path: Path, threads: int, key: str) -> Message:
+def _load_command(spec: ModelSpec, path: Path, threads: int, key: str) -> Message:
     keys, values = cache_types_of(spec)
     return {
         "do": "load",
@@ -168,9 +168,9 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
     package = PACKAGES[LLAMA_SERVER]
     missing = SERVER_MISSING
 
-    def __init__(self, files: FileSource, *, threads: int = 1, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+    def __init__(self, files: FileSource, *, threads: int = 1, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S) -> None:
         super().__init__(files, threads=threads)
-        self._patience_s = patience_s
+        self._stall_timeout_s = stall_timeout_s
 
     def _model(self, spec: ModelSpec) -> LlamaServerModel:
-        return LlamaServerModel(spec, patience_s=self._patience_s)
+        return LlamaServerModel(spec, stall_timeout_s=self._stall_timeout_s)

@@ -15,12 +15,12 @@ from typing import Final
 import httpx
 
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.byte_chunks import PIECE_BYTES, Pieces
+from roost.worker.engines.byte_chunks import CHUNK_BYTES, ByteChunks
 
 log = get_logger()
 
-ALIKE: Final = 0.1  # minimum shared prefix, as a share of the prompt, to prefer a cached slot over the least recently used
-REMEMBERED: Final = 1024 * 1024  # characters of each prompt kept for prefix matching
+MIN_PREFIX_SHARE: Final = 0.1  # minimum shared prefix, as a share of the prompt, to prefer a cached slot over the least recently used
+MAX_PREFIX_CHARACTERS: Final = 1024 * 1024  # characters of each prompt kept for prefix matching
 
 FOLDER: Final = "/proc/self/fd/"  # the server reaches its inherited files through this folder
 MFD_CLOEXEC: Final = 1  # memfd.h
@@ -36,22 +36,22 @@ class ServerSlots:
         """Take the free slot with the longest matching prefix, else the least recently used. Return -1 if none is free."""
         if not self._free:
             return -1
-        slot = max(self._free, key=lambda free: common(text, self._free[free]))
-        if common(text, self._free[slot]) < ALIKE * len(text):
+        slot = max(self._free, key=lambda free: common_prefix_length(text, self._free[free]))
+        if common_prefix_length(text, self._free[slot]) < MIN_PREFIX_SHARE * len(text):
             slot = next(iter(self._free))
         del self._free[slot]
         return slot
 
-    def give_back(self, slot: int, text: str) -> None:
+    def release(self, slot: int, text: str) -> None:
         """Free a slot and remember the prompt that it has cached."""
         if slot >= 0:
-            self._free[slot] = text[:REMEMBERED]
+            self._free[slot] = text[:MAX_PREFIX_CHARACTERS]
 
     def __repr__(self) -> str:
         return f"<ServerSlots {len(self._free)} free>"
 
 
-def common(one: str, other: str) -> int:
+def common_prefix_length(one: str, other: str) -> int:
     """Return the length of the common prefix of two strings."""
     low, high = 0, min(len(one), len(other))
     while low < high:
@@ -63,7 +63,7 @@ def common(one: str, other: str) -> int:
     return low
 
 
-def _file_in_memory(name: str) -> int:
+def _create_memfd(name: str) -> int:
     """Create a memfd and return its descriptor. Calls libc, because some Python builds (conda's) lack `os.memfd_create`."""
     file: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
     if file < 0:
@@ -80,12 +80,12 @@ class SlotMemory:
 
     def __init__(self, slots: int) -> None:
         self.slots = ServerSlots(slots)
-        self.files = tuple(_file_in_memory(f"slot {slot}") for slot in range(slots)) if sys.platform == "linux" else ()
+        self.files = tuple(_create_memfd(f"slot {slot}") for slot in range(slots)) if sys.platform == "linux" else ()
         self.token_bytes = 0
         self._client: httpx.AsyncClient | None = None
         self._url = ""
 
-    def reach(self, client: httpx.AsyncClient, root_url: str, token_bytes: int) -> None:
+    def connect(self, client: httpx.AsyncClient, root_url: str, token_bytes: int) -> None:
         """Store the running server's HTTP client, URL and KV cache bytes per token."""
         self._client, self._url, self.token_bytes = client, f"{root_url}/slots", token_bytes
 
@@ -98,11 +98,11 @@ class SlotMemory:
         """Take the best free slot for the prompt `text`."""
         return Slot(self, self.slots.take(text), text)
 
-    async def ask(self, slot: int, action: str) -> bool:
+    async def slot_action(self, slot: int, action: str) -> bool:
         """Run a save or restore action on a slot's file, once the slot is idle. Return whether it succeeded. Raises httpx.HTTPError."""
         assert self._client is not None  # noqa: S101  # slots are only taken once the server is running
-        answer = await self._client.post(f"{self._url}/{slot}?action={action}", json={"filename": str(self.files[slot])})
-        return answer.is_success
+        response = await self._client.post(f"{self._url}/{slot}?action={action}", json={"filename": str(self.files[slot])})
+        return response.is_success
 
     def close(self) -> None:
         """Close the slot files. Idempotent."""
@@ -127,7 +127,7 @@ class Slot:
         """The request body fields that select this slot."""
         return {"id_slot": self._number}
 
-    async def put_in(self, state: Pieces) -> bool:
+    async def put_in(self, state: ByteChunks) -> bool:
         """Restore a KV cache into the slot. Return whether that succeeded."""
         if self._number < 0 or not self._memory.can_be_left:
             return False
@@ -136,39 +136,39 @@ class Slot:
             for piece in state:
                 at += os.pwrite(self._memory.files[self._number], piece, at)
                 await asyncio.sleep(0)  # yield to other tasks
-            return await self._memory.ask(self._number, "restore")
+            return await self._memory.slot_action(self._number, "restore")
         except OSError as error:  # out of memory: fall back to a prefill
             log.warning("state_not_put_in", slot=self._number, written_bytes=at, error=str(error))
             return False
         finally:
-            self._empty()
+            self._truncate()
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> Pieces:
+    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:
         """Export the slot's KV cache. Return () if that fails or it exceeds `most_bytes`."""
         if self._number < 0 or tokens * self._memory.token_bytes > most_bytes:
             return ()
         try:
-            if not await self._memory.ask(self._number, "save"):
+            if not await self._memory.slot_action(self._number, "save"):
                 return ()
             size = os.fstat(self._memory.files[self._number]).st_size
-            return await self._content(size) if size <= most_bytes else ()
+            return await self._read_file(size) if size <= most_bytes else ()
         finally:
-            self._empty()
+            self._truncate()
 
-    async def _content(self, size: int) -> Pieces:
+    async def _read_file(self, size: int) -> ByteChunks:
         pieces = []
-        for at in range(0, size, PIECE_BYTES):
-            pieces.append(os.pread(self._memory.files[self._number], PIECE_BYTES, at))
+        for at in range(0, size, CHUNK_BYTES):
+            pieces.append(os.pread(self._memory.files[self._number], CHUNK_BYTES, at))
             await asyncio.sleep(0)  # yield to other tasks
         return tuple(pieces)
 
-    def _empty(self) -> None:
+    def _truncate(self) -> None:
         if self._memory.files:
             os.ftruncate(self._memory.files[self._number], 0)
 
     def give_back(self) -> None:
         """Free the slot."""
-        self._memory.slots.give_back(self._number, self._text)
+        self._memory.slots.release(self._number, self._text)
 
     def __repr__(self) -> str:
         return f"<Slot {self._number}>"

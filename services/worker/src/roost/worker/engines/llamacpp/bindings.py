@@ -13,12 +13,12 @@ from typing import Final, Protocol, cast
 from cyllama.llama import llama_cpp
 
 from roost.cluster.fingerprints import PROCESSOR
-from roost.worker.engines.gguf.cpu_features import processor
+from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.seeds import token_seed
 
 GREEDY_BELOW: Final = 1e-3  # dividing the logits by a lower temperature would overflow
-_PENALTIES_ASK_FOR_VOCABULARY: Final = not version("cyllama").startswith("0.2.")  # Python 3.11 only has cyllama 0.2
+_PENALTIES_NEED_VOCABULARY: Final = not version("cyllama").startswith("0.2.")  # Python 3.11 only has cyllama 0.2
 UNFINISHED: Final = "\ufffd"  # how an incomplete UTF-8 character decodes
 
 _CACHE_TYPES: Final = {0: "f32", 1: "f16", 8: "q8_0", 30: "bf16"}  # ggml type ids of KV cache data types
@@ -76,7 +76,7 @@ class Weights:
             "engine": "llamacpp",
             "cyllama": version("cyllama"),
             "ggml": f"{llama_cpp.ggml_version()}-{llama_cpp.ggml_commit()}",
-            PROCESSOR: processor(),
+            PROCESSOR: cpu_fingerprint(),
             "batch": str(self.batch_tokens),
             "context": str(self.context_tokens),
             "swa": "full" if parameters.swa_full else "window",
@@ -93,28 +93,28 @@ class Weights:
         """Tokenize a prompt, adding the model's BOS token and parsing control tokens."""
         return cast("list[int]", self._vocabulary.tokenize(prompt, True, True))
 
-    def mark(self, token: int) -> str:
+    def special_text(self, token: int) -> str:
         """Return the text of a control token, or "" for an invalid id."""
         return cast("str", self._vocabulary.detokenize([token], 256, False, True)) if self.has(token) else ""
 
-    def ends(self, token: int) -> bool:
+    def is_end_token(self, token: int) -> bool:
         """Return whether the token ends the generation."""
         return bool(self._vocabulary.is_eog(token))
 
     def text(self, tokens: Sequence[int]) -> str:
         """Detokenize tokens from the middle of a sequence. The result ends in UNFINISHED if its last character is incomplete."""
         longest = 256 * (len(tokens) + 1)
-        shown = cast("str", self._vocabulary.detokenize([*self._anchor, *tokens], longest, False, False))
-        return shown.removeprefix(_ANCHOR)
+        decoded = cast("str", self._vocabulary.detokenize([*self._anchor, *tokens], longest, False, False))
+        return decoded.removeprefix(_ANCHOR)
 
-    def written(self, token: int) -> str:
+    def display_text(self, token: int) -> str:
         """Return one token's display text, including end tokens. A partial character appears as UNFINISHED."""
-        return self.mark(token) if self.ends(token) else self.text([token])
+        return self.special_text(token) if self.is_end_token(token) else self.text([token])
 
     def open_context(self) -> LlamaContext:
         """Allocate a context for one generation: about 20 kB per token for a small model."""
         parameters = self._context_parameters()
-        return LlamaContext(llama_cpp.LlamaContext(self._model, parameters), self.batch_tokens, can_cut=parameters.swa_full)
+        return LlamaContext(llama_cpp.LlamaContext(self._model, parameters), self.batch_tokens, can_truncate=parameters.swa_full)
 
     def _context_parameters(self) -> ContextParameters:
         parameters = cast("ContextParameters", llama_cpp.LlamaContextParams())
@@ -154,7 +154,7 @@ class Sampler:
         self._has_penalties = sampling.has_penalties
         self._base = llama_cpp.LlamaSampler(llama_cpp.LlamaSamplerChainParams())
         if sampling.has_penalties:
-            vocabulary = (weights.vocabulary_tokens,) if _PENALTIES_ASK_FOR_VOCABULARY else ()
+            vocabulary = (weights.vocabulary_tokens,) if _PENALTIES_NEED_VOCABULARY else ()
             penalties = sampling.repeat_penalty, sampling.frequency_penalty, sampling.presence_penalty
             self._base.add_penalties(*vocabulary, weights.context_tokens, *penalties)
         if self._is_greedy:
@@ -203,13 +203,13 @@ class LlamaContext:
     `can_truncate` is true if it keeps all tokens (no sliding window), so that the last ones can be removed.
     """
 
-    def __init__(self, context: Decoder, batch_tokens: int, *, can_cut: bool) -> None:
+    def __init__(self, context: Decoder, batch_tokens: int, *, can_truncate: bool) -> None:
         self._context = context
-        self._can_cut = can_cut
+        self._can_truncate = can_truncate
         self._batch = llama_cpp.LlamaBatch(n_tokens=batch_tokens, embd=0, n_seq_max=1)
         self.position = 0
 
-    def read(self, tokens: Sequence[int]) -> None:
+    def process(self, tokens: Sequence[int]) -> None:
         """Process up to `batch_tokens` tokens. Raises ValueError if the context is full, or RuntimeError if llama.cpp fails."""
         self._batch.clear()
         for at, token in enumerate(tokens):
@@ -231,20 +231,20 @@ class LlamaContext:
         """Return the size in bytes of the exported KV cache."""
         return int(self._context.get_state_seq_size(0))
 
-    def taken_out(self) -> bytes:
+    def export_kv(self) -> bytes:
         """Export the KV cache, for a context with the same shape and weights."""
         return self._context.get_state_seq_data(0)
 
-    def put_in(self, memory: bytes, tokens: int, *, keep: int) -> bool:
+    def restore_kv(self, memory: bytes, tokens: int, *, keep: int) -> bool:
         """Restore a KV cache of `tokens` tokens and keep the first `keep`. On failure, leave the context empty and return False."""
-        if keep < tokens and not self._can_cut:
+        if keep < tokens and not self._can_truncate:
             return False
         try:
             self._context.set_state_seq_data(memory, 0)
-            is_in = keep == tokens or self._context.memory_seq_rm(0, keep, -1)
+            is_restored = keep == tokens or self._context.memory_seq_rm(0, keep, -1)
         except (ValueError, RuntimeError):
-            is_in = False
-        if not is_in:
+            is_restored = False
+        if not is_restored:
             self.clear()
             return False
         self.position = keep

@@ -11,12 +11,12 @@ from roost.worker.engines.gguf.header import chat_template_of, read_header
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE
 from roost.worker.engines.llamacpp.bindings import Weights
 from roost.worker.engines.llamacpp.generation import InvalidPrompt
-from roost.worker.engines.process.frames import Message, text_of
+from roost.worker.engines.process.frames import Message, get_str
 
 _END: Final = "tokenizer.ggml.eos_token_id"
 
 
-class ChatWriter:
+class ChatRenderer:
     """Renders chats with a lazily loaded template. `override` is the catalogue's template, or empty to use the file's."""
 
     def __init__(self, path: Path, override: str, weights: Weights) -> None:
@@ -25,21 +25,21 @@ class ChatWriter:
         self._weights = weights
         self._template: ChatTemplate | None = None
 
-    def written(self, order: Message) -> Message:
+    def with_prompt(self, command: Message) -> Message:
         """Return the start command with its messages rendered into `prompt`, or unchanged if it has none. Raises InvalidPrompt."""
-        messages = text_of(order, "messages")
+        messages = get_str(command, "messages")
         if not messages:
-            return order
+            return command
         try:
-            return {**order, "prompt": self._read().write(json.loads(messages))}
+            return {**command, "prompt": self._load_template().render(json.loads(messages))}
         except TemplateFailed as error:
             raise InvalidPrompt("messages", str(error)) from error
 
-    def _read(self) -> ChatTemplate:
+    def _load_template(self) -> ChatTemplate:
         if self._template is None:
             source = self._override or chat_template_of(self._path)
             if not source:
                 raise TemplateFailed(NO_CHAT_TEMPLATE)
             end = read_header(self._path).metadata.get(_END)
-            self._template = ChatTemplate(source, end_mark=self._weights.mark(end) if isinstance(end, int) else "")
+            self._template = ChatTemplate(source, end_mark=self._weights.special_text(end) if isinstance(end, int) else "")
         return self._template

@@ -15,21 +15,21 @@ from collections.abc import Callable
 from pathlib import Path
 
 from roost.worker.engines.llamacpp.bindings import Weights
-from roost.worker.engines.llamacpp.chat import ChatWriter
-from roost.worker.engines.llamacpp.generation import InvalidPrompt, LlamaGeneration, begin
+from roost.worker.engines.llamacpp.chat import ChatRenderer
+from roost.worker.engines.llamacpp.generation import InvalidPrompt, LlamaGeneration, start_generation
 from roost.worker.engines.llamacpp.time_slicing import TimeSlicer
 from roost.worker.engines.process.child_pipe import Pipe
-from roost.worker.engines.process.frames import PAYLOAD, Message, text_of, whole_of
+from roost.worker.engines.process.frames import PAYLOAD, Message, get_int, get_str
 
 
 class ModelChild:
     """The child's main loop: time-slices generations over `parallel` preallocated contexts."""
 
-    def __init__(self, pipe: Pipe, weights: Weights, writer: ChatWriter, parallel: int, *, clock: Callable[[], float]) -> None:
+    def __init__(self, pipe: Pipe, weights: Weights, renderer: ChatRenderer, parallel: int, *, clock: Callable[[], float]) -> None:
         self._pipe = pipe
         self._clock = clock
         self._weights = weights
-        self._writer = writer
+        self._renderer = renderer
         self._free = [weights.open_context() for _ in range(parallel)]
         self._waiting: deque[Message] = deque()
         self._running: TimeSlicer[LlamaGeneration] = TimeSlicer()
@@ -38,55 +38,55 @@ class ModelChild:
         """Serve until the worker closes the pipe, which raises EOFError."""
         while True:
             for message in self._pipe.receive(wait=not self._running and not self._waiting):
-                self._obey(message)
+                self._handle(message)
             self._start_waiting()
             if self._running:
-                self._take_turn(self._running.next())
+                self._run_slice(self._running.next())
 
-    def _obey(self, message: Message) -> None:
+    def _handle(self, message: Message) -> None:
         match message.get("do"):
             case "start":
                 self._waiting.append(message)
             case "leave":
-                self._let_go(whole_of(message, "id"), whole_of(message, "most_bytes"))
+                self._export(get_int(message, "id"), get_int(message, "most_bytes"))
             case _:
-                self._cancel(whole_of(message, "id"))
+                self._cancel(get_int(message, "id"))
 
-    def _let_go(self, generation_id: int, most_bytes: int) -> None:
+    def _export(self, generation_id: int, most_bytes: int) -> None:
         """End a generation and send its KV cache. Do nothing if it has already finished."""
         generation = next((each for each in self._running if each.id == generation_id), None)
         if generation is not None:
-            self._pipe.send({"is": "left", "id": generation_id, PAYLOAD: generation.state(most_bytes)})
+            self._pipe.send({"is": "left", "id": generation_id, PAYLOAD: generation.export_kv(most_bytes)})
             self._running.remove(generation)
             self._release(generation)
 
     def _cancel(self, generation_id: int) -> None:
-        self._waiting = deque(order for order in self._waiting if order.get("id") != generation_id)
+        self._waiting = deque(command for command in self._waiting if command.get("id") != generation_id)
         for generation in [generation for generation in self._running if generation.id == generation_id]:
             self._running.remove(generation)
             self._release(generation)
 
     def _start_waiting(self) -> None:
         while self._waiting and self._free:
-            order = self._waiting.popleft()
+            command = self._waiting.popleft()
             try:
-                self._running.add(begin(self._writer.written(order), self._weights, self._free[-1]))
+                self._running.add(start_generation(self._renderer.with_prompt(command), self._weights, self._free[-1]))
                 self._free.pop()
-            except InvalidPrompt as refusal:
-                self._pipe.send({"is": "refused", "id": order["id"], "field": refusal.field, "why": str(refusal)})
+            except InvalidPrompt as invalid:
+                self._pipe.send({"is": "refused", "id": command["id"], "field": invalid.field, "why": str(invalid)})
             except (ValueError, RuntimeError) as error:
                 self._free[-1].clear()  # a KV cache may have been restored into it
-                self._pipe.send({"is": "failed", "id": order["id"], "why": str(error)})
+                self._pipe.send({"is": "failed", "id": command["id"], "why": str(error)})
 
-    def _take_turn(self, generation: LlamaGeneration) -> None:
-        began_at, was_reading = self._clock(), generation.is_reading
+    def _run_slice(self, generation: LlamaGeneration) -> None:
+        began_at, was_reading = self._clock(), generation.is_prefilling
         try:
             for message in generation.advance(began_at):
                 self._pipe.send(message)
         except (ValueError, RuntimeError) as error:
             self._pipe.send({"is": "failed", "id": generation.id, "why": str(error)})
             generation.is_over = True
-        self._running.took(self._clock() - began_at, was_reading=was_reading)
+        self._running.charge(self._clock() - began_at, was_prefill=was_reading)
         if generation.is_over:
             self._release(generation)
         else:
@@ -101,16 +101,16 @@ def main() -> int:
     """Load the model named in the first frame, then serve until stdin closes."""
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
-        order = pipe.first()
+        command = pipe.first()
         try:
             weights = Weights(
-                Path(text_of(order, "path")),
-                context_tokens=whole_of(order, "context_tokens"),
-                batch_tokens=whole_of(order, "batch_tokens"),
-                threads=whole_of(order, "threads"),
+                Path(get_str(command, "path")),
+                context_tokens=get_int(command, "context_tokens"),
+                batch_tokens=get_int(command, "batch_tokens"),
+                threads=get_int(command, "threads"),
             )
-            writer = ChatWriter(Path(text_of(order, "path")), text_of(order, "chat_template"), weights)
-            child = ModelChild(pipe, weights, writer, whole_of(order, "parallel"), clock=time.monotonic)
+            renderer = ChatRenderer(Path(get_str(command, "path")), get_str(command, "chat_template"), weights)
+            child = ModelChild(pipe, weights, renderer, get_int(command, "parallel"), clock=time.monotonic)
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1

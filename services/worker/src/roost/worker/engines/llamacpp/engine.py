@@ -27,26 +27,26 @@ from roost.worker.engines.interface import (
     Resume,
     Sampling,
 )
-from roost.worker.engines.process.frames import PAYLOAD, Message, Value, payload_of, text_of, whole_of
-from roost.worker.engines.process.model_process import DEFAULT_PATIENCE_S, ModelProcess
-from roost.worker.engines.replay import TokenReplay, replay_of
+from roost.worker.engines.process.frames import PAYLOAD, Message, Value, get_int, get_payload, get_str
+from roost.worker.engines.process.model_process import DEFAULT_STALL_TIMEOUT_S, ModelProcess
+from roost.worker.engines.replay import TokenReplay, plan_replay
 
 SILENCE_TIMEOUT_S: Final = 300.0  # longer than any single step of a model that fits on one machine
 
-_LAST: Final = ("finished", "refused", "failed", "left")  # message types that end a generation
+_FINAL_TYPES: Final = ("finished", "refused", "failed", "left")  # message types that end a generation
 _CHILD: Final = "roost.worker.engines.llamacpp.child"
 
-Answer = Message | RoostError
+ChildReply = Message | RoostError
 
 
 class LlamaCppModel:
     """A model in a child process. Routes the child's messages to their generations, and fails them all if the child dies."""
 
-    def __init__(self, spec: ModelSpec, *, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+    def __init__(self, spec: ModelSpec, *, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S) -> None:
         self._spec = spec
-        self._process = ModelProcess(spec, self, patience_s=patience_s)
-        self._answers: dict[int, asyncio.Queue[Answer]] = {}
-        self._owed: set[int] = set()  # generations that the child has not finished
+        self._process = ModelProcess(spec, self, stall_timeout_s=stall_timeout_s)
+        self._replies: dict[int, asyncio.Queue[ChildReply]] = {}
+        self._pending: set[int] = set()  # generations that the child has not finished
         self._last_id = 0
         self._fingerprint = "engine=llamacpp"
 
@@ -70,9 +70,9 @@ class LlamaCppModel:
 
     async def open(self, path: Path, sha256: Awaitable[str], threads: int) -> None:
         """Start the child and wait until the model is loaded. Raises ModelLoadFailed."""
-        self._fingerprint = text_of(await self._process.open(_CHILD, self._load_order(path, threads), sha256), "fingerprint")
+        self._fingerprint = get_str(await self._process.open(_CHILD, self._load_command(path, threads), sha256), "fingerprint")
 
-    def _load_order(self, path: Path, threads: int) -> Message:
+    def _load_command(self, path: Path, threads: int) -> Message:
         return {
             "do": "load",
             "path": str(path),
@@ -91,56 +91,56 @@ class LlamaCppModel:
         _check_surrogates("prompt", text_of_prompt(prompt))
         if not (self._process.is_ready and self.is_open):
             raise self._process.failure()
-        replay = replay_of(resume, self.fingerprint)
+        replay = plan_replay(resume, self.fingerprint)
         _check_surrogates("generated.text", replay.text)
         self._last_id += 1
         generation_id = self._last_id
-        answers = self._answers[generation_id] = asyncio.Queue()
-        self._owed.add(generation_id)
-        self._process.send(_start_order(generation_id, prompt, sampling) | _resume_order(replay, resume, self.fingerprint))
+        replies = self._replies[generation_id] = asyncio.Queue()
+        self._pending.add(generation_id)
+        self._process.send(_start_command(generation_id, prompt, sampling) | _resume_fields(replay, resume, self.fingerprint))
         is_over = False
         try:
             while not is_over:
-                event = self._event(await self._next_answer(answers))
+                event = self._event(await self._next_reply(replies))
                 is_over = isinstance(event, Finished | Exported)
                 yield event
         finally:
-            del self._answers[generation_id]
-            self._owed.discard(generation_id)
+            del self._replies[generation_id]
+            self._pending.discard(generation_id)
             if not is_over:
                 self._process.send({"do": "cancel", "id": generation_id})
 
-    async def _next_answer(self, answers: asyncio.Queue[Answer]) -> Message:
+    async def _next_reply(self, replies: asyncio.Queue[ChildReply]) -> Message:
         try:
             async with asyncio.timeout(SILENCE_TIMEOUT_S):
-                answer = await answers.get()
+                reply = await replies.get()
         except TimeoutError:
             why = f"its process sent no output for {SILENCE_TIMEOUT_S:.0f} s"
             raise EngineFailed(self._spec.name, why, is_model_lost=True) from None
-        if isinstance(answer, RoostError):
-            raise answer
-        return answer
+        if isinstance(reply, RoostError):
+            raise reply
+        return reply
 
-    def _event(self, answer: Message) -> GenerationEvent:
-        match answer.get("is"):
+    def _event(self, reply: Message) -> GenerationEvent:
+        match reply.get("is"):
             case "reading":
-                return PrefillProgress(whole_of(answer, "read"), whole_of(answer, "of"))
+                return PrefillProgress(get_int(reply, "read"), get_int(reply, "of"))
             case "prompt_read":
-                leave = partial(self._leave, whole_of(answer, "id"))
-                return PrefillDone(whole_of(answer, "tokens"), text_of(answer, "approximate_because"), bool(answer["used_state"]), leave)
+                leave = partial(self._request_export, get_int(reply, "id"))
+                return PrefillDone(get_int(reply, "tokens"), get_str(reply, "approximate_because"), bool(reply["used_state"]), leave)
             case "token":
-                return GeneratedToken(whole_of(answer, "token"), text_of(answer, "text"), text_of(answer, "delta"))
+                return GeneratedToken(get_int(reply, "token"), get_str(reply, "text"), get_str(reply, "delta"))
             case "finished":
-                return Finished(FinishReason(text_of(answer, "reason")))
+                return Finished(FinishReason(get_str(reply, "reason")))
             case "left":
-                state = payload_of(answer)
+                state = get_payload(reply)
                 return Exported(KvCache(self.fingerprint, state) if state else None)
             case "refused":
-                raise InvalidField(text_of(answer, "field"), text_of(answer, "why"))
+                raise InvalidField(get_str(reply, "field"), get_str(reply, "why"))
             case _:
-                raise EngineFailed(self._spec.name, str(answer.get("why")))
+                raise EngineFailed(self._spec.name, str(reply.get("why")))
 
-    def _leave(self, generation_id: int, most_bytes: int) -> None:
+    def _request_export(self, generation_id: int, most_bytes: int) -> None:
         """Request that the child end a generation and export its KV cache."""
         self._process.send({"do": "leave", "id": generation_id, "most_bytes": most_bytes})
 
@@ -152,23 +152,23 @@ class LlamaCppModel:
 
     # --- ProcessClient ---
 
-    def owes(self) -> bool:
-        return bool(self._owed)
+    def has_pending(self) -> bool:
+        return bool(self._pending)
 
     def receive(self, message: Message) -> None:
-        generation_id = whole_of(message, "id")
-        if message.get("is") in _LAST:
-            self._owed.discard(generation_id)
-        answers = self._answers.get(generation_id)
-        if answers is not None:  # otherwise the generation was cancelled
-            answers.put_nowait(message)
+        generation_id = get_int(message, "id")
+        if message.get("is") in _FINAL_TYPES:
+            self._pending.discard(generation_id)
+        replies = self._replies.get(generation_id)
+        if replies is not None:  # otherwise the generation was cancelled
+            replies.put_nowait(message)
 
-    def bereave(self) -> None:
-        for answers in self._answers.values():
-            answers.put_nowait(self._process.failure())
+    def fail_pending(self) -> None:
+        for replies in self._replies.values():
+            replies.put_nowait(self._process.failure())
 
     def __repr__(self) -> str:
-        return f"<LlamaCppModel {self._process}, {len(self._answers)} running>"
+        return f"<LlamaCppModel {self._process}, {len(self._replies)} running>"
 
 
 def _check_surrogates(field: str, text: str) -> None:
@@ -176,7 +176,7 @@ def _check_surrogates(field: str, text: str) -> None:
         raise InvalidField(field, "contains an unpaired surrogate, which is not valid Unicode")
 
 
-def _start_order(generation_id: int, prompt: Prompt, sampling: Sampling) -> dict[str, Value]:
+def _start_command(generation_id: int, prompt: Prompt, sampling: Sampling) -> dict[str, Value]:
     return {
         "do": "start",
         "id": generation_id,
@@ -195,7 +195,7 @@ def _start_order(generation_id: int, prompt: Prompt, sampling: Sampling) -> dict
     }
 
 
-def _resume_order(replay: TokenReplay, resume: Resume | None, fingerprint: str) -> dict[str, Value]:
+def _resume_fields(replay: TokenReplay, resume: Resume | None, fingerprint: str) -> dict[str, Value]:
     """Build the resume fields of a start command, including the KV cache if its fingerprint matches."""
     state = () if resume is None or resume.state is None else resume.state.take(fingerprint)
     return ({PAYLOAD: state} if state else {}) | {
@@ -217,9 +217,9 @@ class LlamaCppEngine(GgufEngine[LlamaCppModel]):
     package = PACKAGES[LLAMACPP]
     missing = MISSING
 
-    def __init__(self, files: FileSource, *, threads: int = 1, patience_s: float = DEFAULT_PATIENCE_S) -> None:
+    def __init__(self, files: FileSource, *, threads: int = 1, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S) -> None:
         super().__init__(files, threads=threads)
-        self._patience_s = patience_s
+        self._stall_timeout_s = stall_timeout_s
 
     def _model(self, spec: ModelSpec) -> LlamaCppModel:
-        return LlamaCppModel(spec, patience_s=self._patience_s)
+        return LlamaCppModel(spec, stall_timeout_s=self._stall_timeout_s)

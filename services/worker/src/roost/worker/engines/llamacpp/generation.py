@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from roost.worker.engines.byte_chunks import Pieces
-from roost.worker.engines.interface import READING_S, FinishReason, GeneratedToken, Sampling
+from roost.worker.engines.byte_chunks import ByteChunks
+from roost.worker.engines.interface import PREFILL_PROGRESS_S, FinishReason, GeneratedToken, Sampling
 from roost.worker.engines.llamacpp.bindings import UNFINISHED, LlamaContext, Sampler, Weights
-from roost.worker.engines.llamacpp.kv_cache import ExportedContext, packed, take_up
-from roost.worker.engines.logprobs import delta_of
-from roost.worker.engines.process.frames import Message, number_of, payload_of, text_of, texts_of, whole_of, wholes_of
+from roost.worker.engines.llamacpp.kv_cache import ExportedContext, pack_context, restore_prefix
+from roost.worker.engines.logprobs import logprobs_delta
+from roost.worker.engines.process.frames import Message, get_float, get_int, get_ints, get_payload, get_str, get_strs
 from roost.worker.engines.replay import PrefillPlan, TokenReplay
-from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN, TokenEmitter
+from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN, TokenEmitter
 
 SAMPLED_CHARACTERS_PER_TOKEN: Final = 8  # about twice the ratio of ordinary text
 CUT_TOKENS: Final = 16  # extra tokens that truncating the prompt may introduce
@@ -34,14 +34,14 @@ class InvalidPrompt(Exception):
         self.field = field
 
 
-def read_prompt(weights: Weights, prompt: str) -> list[int]:
+def tokenize_prompt(weights: Weights, prompt: str) -> list[int]:
     """Tokenize a prompt. Raises InvalidPrompt if it is empty or leaves no space in the context window.
 
     Tokenizing is superlinear (2 MB blocks the process for many seconds), so a far too long prompt is detected from its prefix.
     """
     limit = weights.context_tokens
     beginning = prompt[: limit * SAMPLED_CHARACTERS_PER_TOKEN]
-    if len(prompt) > limit * MOST_CHARACTERS_PER_TOKEN or (
+    if len(prompt) > limit * MAX_CHARACTERS_PER_TOKEN or (
         len(prompt) > len(beginning) and len(weights.tokenize(beginning)) > limit + CUT_TOKENS
     ):
         raise InvalidPrompt(
@@ -67,9 +67,9 @@ class PriorTokens:
     prompt: list[int]
     prompt_tokens: int
     replay: TokenReplay
-    told: list[int]
+    generated: list[int]
     first_index: int
-    is_whole: bool = False
+    is_full: bool = False
 
     @property
     def all_tokens(self) -> list[int]:
@@ -82,11 +82,11 @@ class PriorTokens:
         return len(self.prompt) + len(self.replay.ids)
 
 
-def past_of(order: Message, weights: Weights) -> PriorTokens:
+def prior_tokens_of(command: Message, weights: Weights) -> PriorTokens:
     """Tokenize and validate the prompt and the resumed output of a start command. Raises InvalidPrompt."""
-    text, ids = text_of(order, "text"), wholes_of(order, "ids")
-    prompt = read_prompt(weights, text_of(order, "prompt"))
-    replay = TokenReplay(tuple(ids), text, number_of(order, "exactly_within_s"), text_of(order, "approximate_because"))
+    text, ids = get_str(command, "text"), get_ints(command, "ids")
+    prompt = tokenize_prompt(weights, get_str(command, "prompt"))
+    replay = TokenReplay(tuple(ids), text, get_float(command, "exactly_within_s"), get_str(command, "approximate_because"))
     if unknown := [token for token in ids if not weights.has(token)]:
         raise InvalidPrompt("generated.ids", f"has {unknown[0]}, which is not in this model's vocabulary")
     if len(prompt) + len(ids) > weights.context_tokens:
@@ -94,36 +94,36 @@ def past_of(order: Message, weights: Weights) -> PriorTokens:
             "generated.ids", f"are {len(ids)} after a prompt of {len(prompt)} tokens; the context holds {weights.context_tokens} in total"
         )
     if not text:
-        return PriorTokens(prompt, len(prompt), replay, ids, whole_of(order, "first_index"))
+        return PriorTokens(prompt, len(prompt), replay, ids, get_int(command, "first_index"))
     try:
-        whole = read_prompt(weights, text_of(order, "prompt") + text)
+        whole = tokenize_prompt(weights, get_str(command, "prompt") + text)
     except InvalidPrompt:  # the prompt alone fits, so the resumed output has filled the context
-        return PriorTokens(prompt, len(prompt), replay, [], whole_of(order, "first_index"), is_whole=True)
-    return PriorTokens(whole, len(prompt), replay, whole[len(prompt) :], whole_of(order, "first_index"))
+        return PriorTokens(prompt, len(prompt), replay, [], get_int(command, "first_index"), is_full=True)
+    return PriorTokens(whole, len(prompt), replay, whole[len(prompt) :], get_int(command, "first_index"))
 
 
-def sampling_of(order: Message) -> Sampling:
+def sampling_of(command: Message) -> Sampling:
     """Extract the sampling parameters from a start command."""
-    seed, logprobs = order.get("seed"), order.get("logprobs")
+    seed, logprobs = command.get("seed"), command.get("logprobs")
     return Sampling(
-        max_tokens=whole_of(order, "max_tokens"),
-        temperature=number_of(order, "temperature"),
-        top_p=number_of(order, "top_p"),
-        top_k=whole_of(order, "top_k"),
+        max_tokens=get_int(command, "max_tokens"),
+        temperature=get_float(command, "temperature"),
+        top_p=get_float(command, "top_p"),
+        top_k=get_int(command, "top_k"),
         seed=seed if isinstance(seed, int) else secrets.randbits(32),
-        stop=tuple(texts_of(order, "stop")),
-        presence_penalty=number_of(order, "presence_penalty"),
-        frequency_penalty=number_of(order, "frequency_penalty"),
-        repeat_penalty=number_of(order, "repeat_penalty"),
+        stop=tuple(get_strs(command, "stop")),
+        presence_penalty=get_float(command, "presence_penalty"),
+        frequency_penalty=get_float(command, "frequency_penalty"),
+        repeat_penalty=get_float(command, "repeat_penalty"),
         logprobs=logprobs if isinstance(logprobs, int) else None,
     )
 
 
-def begin(order: Message, weights: Weights, context: LlamaContext) -> LlamaGeneration:
+def start_generation(command: Message, weights: Weights, context: LlamaContext) -> LlamaGeneration:
     """Create a generation from a start command, restoring its KV cache if there is one. Raises InvalidPrompt."""
-    past, state = past_of(order, weights), payload_of(order)
-    known = take_up(state, past.all_tokens, context, at_least=len(past.prompt)) if state and past.replay.ids else 0
-    return LlamaGeneration(whole_of(order, "id"), past, sampling_of(order), weights, context, known=known)
+    past, state = prior_tokens_of(command, weights), get_payload(command)
+    known = restore_prefix(state, past.all_tokens, context, at_least=len(past.prompt)) if state and past.replay.ids else 0
+    return LlamaGeneration(get_int(command, "id"), past, sampling_of(command), weights, context, known=known)
 
 
 class LlamaGeneration:
@@ -139,81 +139,81 @@ class LlamaGeneration:
         self._past = past
         self._plan = PrefillPlan(past.prompt, past.replay, batch_tokens=weights.batch_tokens, known=known)
         self._used_state = known > 0
-        self._made: list[int] = []
+        self._generated: list[int] = []
         self._index = past.first_index
-        room = 0 if past.is_whole else weights.context_tokens - past.tokens
-        self._left = max(0, min(sampling.max_tokens - past.first_index, room))
+        space = 0 if past.is_full else weights.context_tokens - past.tokens
+        self._remaining = max(0, min(sampling.max_tokens - past.first_index, space))
         self._next: int | None = None
         self._pending: list[int] = []
-        self._telling = TokenEmitter(sampling.stop)
+        self._emitter = TokenEmitter(sampling.stop)
         self._logprobs = sampling.logprobs
         self._sampler = Sampler(sampling, sampling.seed or 0, weights)
-        self._spoken_at: float | None = None
-        self._recall()
+        self._progress_sent_at: float | None = None
+        self._replay_output()
 
-    def _recall(self) -> None:
+    def _replay_output(self) -> None:
         """Replay the resumed output into the penalties, the stop filter and the partial-character buffer."""
-        for token in self._past.told:
+        for token in self._past.generated:
             self._sampler.accept(token)
         if self._past.replay.text:
-            self._telling.was_told(GeneratedToken(_UNKNOWN_ID, self._past.replay.text))
+            self._emitter.push_replayed(GeneratedToken(_UNKNOWN_ID, self._past.replay.text))
             return
         for token in self._past.replay.ids:
-            self._telling.was_told(GeneratedToken(token, self._certain_text(token)))
+            self._emitter.push_replayed(GeneratedToken(token, self._complete_text(token)))
 
     @property
-    def is_reading(self) -> bool:
+    def is_prefilling(self) -> bool:
         """Whether the next slice is a prefill batch, which takes as long as many decode steps."""
         return self._next is None
 
-    def state(self, most_bytes: int) -> Pieces:
+    def export_kv(self, most_bytes: int) -> ByteChunks:
         """Export the KV cache. Return () if it exceeds `most_bytes` or the prompt's prefill is incomplete."""
         if self.context.position < len(self._past.prompt) or self.context.size() > most_bytes:
             return ()
-        tokens = [*self._past.all_tokens, *self._made][: self.context.position]
-        state = packed(ExportedContext(tokens, self.context.taken_out()))
-        return state if sum(map(len, state)) <= most_bytes else ()
+        tokens = [*self._past.all_tokens, *self._generated][: self.context.position]
+        export_kv = pack_context(ExportedContext(tokens, self.context.export_kv()))
+        return export_kv if sum(map(len, export_kv)) <= most_bytes else ()
 
     def advance(self, now: float) -> Iterator[Message]:
         """Run one prefill batch or decode step and yield its messages. `now` is in seconds on any clock."""
         if self._next is not None:
-            self.context.read([self._next])
-            yield from self._tell_next()
-        elif self._telling.is_stopped or self._left == 0:  # resumed after the last token; only the finish message is missing
-            yield self._prompt_read()
-            yield from self._finish(FinishReason.STOP if self._telling.is_stopped else FinishReason.LENGTH)
+            self.context.process([self._next])
+            yield from self._emit_next_token()
+        elif self._emitter.is_stopped or self._remaining == 0:  # resumed after the last token; only the finish message is missing
+            yield self._prefill_done_message()
+            yield from self._finish(FinishReason.STOP if self._emitter.is_stopped else FinishReason.LENGTH)
         else:
-            self.context.read(self._plan.next_piece(now))
-            yield from self._go_on(now)
+            self.context.process(self._plan.next_batch(now))
+            yield from self._after_prefill_batch(now)
 
-    def _go_on(self, now: float) -> Iterator[Message]:
+    def _after_prefill_batch(self, now: float) -> Iterator[Message]:
         if self._plan.is_done:
-            yield self._prompt_read()
-            yield from self._tell_next()
-        elif self._spoken_at is None:
-            self._spoken_at = now
-        elif now - self._spoken_at >= READING_S:
-            self._spoken_at = now
+            yield self._prefill_done_message()
+            yield from self._emit_next_token()
+        elif self._progress_sent_at is None:
+            self._progress_sent_at = now
+        elif now - self._progress_sent_at >= PREFILL_PROGRESS_S:
+            self._progress_sent_at = now
             yield {"is": "reading", "id": self.id, "read": self._plan.read, "of": self._plan.of}
 
-    def _tell_next(self) -> Iterator[Message]:
+    def _emit_next_token(self) -> Iterator[Message]:
         token = self.context.next_token(self._sampler, self._index)
-        likely = "" if self._logprobs is None else delta_of(self.context.logits(), token, self._logprobs, self._weights.written)
-        if self._weights.ends(token):
+        likely = "" if self._logprobs is None else logprobs_delta(self.context.logits(), token, self._logprobs, self._weights.display_text)
+        if self._weights.is_end_token(token):
             yield from self._finish(FinishReason.STOP)
             return
         self._next = token
-        self._made.append(token)
+        self._generated.append(token)
         self._index += 1
-        self._left -= 1
-        for known in self._telling.push(GeneratedToken(token, self._certain_text(token), likely)):
-            yield self._told(known)
-        if self._telling.is_stopped:
+        self._remaining -= 1
+        for known in self._emitter.push(GeneratedToken(token, self._complete_text(token), likely)):
+            yield self._token_message(known)
+        if self._emitter.is_stopped:
             yield from self._finish(FinishReason.STOP)
-        elif self._left == 0:
+        elif self._remaining == 0:
             yield from self._finish(FinishReason.LENGTH)
 
-    def _certain_text(self, token: int) -> str:
+    def _complete_text(self, token: int) -> str:
         """Return the text of the tokens since the last complete character, or "" while a character is incomplete."""
         self._pending.append(token)
         text = self._weights.text(self._pending)
@@ -223,12 +223,12 @@ class LlamaGeneration:
         return text
 
     def _finish(self, reason: FinishReason) -> Iterator[Message]:
-        for known in self._telling.flush():
-            yield self._told(known)
+        for known in self._emitter.flush():
+            yield self._token_message(known)
         yield {"is": "finished", "id": self.id, "reason": reason.value}
         self.is_over = True
 
-    def _prompt_read(self) -> Message:
+    def _prefill_done_message(self) -> Message:
         return {
             "is": "prompt_read",
             "id": self.id,
@@ -237,5 +237,5 @@ class LlamaGeneration:
             "used_state": self._used_state,
         }
 
-    def _told(self, token: GeneratedToken) -> Message:
+    def _token_message(self, token: GeneratedToken) -> Message:
         return {"is": "token", "id": self.id, "token": token.id, "text": token.text, "delta": token.delta}

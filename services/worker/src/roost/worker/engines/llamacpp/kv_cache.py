@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from roost.worker.engines.byte_chunks import Pieces, cut
+from roost.worker.engines.byte_chunks import ByteChunks, split_at
 from roost.worker.engines.llamacpp.bindings import LlamaContext
 
 _COUNT: Final = struct.Struct("<I")
@@ -23,33 +23,33 @@ class ExportedContext(NamedTuple):
     memory: bytes
 
 
-def packed(luggage: ExportedContext) -> Pieces:
+def pack_context(exported: ExportedContext) -> ByteChunks:
     """Serialise a context: token count, token ids, then the KV cache."""
-    return struct.pack(f"<I{len(luggage.tokens)}i", len(luggage.tokens), *luggage.tokens), luggage.memory
+    return struct.pack(f"<I{len(exported.tokens)}i", len(exported.tokens), *exported.tokens), exported.memory
 
 
-def unpacked(pieces: Pieces) -> ExportedContext:
+def unpack_context(pieces: ByteChunks) -> ExportedContext:
     """Parse the output of `pack_context`. Raises ValueError if it is malformed."""
-    head, rest = cut(pieces, _COUNT.size)
+    head, rest = split_at(pieces, _COUNT.size)
     try:
         (count,) = _COUNT.unpack(b"".join(head))
-        tokens, memory = cut(rest, count * _TOKEN_BYTES)
+        tokens, memory = split_at(rest, count * _TOKEN_BYTES)
         return ExportedContext(struct.unpack(f"<{count}i", b"".join(tokens)), b"".join(memory))
     except struct.error as error:
         raise ValueError("not a llama.cpp KV cache") from error
 
 
-def take_up(state: Pieces, wanted: Sequence[int], context: LlamaContext, *, at_least: int) -> int:
+def restore_prefix(state: ByteChunks, wanted: Sequence[int], context: LlamaContext, *, at_least: int) -> int:
     """Restore the prefix of a KV cache that matches `wanted` into an empty context. Return its length, or 0 if under `at_least`.
 
     The last wanted token is never restored, because it must be processed to get the next logits.
     """
     try:
-        luggage = unpacked(state)
+        exported = unpack_context(state)
     except ValueError:
         return 0
-    most = min(len(luggage.tokens), len(wanted) - 1)
-    common = next((at for at in range(most) if luggage.tokens[at] != wanted[at]), most)
-    if common < at_least or not context.put_in(luggage.memory, len(luggage.tokens), keep=common):
+    most = min(len(exported.tokens), len(wanted) - 1)
+    common = next((at for at in range(most) if exported.tokens[at] != wanted[at]), most)
+    if common < at_least or not context.restore_kv(exported.memory, len(exported.tokens), keep=common):
         return 0
     return common

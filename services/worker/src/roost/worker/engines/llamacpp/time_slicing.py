@@ -15,7 +15,7 @@ class Sliceable(Protocol):
     """A generation that can be time-sliced."""
 
     @property
-    def is_reading(self) -> bool:
+    def is_prefilling(self) -> bool:
         """Whether the next slice is a prefill batch rather than a decode step."""
 
 
@@ -26,36 +26,36 @@ class TimeSlicer(Generic[G]):
     """Round-robin queues of prefilling and decoding generations. Picks from the queue that has had less CPU time."""
 
     def __init__(self) -> None:
-        self._reading: deque[G] = deque()
-        self._writing: deque[G] = deque()
-        self._ahead_s = 0.0
+        self._prefilling: deque[G] = deque()
+        self._decoding: deque[G] = deque()
+        self._prefill_lead_s = 0.0
 
     def __len__(self) -> int:
-        return len(self._reading) + len(self._writing)
+        return len(self._prefilling) + len(self._decoding)
 
     def __iter__(self) -> Iterator[G]:
-        yield from self._reading
-        yield from self._writing
+        yield from self._prefilling
+        yield from self._decoding
 
-    def add(self, taker: G) -> None:
+    def add(self, generation: G) -> None:
         """Append a generation to the prefill or decode queue."""
-        (self._reading if taker.is_reading else self._writing).append(taker)
+        (self._prefilling if generation.is_prefilling else self._decoding).append(generation)
 
-    def remove(self, taker: G) -> None:
+    def remove(self, generation: G) -> None:
         """Remove a generation. Raises ValueError if it is not queued."""
-        (self._reading if taker in self._reading else self._writing).remove(taker)
+        (self._prefilling if generation in self._prefilling else self._decoding).remove(generation)
 
     def next(self) -> G:
         """Dequeue the generation to run next. The caller adds it again after its slice. Raises IndexError if both queues are empty."""
-        if not (self._reading and self._writing):
-            self._ahead_s = 0.0
-            return (self._reading or self._writing).popleft()
-        return (self._writing if self._ahead_s > 0 else self._reading).popleft()
+        if not (self._prefilling and self._decoding):
+            self._prefill_lead_s = 0.0
+            return (self._prefilling or self._decoding).popleft()
+        return (self._decoding if self._prefill_lead_s > 0 else self._prefilling).popleft()
 
-    def took(self, seconds: float, *, was_reading: bool) -> None:
+    def charge(self, seconds: float, *, was_prefill: bool) -> None:
         """Charge a finished slice to its queue, if the other queue was waiting."""
-        if self._writing if was_reading else self._reading:
-            self._ahead_s += seconds if was_reading else -seconds
+        if self._decoding if was_prefill else self._prefilling:
+            self._prefill_lead_s += seconds if was_prefill else -seconds
 
     def __repr__(self) -> str:
-        return f"<TimeSlicer {len(self._reading)} prefilling, {len(self._writing)} decoding, prefill {self._ahead_s:+.2f} s>"
+        return f"<TimeSlicer {len(self._prefilling)} prefilling, {len(self._decoding)} decoding, prefill {self._prefill_lead_s:+.2f} s>"

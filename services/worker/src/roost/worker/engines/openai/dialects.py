@@ -12,7 +12,7 @@ from roost.cluster.fingerprints import WEIGHTS
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
 from roost.worker.engines.openai.resume_rules import Continues, can_continue
 from roost.worker.engines.openai.wire import Server, continued, path_of, request_body
-from roost.worker.engines.replay import TokenReplay, replay_of
+from roost.worker.engines.replay import TokenReplay, plan_replay
 from roost.worker.engines.seeds import token_seed
 
 BATCHED: Final = "llama-server computes its requests together, which may change a text"
@@ -61,7 +61,7 @@ class Completions:
             return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
             raise InvalidField("generated.text", "is needed: this engine continues text, and was given none")
-        approximate_because = replay_of(resume, self.fingerprint).approximate_because
+        approximate_because = plan_replay(resume, self.fingerprint).approximate_because
         if not is_continued:
             return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
         body = request_body(self._server.model, continued(prompt, resume.text), left(sampling, resume))
@@ -84,7 +84,7 @@ class LlamaServer:
             return self._ask_chat(prompt, sampling, resume)
         if resume is None or not resume.first_index:
             return UpstreamRequest(self._url, completion_body(prompt, sampling))
-        replay = replay_of(resume, self.fingerprint)
+        replay = plan_replay(resume, self.fingerprint)
         for at, token in enumerate(replay.ids):
             if not 0 <= token < self._vocabulary:
                 raise InvalidField(f"generated.ids[{at}]", f"is {token}, which is no token of this model")

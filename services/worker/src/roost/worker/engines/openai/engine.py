@@ -14,7 +14,7 @@ from typing import Final
 import httpx
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import EngineFailed, ModelLoadFailed, words_of
+from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
 from roost.worker.engines.openai.client import answer_to, open_client
 from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.model import NO_SUCH_WAY, OpenAIModel
@@ -22,7 +22,7 @@ from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continu
 from roost.worker.engines.openai.stream import is_page, read_text, sentence_of
 from roost.worker.engines.openai.ttft_limit import TtftLimit
 from roost.worker.engines.openai.wire import Server, listed_models, refusal
-from roost.worker.engines.text import MOST_CHARACTERS_PER_TOKEN
+from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.timeouts import scaled_timeout
 
 RESIDENCY_TIMEOUT_S: Final = 600.0  # the server loads weights meanwhile
@@ -40,12 +40,12 @@ class OpenAIEngine:
         """See `Engine.expected_load_s`. The server loads, or has loaded, and does not say how long it takes."""
         return 0.0
 
-    def least_tokens(self, prompt: str) -> int:
-        """See `Engine.least_tokens`. Of vocabularies that nobody tells, only what all have in common."""
-        return len(prompt) // MOST_CHARACTERS_PER_TOKEN
+    def min_tokens(self, prompt: str) -> int:
+        """See `Engine.min_tokens`. Of vocabularies that nobody tells, only what all have in common."""
+        return len(prompt) // MAX_CHARACTERS_PER_TOKEN
 
-    async def has_chats(self, spec: ModelSpec) -> bool:
-        """See `Engine.has_chats`."""
+    async def supports_chat(self, spec: ModelSpec) -> bool:
+        """See `Engine.supports_chat`."""
         del spec
         return True
 
@@ -114,7 +114,7 @@ def _unreachable(spec: ModelSpec, server: Server, error: Exception) -> ModelLoad
         return ModelLoadFailed(spec.name, f"{server} did not answer within {server.check_timeout_s:g} s (options.check_timeout_s)")
     if isinstance(error, httpx.TimeoutException):
         return ModelLoadFailed(spec.name, f"{server} did not answer in time")
-    return ModelLoadFailed(spec.name, f"{server} cannot be reached: {words_of(error)}")
+    return ModelLoadFailed(spec.name, f"{server} cannot be reached: {message_of(error)}")
 
 
 async def _check_status(spec: ModelSpec, server: Server, answer: httpx.Response) -> None:

@@ -20,11 +20,11 @@ import httpx
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, Prompt, text_of_prompt
 from roost.cluster.embedding import Embedding
-from roost.cluster.errors import EngineFailed, InvalidField, RoostError, words_of
+from roost.cluster.errors import EngineFailed, InvalidField, RoostError, message_of
 from roost.worker.engines.cancel_scope import CancelScope, ScopeCancelled
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
-    READING_S,
+    PREFILL_PROGRESS_S,
     Exported,
     Finished,
     FinishReason,
@@ -133,7 +133,7 @@ class OpenAIModel:
     @property
     def is_open(self) -> bool:
         """False once it was closed."""
-        return not self._lifeline.is_cut
+        return not self._lifeline.is_cancelled
 
     @property
     def is_waiting(self) -> bool:
@@ -189,7 +189,7 @@ class OpenAIModel:
                 return
             if chunk.of:
                 run.reads, run.uses_state = chunk.of, run.has_state and chunk.kept > chunk.of / 2
-                if self._now() - told_at >= READING_S:
+                if self._now() - told_at >= PREFILL_PROGRESS_S:
                     told_at = self._now()
                     yield PrefillProgress(chunk.read, chunk.of)
                 continue
@@ -345,13 +345,13 @@ class OpenAIModel:
         except (TimeoutError, httpx.ReadTimeout):
             raise EngineFailed(name, f"{url} said nothing for {self._server.timeout_s:g} s") from None
         except (httpx.ConnectError, httpx.ConnectTimeout) as error:
-            why = f"{url} cannot be reached: {words_of(error)}"
+            why = f"{url} cannot be reached: {message_of(error)}"
             is_lost = not self._watch.is_answering  # else it lives, and only takes no more for now
             if is_lost:
                 self._watch.lose(why)
             raise EngineFailed(name, why, is_model_lost=is_lost) from error
         except httpx.HTTPError as error:
-            raise EngineFailed(name, f"the connection to {url} broke: {words_of(error)}") from error
+            raise EngineFailed(name, f"the connection to {url} broke: {message_of(error)}") from error
         except (NoEvents, EventTooLong) as error:
             raise EngineFailed(name, f"what {url} sent cannot be read: {error}") from error
         finally:
@@ -367,7 +367,7 @@ class OpenAIModel:
 
     def hang_up(self) -> None:
         """Ends what runs. Idempotent."""
-        self._lifeline.cut()
+        self._lifeline.cancel()
 
     async def close(self) -> None:
         """See `LoadedModel.close`."""

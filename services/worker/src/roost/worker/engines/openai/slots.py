@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Protocol
 
-from roost.worker.engines.byte_chunks import Pieces
+from roost.worker.engines.byte_chunks import ByteChunks
 
 
 class SlotLease(Protocol):
@@ -15,10 +15,10 @@ class SlotLease(Protocol):
     def asked(self) -> Mapping[str, object]:
         """What is said of it with the request."""
 
-    async def put_in(self, state: Pieces) -> bool:
+    async def put_in(self, state: ByteChunks) -> bool:
         """Whether the server could read what was taken out of another one. Raises httpx.HTTPError."""
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> Pieces:
+    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:
         """What is there after so many tokens; nothing where that is more than `most_bytes`, or cannot be had. Raises httpx.HTTPError."""
 
     def give_back(self) -> None:
@@ -42,11 +42,11 @@ class NoSlots:
     asked: Final[Mapping[str, object]] = {}
     can_be_left: Final = False
 
-    async def put_in(self, state: Pieces) -> bool:  # noqa: ARG002
+    async def put_in(self, state: ByteChunks) -> bool:  # noqa: ARG002
         """See `SlotLease.put_in`."""
         return False
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> Pieces:  # noqa: ARG002
+    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:  # noqa: ARG002
         """See `SlotLease.taken_out`."""
         return ()
 

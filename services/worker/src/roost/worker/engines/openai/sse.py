@@ -114,7 +114,7 @@ def read_event(name: str, said: str) -> tuple[Chunk, ...]:
 
 def _json(data: str) -> object | None:
     try:
-        value: object = json.loads(data, parse_constant=lambda _: logprobs.LEAST)  # -Infinity, of a token that cannot come
+        value: object = json.loads(data, parse_constant=lambda _: logprobs.MIN_LOGPROB)  # -Infinity, of a token that cannot come
     except (ValueError, RecursionError):
         return None
     return value
@@ -156,7 +156,7 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
     return Chunk(
         text=text if isinstance(text, str) else "",
         id=_count(ids[-1]) if isinstance(ids, list) and ids else -1,
-        delta="" if is_last else logprobs.beside({}, event.get("completion_probabilities")),
+        delta="" if is_last else logprobs.merge_delta({}, event.get("completion_probabilities")),
         finish_reason=("length" if event.get("stop_type") == "limit" else "stop") if is_last else "",
         prompt_tokens=_count(event.get("tokens_evaluated")),
         completion_tokens=_count(event.get("tokens_predicted")),
@@ -182,9 +182,11 @@ def _said(choice: Mapping[str, object]) -> tuple[str, str]:
     told = likely if isinstance(likely, dict) else {}
     if not isinstance(said, dict):
         text = choice.get("text")
-        return text if isinstance(text, str) else "", logprobs.beside({}, told.get("content") or logprobs.of_completion(told))
+        return text if isinstance(text, str) else "", logprobs.merge_delta(
+            {}, told.get("content") or logprobs.from_completion_logprobs(told)
+        )
     more = {name: value for name, value in said.items() if name not in ("role", "content") and value}
-    return _joined(said.get("content")), logprobs.beside(more, told.get("content"))
+    return _joined(said.get("content")), logprobs.merge_delta(more, told.get("content"))
 
 
 def _joined(content: object) -> str:

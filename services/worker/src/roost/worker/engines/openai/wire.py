@@ -14,13 +14,13 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER
-from roost.flow.config import WHOLE_S
+from roost.flow import config
 from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.sse import Chunk
 from roost.worker.engines.openai.tool_calls import ToolCalls
 from roost.worker.engines.text import TokenEmitter
 
-DEFAULT_TIMEOUT_S: Final = WHOLE_S  # the longest silence: some take a model in first, and begin that anew where who asked hung up
+DEFAULT_TIMEOUT_S: Final = config.DEFAULT_TIMEOUT_S  # the longest silence; some servers load the model first
 DEFAULT_CHECK_TIMEOUT_S: Final = 5.0  # a listing of models is at hand in milliseconds, also where the server computes
 RETRY_AFTER_S: Final = 1.0  # where a busy server names no time
 MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"
@@ -159,7 +159,7 @@ def request_body(model: str, prompt: Prompt, sampling: Sampling) -> Mapping[str,
         "stream": True,
         "stream_options": {"include_usage": True},
     }
-    if sampling.is_bound_asked_for:  # else it is as many as fit, which servers know and refuse more than
+    if sampling.max_tokens_is_explicit:  # else it is as many as fit, which servers know and refuse more than
         body["max_tokens"] = sampling.max_tokens
     if sampling.temperature > 0:
         body["top_p"] = sampling.top_p
@@ -213,7 +213,7 @@ class ResponseParser:
         self._calls = ToolCalls(sampling.request_id)
         self._stop = TokenEmitter(sampling.stop)
         if told:
-            self._stop.was_told(GeneratedToken(_UNKNOWN_ID, told))
+            self._stop.push_replayed(GeneratedToken(_UNKNOWN_ID, told))
         self._reason: FinishReason | None = None
         self._goes_on = False
         self._prompt_tokens = -1

@@ -35,7 +35,7 @@ class Pipe:
         Raises EOFError if the worker is gone.
         """
         readable, _, _ = select.select([self._input], [], [], None if wait else 0)
-        while readable or self._reader.has_part:
+        while readable or self._reader.has_partial_frame:
             received = os.read(self._input, READ_BYTES)
             if not received:
                 raise EOFError

@@ -15,10 +15,10 @@ from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, 
 
 STDERR_LINES: Final = 12
 STDERR_LINE_CHARACTERS: Final = 300
-_COMPLAINT: Final = re.compile(r"error|fail|abort|assert|terminate|what\(\)", re.IGNORECASE)
+_ERROR_LINE: Final = re.compile(r"error|fail|abort|assert|terminate|what\(\)", re.IGNORECASE)
 EXIT_TIMEOUT_S: Final = 10.0  # a killed process exits in milliseconds unless the machine is stalled
 # The usual cause of each signal that the worker did not send.
-_LIKELY: Final = {
+_SIGNAL_HINTS: Final = {
     "SIGBUS": " (was its file truncated or overwritten while it was in use?)",
     "SIGILL": " (was llama.cpp built for a newer CPU than this one?)",
     "SIGKILL": " (did this machine or container run out of memory?)",
@@ -78,13 +78,13 @@ class ChildProcess(asyncio.SubprocessProtocol):
         async with asyncio.timeout(EXIT_TIMEOUT_S):
             await asyncio.shield(self._gone)
 
-    def processor_ticks(self) -> int | None:
+    def cpu_ticks(self) -> int | None:
         """Return the child's CPU time in 10 ms ticks. Return None if a thread is runnable, or if /proc is unavailable."""
         process = Path(f"/proc/{self.pid}")
         try:
-            if any(_fields(thread)[0] == "R" for thread in (process / "task").iterdir()):
+            if any(_stat_fields(thread)[0] == "R" for thread in (process / "task").iterdir()):
                 return None
-            fields = _fields(process)
+            fields = _stat_fields(process)
             return int(fields[11]) + int(fields[12])  # utime and stime, proc(5) fields 14 and 15
         except (OSError, ValueError, IndexError):
             return None
@@ -92,14 +92,14 @@ class ChildProcess(asyncio.SubprocessProtocol):
     def is_stopped(self) -> bool:
         """Return whether a signal has stopped the process, or False if that is unknown."""
         with suppress(OSError, IndexError):
-            return _fields(Path(f"/proc/{self.pid}"))[0] == "T"
+            return _stat_fields(Path(f"/proc/{self.pid}"))[0] == "T"
         return False
 
-    def last_words(self) -> str:
+    def stderr_summary(self) -> str:
         """Summarise the tail of stderr on one line: the last 3 error lines, or else the last 2 lines."""
         lines = [line for line in self._stderr if line]
-        complaints = [line for line in lines if _COMPLAINT.search(line)]
-        return "; ".join(complaints[-3:] or lines[-2:])
+        errors = [line for line in lines if _ERROR_LINE.search(line)]
+        return "; ".join(errors[-3:] or lines[-2:])
 
     # --- called by the event loop ---------------------------------------------------------------------
 
@@ -128,11 +128,11 @@ class ChildProcess(asyncio.SubprocessProtocol):
         if self._transport is not None:
             code = self._transport.get_returncode()
             self._transport.close()  # if the process exited by itself, `kill` may never be called
-        words = self.last_words()
-        self._died(f"its process {_ended(code)}{f': {words}' if words else ''}")
+        summary = self.stderr_summary()
+        self._died(f"its process {_describe_exit(code)}{f': {summary}' if summary else ''}")
 
 
-def _ended(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is None:
         return "ended"
     if code >= 0:
@@ -141,9 +141,9 @@ def _ended(code: int | None) -> str:
         name = signal.Signals(-code).name
     except ValueError:
         return f"was killed by signal {-code}"
-    return f"was killed by {name}{_LIKELY.get(name, '')}"
+    return f"was killed by {name}{_SIGNAL_HINTS.get(name, '')}"
 
 
-def _fields(folder: Path) -> list[str]:
+def _stat_fields(folder: Path) -> list[str]:
     """Return the fields of a proc(5) stat file from the third on, skipping the command name, which may contain spaces."""
     return (folder / "stat").read_text("utf-8", "replace").rpartition(")")[2].split()

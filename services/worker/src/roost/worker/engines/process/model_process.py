@@ -15,16 +15,16 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.worker.engines.process.child_process import ChildProcess
-from roost.worker.engines.process.frames import Message, text_of
-from roost.worker.engines.process.sandbox import confined, harmless
+from roost.worker.engines.process.frames import Message, get_str
+from roost.worker.engines.process.sandbox import filter_environment, sandboxed_command
 from roost.worker.engines.process.stall_detection import CHECK_S, StallDetector
 
 START_S: Final = 1.0  # process startup; a 253 MB load took 1.2 s in total (Gemma 3 270M, 2 cores)
 LOAD_BYTES_PER_S: Final = 1.0e9  # reading the weights and repacking them for the CPU
 LOAD_TIMEOUT_S: Final = 900.0  # a 70-billion-parameter model from a slow disk
-DEFAULT_PATIENCE_S: Final = 3.0  # a healthy process gets some CPU time much sooner
-MOMENT_S: Final = 1.0
-LOAD_PATIENCE: Final = 10.0  # multiplies the stall timeout during a load, since reading a slow disk uses almost no CPU
+DEFAULT_STALL_TIMEOUT_S: Final = 3.0  # a healthy process gets some CPU time much sooner
+EXIT_NOTICE_S: Final = 1.0
+LOAD_STALL_FACTOR: Final = 10.0  # multiplies the stall timeout during a load, since reading a slow disk uses almost no CPU
 
 _ENVIRONMENT: Final = {"GGML_NO_BACKTRACE": "1", "PYTHONUNBUFFERED": "1"}  # an abort must not start a debugger
 
@@ -39,28 +39,28 @@ def expected_load_s(spec: ModelSpec) -> float:
 class ProcessClient(Protocol):
     """The callbacks that a `ModelProcess` makes to its model."""
 
-    def owes(self) -> bool:
+    def has_pending(self) -> bool:
         """Return whether any request is waiting for output from the child."""
 
     def receive(self, message: Message) -> None:
         """Handle a message that the child sent after loading."""
 
-    def bereave(self) -> None:
+    def fail_pending(self) -> None:
         """Fail all waiting requests because the child was lost or closed. May be called more than once."""
 
 
 class ModelProcess:
     """The child process of one model. `activity` counts the child's messages, for stall detection."""
 
-    def __init__(self, spec: ModelSpec, inhabitant: ProcessClient, *, patience_s: float) -> None:
+    def __init__(self, spec: ModelSpec, client: ProcessClient, *, stall_timeout_s: float) -> None:
         self._spec = spec
-        self._inhabitant = inhabitant
-        self._patience_s = patience_s
+        self._client = client
+        self._stall_timeout_s = stall_timeout_s
         self._child: ChildProcess | None = None
         self._is_closed = False
         self._loaded: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self.heard = 0
+        self.activity = 0
 
     @property
     def is_open(self) -> bool:
@@ -81,21 +81,23 @@ class ModelProcess:
         if self._child is not None:
             self._child.send(message)
 
-    async def open(self, module: str, order: Message, sha256: Awaitable[str], files: Sequence[int] = ()) -> Message:
+    async def open(self, module: str, command: Message, sha256: Awaitable[str], files: Sequence[int] = ()) -> Message:
         """Start `module` with the descriptors in `files`, send it the load command, and wait for the model and its digest.
 
         Return the child's ready message, with the digest added to its fingerprint. Raises ModelLoadFailed, and leaks nothing on failure.
         """
-        path = text_of(order, "path")
+        path = get_str(command, "path")
         is_open = False
         try:
-            environment = {**harmless(os.environ), **_ENVIRONMENT}
-            self._child = await ChildProcess.spawn(confined(module), self._sort, self._mourn, environment=environment, files=files)
-            self._child.send(order)
+            environment = {**filter_environment(os.environ), **_ENVIRONMENT}
+            self._child = await ChildProcess.spawn(
+                sandboxed_command(module), self._on_message, self._on_lost, environment=environment, files=files
+            )
+            self._child.send(command)
             async with asyncio.timeout(LOAD_TIMEOUT_S):
-                answer = await self._watched(self._loaded, self._patience_s * LOAD_PATIENCE)
-                if answer.get("is") != "ready":
-                    raise ModelLoadFailed(self._spec.name, self._why_not(path, str(answer.get("why"))))
+                reply = await self._await_monitored(self._loaded, self._stall_timeout_s * LOAD_STALL_FACTOR)
+                if reply.get("is") != "ready":
+                    raise ModelLoadFailed(self._spec.name, self._load_error(path, str(reply.get("why"))))
                 digest = await sha256
             is_open = True
         except TimeoutError:
@@ -105,35 +107,35 @@ class ModelProcess:
         finally:
             if not is_open:
                 await self.close()
-        return {**answer, "fingerprint": f"{text_of(answer, 'fingerprint')};{WEIGHTS}={digest}"}
+        return {**reply, "fingerprint": f"{get_str(reply, 'fingerprint')};{WEIGHTS}={digest}"}
 
-    def _why_not(self, path: str, why: str) -> str:
-        words = self._child.last_words() if self._child else ""
+    def _load_error(self, path: str, why: str) -> str:
+        summary = self._child.stderr_summary() if self._child else ""
         named = why if path in why else f"{path}: {why}"
-        return f"{named} ({words})" if words and words not in why else named
+        return f"{named} ({summary})" if summary and summary not in why else named
 
-    async def _watched(self, awaited: asyncio.Future[T], patience_s: float) -> T:
+    async def _await_monitored(self, awaited: asyncio.Future[T], stall_timeout_s: float) -> T:
         """Await a future while checking for stalls.
 
         The child is lost if it makes no progress for `stall_timeout_s`, or is stopped by a signal for the normal stall timeout.
         """
-        stillness = StallDetector()
+        detector = StallDetector()
         while self._child is not None and not (await asyncio.wait({awaited}, timeout=CHECK_S))[0]:
-            owes = not self._loaded.done() or self._inhabitant.owes()
-            ticks = self._child.processor_ticks() if owes else None
-            still_s = stillness.look(owes=owes, messages=self.heard, processor_ticks=ticks)
-            if still_s >= patience_s or (still_s >= self._patience_s and self._child.is_stopped()):
-                self._mourn(f"its process made no progress for {still_s:g} s")
+            has_pending = not self._loaded.done() or self._client.has_pending()
+            ticks = self._child.cpu_ticks() if has_pending else None
+            stalled_s = detector.check(has_pending=has_pending, messages=self.activity, cpu_ticks=ticks)
+            if stalled_s >= stall_timeout_s or (stalled_s >= self._stall_timeout_s and self._child.is_stopped()):
+                self._on_lost(f"its process made no progress for {stalled_s:g} s")
         return await asyncio.shield(awaited)
 
     async def wait_lost(self) -> str:
         """Wait until the child is lost and return why. Stall detection runs only during this wait."""
-        return await self._watched(self._lost, self._patience_s)
+        return await self._await_monitored(self._lost, self._stall_timeout_s)
 
     async def is_gone(self) -> bool:
         """Return whether the child is closed or lost. Waits briefly, because its sockets close just before its exit is reported."""
         if self.is_open:
-            await asyncio.wait({self._lost}, timeout=MOMENT_S)
+            await asyncio.wait({self._lost}, timeout=EXIT_NOTICE_S)
         return not self.is_open
 
     def failure(self) -> EngineFailed:
@@ -144,23 +146,23 @@ class ModelProcess:
     async def close(self) -> None:
         """Kill the child and wait for it to exit. Idempotent."""
         self._is_closed = True
-        self._inhabitant.bereave()
+        self._client.fail_pending()
         if self._child is not None:
             await self._child.kill()
 
-    def _sort(self, message: Message) -> None:
-        self.heard += 1
+    def _on_message(self, message: Message) -> None:
+        self.activity += 1
         if message.get("is") not in ("ready", "load_failed"):
-            self._inhabitant.receive(message)
+            self._client.receive(message)
         elif not self._loaded.done():
             self._loaded.set_result(message)
 
-    def _mourn(self, why: str) -> None:
+    def _on_lost(self, why: str) -> None:
         if not self._loaded.done():
             self._loaded.set_result({"is": "load_failed", "why": why})
         if not self._is_closed and not self._lost.done():
             self._lost.set_result(why)
-        self._inhabitant.bereave()
+        self._client.fail_pending()
 
     def __repr__(self) -> str:
         state = "lost" if self._lost.done() else "closed" if self._is_closed else "ready" if self.is_ready else "loading"

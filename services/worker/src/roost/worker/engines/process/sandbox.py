@@ -25,7 +25,7 @@ from typing import Final
 
 from roost.service.process.startup import python_module
 
-MOST_FILES: Final = 4096  # enough for model shards, devices and llama-server connections
+MAX_OPEN_FILES: Final = 4096  # enough for model shards, devices and llama-server connections
 
 # Allowlist of environment variables for Python and native libraries. Secrets stay with the worker, whatever they are named.
 _NAMES: Final = frozenset({"PATH", "HOME", "USER", "LANG", "LANGUAGE", "TZ", "TMPDIR", "TERM", "VIRTUAL_ENV", "DISPLAY", "GLIBC_TUNABLES"})
@@ -55,39 +55,44 @@ _PREFIXES: Final = (
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _CAPABILITIES_VERSION: Final = 0x20080522  # linux/capability.h, version 3
-_OVER_FILES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH: root may load another user's model files
+_FILE_CAPABILITIES: Final = 0b110  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH: root may load another user's model files
 
 
-def confined(module: str, *arguments: str) -> list[str]:
+def sandboxed_command(module: str, *arguments: str) -> list[str]:
     """Build the command that runs `module` with reduced privileges. The thread that starts it must outlive it."""
     return python_module("roost.worker.engines.process.sandbox", str(os.getpid()), module, *arguments)
 
 
-def harmless(environment: Mapping[str, str]) -> dict[str, str]:
+def filter_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Filter an environment to the variables that a model process may see."""
     return {name: value for name, value in environment.items() if name in _NAMES or name.startswith(_PREFIXES)}
 
 
-def end_with(started_by: int) -> None:
+def die_with_parent(parent_pid: int) -> None:
     """Have the kernel kill this process when its parent exits. Exit immediately if the parent is already gone."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != started_by:
+    if os.getppid() != parent_pid:
         sys.exit("the parent process has exited")
 
 
-def give_up_rights(root: Path = Path("/")) -> None:
+def drop_privileges(root: Path = Path("/")) -> None:
     """Permanently drop privileges for this process and its children, as far as the platform supports."""
     _limit(resource.RLIMIT_CORE, 0)
-    _limit(resource.RLIMIT_NOFILE, MOST_FILES)
-    if sys.platform == "linux" and not _is_driver_unfinished(root):
+    _limit(resource.RLIMIT_NOFILE, MAX_OPEN_FILES)
+    if sys.platform == "linux" and not _needs_nvidia_setup(root):
         libc = ctypes.CDLL(None, use_errno=True)
         libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         header = struct.pack("Ii", _CAPABILITIES_VERSION, 0)
         held = ctypes.create_string_buffer(24)  # two times effective, permitted and inheritable, 32 bits each
         if libc.capget(header, held) == 0:
             effective, permitted, inheritable, *_ = struct.unpack("6I", held.raw)
-            libc.capset(header, struct.pack("6I", effective & _OVER_FILES, permitted & _OVER_FILES, inheritable & _OVER_FILES, 0, 0, 0))
+            libc.capset(
+                header,
+                struct.pack(
+                    "6I", effective & _FILE_CAPABILITIES, permitted & _FILE_CAPABILITIES, inheritable & _FILE_CAPABILITIES, 0, 0, 0
+                ),
+            )
 
 
 def _limit(what: int, most: int) -> None:
@@ -96,13 +101,13 @@ def _limit(what: int, most: int) -> None:
     resource.setrlimit(what, (most, most))
 
 
-def _is_driver_unfinished(root: Path) -> bool:
+def _needs_nvidia_setup(root: Path) -> bool:
     """Return whether NVIDIA's device nodes are yet to be created, which the library does with a setuid helper."""
     return (root / "proc/driver/nvidia").exists() and not (root / "dev/nvidia-uvm").exists()
 
 
 if __name__ == "__main__":
-    give_up_rights()
-    end_with(int(sys.argv[1]))
+    drop_privileges()
+    die_with_parent(int(sys.argv[1]))
     del sys.argv[:2]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -14,14 +14,14 @@ class StallDetector:
 
     def __init__(self) -> None:
         self._seen: tuple[int, int] | None = None
-        self._still_looks = 0
+        self._stalled_checks = 0
 
-    def look(self, *, owes: bool, messages: int, processor_ticks: int | None) -> float:
+    def check(self, *, has_pending: bool, messages: int, cpu_ticks: int | None) -> float:
         """Record one check and return the seconds stalled so far. Call this every CHECK_S seconds."""
-        seen = None if processor_ticks is None or not owes else (messages, processor_ticks)
-        self._still_looks = self._still_looks + 1 if seen is not None and seen == self._seen else 0
+        seen = None if cpu_ticks is None or not has_pending else (messages, cpu_ticks)
+        self._stalled_checks = self._stalled_checks + 1 if seen is not None and seen == self._seen else 0
         self._seen = seen
-        return self._still_looks * CHECK_S
+        return self._stalled_checks * CHECK_S
 
     def __repr__(self) -> str:
-        return f"<StallDetector {self._still_looks} checks>"
+        return f"<StallDetector {self._stalled_checks} checks>"

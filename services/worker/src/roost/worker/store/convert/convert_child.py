@@ -12,10 +12,10 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from roost.cluster.errors import words_of
+from roost.cluster.errors import message_of
 from roost.cluster.json_tables import Table
 from roost.worker.store.convert.llama_shape import LlamaShape, llama_shape
-from roost.worker.store.convert.model_config import UnsupportedModel, table_of
+from roost.worker.store.convert.model_config import UnsupportedModel, parse_json_object
 from roost.worker.store.convert.pre_tokenizer import pre_tokenizer
 from roost.worker.store.convert.tensors import Tensor, rope_tensors, tensors_of
 from roost.worker.store.convert.vocabulary import tokens_of
@@ -28,7 +28,7 @@ def main(folder: Path, target: Path) -> int:
         sys.stderr.write(f"it {error}\n")
         return 1
     except (OSError, ValueError) as error:
-        sys.stderr.write(f"{words_of(error)}\n")
+        sys.stderr.write(f"{message_of(error)}\n")
         return 1
     return 0
 
@@ -48,7 +48,7 @@ def convert(folder: Path, target: Path) -> None:
 
 def read(path: Path) -> Table:
     """Read a JSON object from a file. Raises OSError, UnsupportedModel."""
-    return table_of(path.read_text("utf-8"), path.name)
+    return parse_json_object(path.read_text("utf-8"), path.name)
 
 
 def describe(writer: gguf.GGUFWriter, shape: LlamaShape) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.json_tables import Table, table
-from roost.worker.store.convert.model_config import UnsupportedModel, number, whole
+from roost.worker.store.convert.model_config import UnsupportedModel, positive_float, positive_int
 
 ARCHITECTURE: Final = "LlamaForCausalLM"
 
@@ -44,20 +44,20 @@ def llama_shape(config: Table) -> LlamaShape:
         raise UnsupportedModel(f"is quantized already ({quantization.get('quant_method')!r:.40})")
     if config.get("hidden_act", "silu") != "silu":
         raise UnsupportedModel(f"has hidden_act = {config['hidden_act']!r:.40}, where Llama has 'silu'")
-    width, heads = whole(config, "hidden_size"), whole(config, "num_attention_heads")
-    head_width = whole(config, "head_dim", width // heads)
+    width, heads = positive_int(config, "hidden_size"), positive_int(config, "num_attention_heads")
+    head_width = positive_int(config, "head_dim", width // heads)
     rope = table(config.get("rope_parameters")) or {"rope_theta": config.get("rope_theta", 10_000.0), **table(config.get("rope_scaling"))}
-    rope_base = number(rope, "rope_theta", 10_000.0)
+    rope_base = positive_float(rope, "rope_theta", 10_000.0)
     return LlamaShape(
-        layers=whole(config, "num_hidden_layers"),
+        layers=positive_int(config, "num_hidden_layers"),
         width=width,
-        inner_width=whole(config, "intermediate_size"),
+        inner_width=positive_int(config, "intermediate_size"),
         heads=heads,
-        key_heads=whole(config, "num_key_value_heads", heads),
+        key_heads=positive_int(config, "num_key_value_heads", heads),
         head_width=head_width,
-        context_tokens=whole(config, "max_position_embeddings"),
-        vocabulary=whole(config, "vocab_size"),
-        norm_epsilon=number(config, "rms_norm_eps", 1e-6),
+        context_tokens=positive_int(config, "max_position_embeddings"),
+        vocabulary=positive_int(config, "vocab_size"),
+        norm_epsilon=positive_float(config, "rms_norm_eps", 1e-6),
         rope_base=rope_base,
         rope_divisors=rope_divisors(rope, rope_base, head_width),
         is_tied=config.get("tie_word_embeddings") is True,
@@ -74,8 +74,8 @@ def rope_divisors(rope: Table, base: float, head_width: int) -> tuple[float, ...
         return ()
     if kind != "llama3":
         raise UnsupportedModel(f"uses the unsupported RoPE scaling type {kind!r:.40}")
-    factor, slow, quick = (number(rope, key, 1.0) for key in ("factor", "low_freq_factor", "high_freq_factor"))
-    trained_tokens = whole(rope, "original_max_position_embeddings")
+    factor, slow, quick = (positive_float(rope, key, 1.0) for key in ("factor", "low_freq_factor", "high_freq_factor"))
+    trained_tokens = positive_int(rope, "original_max_position_embeddings")
     divisors = []
     for pair in range(head_width // 2):
         turns = trained_tokens * base ** (-2 * pair / head_width) / (2 * math.pi)  # rotations over the original context length

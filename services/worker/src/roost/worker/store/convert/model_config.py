@@ -11,7 +11,7 @@ class UnsupportedModel(Exception):
     """The model cannot be converted to GGUF. The message completes a sentence that starts with "it"."""
 
 
-def table_of(text: str, name: str) -> Table:
+def parse_json_object(text: str, name: str) -> Table:
     """Parse `text`, the content of the file `name`, as a JSON object. Raises UnsupportedModel."""
     try:
         found = json.loads(text)
@@ -22,7 +22,7 @@ def table_of(text: str, name: str) -> Table:
     return found
 
 
-def whole(of: Table, key: str, default: int | None = None) -> int:
+def positive_int(of: Table, key: str, default: int | None = None) -> int:
     """Return a positive integer value. Raises UnsupportedModel if it is invalid, or missing without a default."""
     value = of.get(key)
     if value is None and default is not None:
@@ -32,7 +32,7 @@ def whole(of: Table, key: str, default: int | None = None) -> int:
     return value
 
 
-def number(of: Table, key: str, default: float) -> float:
+def positive_float(of: Table, key: str, default: float) -> float:
     """Return a positive number value. Raises UnsupportedModel if it is invalid."""
     value = of.get(key, default)
     if not isinstance(value, int | float) or value <= 0:

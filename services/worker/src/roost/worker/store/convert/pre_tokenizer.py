@@ -43,5 +43,5 @@ def _steps(rule: Table) -> list[Table]:
 
 def _step(step: Table) -> Table:
     """Normalise a pre-tokenizer step: drop options that do not affect tokens, and fill in defaults."""
-    told = {key: value for key, value in step.items() if key != "trim_offsets"}
-    return {"use_regex": True, **told} if step.get("type") == "ByteLevel" else told
+    options = {key: value for key, value in step.items() if key != "trim_offsets"}
+    return {"use_regex": True, **options} if step.get("type") == "ByteLevel" else options

@@ -47,7 +47,7 @@ class Tensor:
 
     def read(self) -> NDArray[np.generic]:
         """Return the tensor's data in GGUF layout."""
-        order = paired(len(self.stored), self.heads)
+        order = rope_permutation(len(self.stored), self.heads)
         if self.kind is _VECTOR:
             return as_float32(self.stored[order])
         written = np.empty(quant_shape_to_byte_shape(self.stored.shape, self.kind), np.uint8)
@@ -57,7 +57,7 @@ class Tensor:
         return written
 
 
-def paired(rows: int, heads: int) -> NDArray[np.int_]:
+def rope_permutation(rows: int, heads: int) -> NDArray[np.int_]:
     """Return the row permutation for RoPE: Hugging Face stores each head as 2 halves, while llama.cpp interleaves them."""
     order = np.arange(rows)
     return order.reshape(heads, 2, -1).swapaxes(1, 2).reshape(rows) if heads else order

@@ -22,7 +22,7 @@ from roost.service.rpc.receive_limit import ReceiveLimiter
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 _CODES: Mapping[bytes, grpc.StatusCode] = {b"%d" % code.value[0]: code for code in grpc.StatusCode}
-_OF_HTTP: Mapping[bytes, grpc.StatusCode] = {
+_CODE_BY_HTTP_STATUS: Mapping[bytes, grpc.StatusCode] = {
     b"400": grpc.StatusCode.INTERNAL,
     b"401": grpc.StatusCode.UNAUTHENTICATED,
     b"403": grpc.StatusCode.PERMISSION_DENIED,
@@ -34,16 +34,16 @@ _OF_HTTP: Mapping[bytes, grpc.StatusCode] = {
 class ClientCallTransport(asyncio.Protocol):
     """The part of a connection that its calls use. A base class rather than a `typing.Protocol`, so that mypyc emits native calls."""
 
-    def __init__(self, longest: int, gate: ReceiveLimiter) -> None:
-        self.longest = longest
-        self.gate = gate
+    def __init__(self, max_message_bytes: int, limiter: ReceiveLimiter) -> None:
+        self.max_message_bytes = max_message_bytes
+        self.limiter = limiter
 
     @abstractmethod
     def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
         """Send one request message."""
 
     @abstractmethod
-    def has_room(self, stream_id: int) -> bool:
+    def is_writable(self, stream_id: int) -> bool:
         """Return whether a call's unsent requests are within UNSENT_BYTES."""
 
     @abstractmethod
@@ -51,7 +51,7 @@ class ClientCallTransport(asyncio.Protocol):
         """Wait for the next flush, after which a call may be writable or may have ended."""
 
     @abstractmethod
-    def give_room(self, stream_id: int, size: int) -> None:
+    def grant_window(self, stream_id: int, size: int) -> None:
         """Let the server send `size` more bytes on a stream."""
 
     @abstractmethod
@@ -64,7 +64,7 @@ class NativeResponseStream(Generic[Response]):
 
     def __init__(self, connection: ClientCallTransport, stream_id: int, read: Callable[[bytes], Response]) -> None:
         self.stream_id = stream_id
-        self.is_conversation = False
+        self.is_bidirectional = False
         self.timer: asyncio.TimerHandle | None = None
         self._connection = connection
         self._read = read
@@ -76,35 +76,37 @@ class NativeResponseStream(Generic[Response]):
 
     # --- called by the connection -----------------------------------------------------------------
 
-    def answered(self, headers: tuple[Header, ...], *, is_last: bool) -> None:
+    def receive_headers(self, headers: tuple[Header, ...], *, is_last: bool) -> None:
         """Process the response headers. If `is_last`, they also carry the status (a trailers-only response)."""
         fields = dict(headers)
         if fields.get(b":status") != b"200":
             status = fields.get(b":status", b"")
-            self.fail(_OF_HTTP.get(status, grpc.StatusCode.UNKNOWN), f"Received http2 header with status: {status.decode('latin-1')}")
+            self.fail(
+                _CODE_BY_HTTP_STATUS.get(status, grpc.StatusCode.UNKNOWN), f"Received http2 header with status: {status.decode('latin-1')}"
+            )
         elif is_last:
-            self.over(headers)
+            self.receive_trailers(headers)
         elif (encoding := fields.get(b"grpc-encoding", b"identity")) != b"identity":
             try:
                 self._inbox = self._inbox_for(encoding)
             except NotGrpc as error:
                 self.fail(grpc.StatusCode.INTERNAL, str(error))
 
-    def hear(self, data: bytes) -> None:
+    def receive_data(self, data: bytes) -> None:
         """Process response bytes."""
         try:
             self._inbox.feed(data)
         except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
+            self._reject(error)
 
-    def over(self, headers: tuple[Header, ...]) -> None:
+    def receive_trailers(self, headers: tuple[Header, ...]) -> None:
         """End the call with the status in the server's trailers."""
         fields = dict(headers)
         code = _CODES.get(fields.get(b"grpc-status", b""), grpc.StatusCode.UNKNOWN)
         trailing = tuple((key, value) for key, value in metadata_from_wire(headers) if key not in ("grpc-status", "grpc-message"))
         self._end(code, unquote(fields.get(b"grpc-message", b"").decode("latin-1"), errors="replace"), trailing)
 
-    def lose(self, why: str) -> None:
+    def terminate(self, why: str) -> None:
         """End the call with UNAVAILABLE because its stream or connection was lost. Idempotent."""
         self._end(grpc.StatusCode.UNAVAILABLE, why)
 
@@ -121,7 +123,7 @@ class NativeResponseStream(Generic[Response]):
         try:
             message = await self._inbox.next()
         except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
+            self._reject(error)
             message = None
         if message is None:
             if self._code is not grpc.StatusCode.OK:
@@ -153,9 +155,11 @@ class NativeResponseStream(Generic[Response]):
 
     def _inbox_for(self, encoding: bytes) -> Inbox:
         connection, stream_id = self._connection, self.stream_id
-        return Inbox(MessageReader(connection.longest, encoding), connection.gate, lambda size: connection.give_room(stream_id, size))
+        return Inbox(
+            MessageReader(connection.max_message_bytes, encoding), connection.limiter, lambda size: connection.grant_window(stream_id, size)
+        )
 
-    def _refuse(self, error: TooLarge | NotGrpc) -> None:
+    def _reject(self, error: TooLarge | NotGrpc) -> None:
         self.fail(grpc.StatusCode.RESOURCE_EXHAUSTED if isinstance(error, TooLarge) else grpc.StatusCode.INTERNAL, str(error))
 
     def _end(self, code: grpc.StatusCode, details: str, trailing: tuple[tuple[str, str | bytes], ...] = ()) -> None:
@@ -177,19 +181,21 @@ class NativeResponseStream(Generic[Response]):
 class NativeBidiStream(Generic[Request, Response]):
     """A bidirectional streaming call. `read`, `code` and `cancel` are those of its response stream."""
 
-    def __init__(self, connection: ClientCallTransport, answers: NativeResponseStream[Response], write: Callable[[Request], bytes]) -> None:
-        self.read, self.code, self.cancel = answers.read, answers.code, answers.cancel
+    def __init__(
+        self, connection: ClientCallTransport, responses: NativeResponseStream[Response], write: Callable[[Request], bytes]
+    ) -> None:
+        self.read, self.code, self.cancel = responses.read, responses.code, responses.cancel
         self._connection = connection
-        self._answers = answers
-        answers.is_conversation = True
+        self._responses = responses
+        responses.is_bidirectional = True
         self._write = write
 
     async def write(self, request: Request) -> None:
         """Send a request, waiting for flow control. Raises InvalidStateError if the call has ended; `read` then gives the status."""
-        connection, answers = self._connection, self._answers
-        while not answers.done():
-            if connection.has_room(answers.stream_id):
-                connection.send(answers.stream_id, self._write(request))
+        connection, responses = self._connection, self._responses
+        while not responses.done():
+            if connection.is_writable(responses.stream_id):
+                connection.send(responses.stream_id, self._write(request))
                 return
             await connection.next_flush()
         raise asyncio.InvalidStateError("the call has ended")

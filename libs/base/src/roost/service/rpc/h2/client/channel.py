@@ -18,7 +18,7 @@ from roost.service.rpc.channels import CONNECT_TIMEOUT_S
 from roost.service.rpc.h2.client.call import NativeBidiStream, NativeResponseStream
 from roost.service.rpc.h2.client.connection import ClientConnection
 from roost.service.rpc.h2.headers import metadata_to_wire
-from roost.service.tls import TlsFiles, checked, last_right
+from roost.service.tls import TlsFiles, keep_last_good, read_validated
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -84,9 +84,9 @@ class NativeChannel:
 
         def call(request: Request, *, timeout: float | None = None) -> NativeResponseStream[Response]:
             message = request_serializer(request)
-            connection, answers = self.begin(method, response_deserializer, timeout)
-            connection.send(answers.stream_id, message, is_last=True)
-            return answers
+            connection, responses = self.begin(method, response_deserializer, timeout)
+            connection.send(responses.stream_id, message, is_last=True)
+            return responses
 
         return call
 
@@ -104,9 +104,9 @@ class NativeChannel:
 
         return call
 
-    def unary_unary(self, method: str, *_: object, **__: object) -> _NotHere:
+    def unary_unary(self, method: str, *_: object, **__: object) -> _UnsupportedMethod:
         """Return a placeholder that raises if called. Generated stubs create a callable for every method."""
-        return _NotHere(method)
+        return _UnsupportedMethod(method)
 
     def begin(
         self, method: str, read: Callable[[bytes], Response], timeout_s: float | None
@@ -116,17 +116,17 @@ class NativeChannel:
             raise grpc.aio.AioRpcError(
                 grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), f"{self._target} is not connected"
             )
-        shown = () if self._token is None else metadata_to_wire(self._token.metadata())
-        return self._connection, self._connection.begin(method, read, timeout_s, shown)
+        auth_headers = () if self._token is None else metadata_to_wire(self._token.metadata())
+        return self._connection, self._connection.begin(method, read, timeout_s, auth_headers)
 
-    def left(self, connection: ClientConnection) -> None:
+    def retire_connection(self, connection: ClientConnection) -> None:
         """Stop using a connection for new calls."""
         if self._connection is connection:
             self._connection = None
 
-    def lost(self, connection: ClientConnection) -> None:
+    def forget_connection(self, connection: ClientConnection) -> None:
         """Forget a closed connection."""
-        self.left(connection)
+        self.retire_connection(connection)
         self._connections.discard(connection)
 
     async def close(self, grace: float | None = None) -> None:
@@ -141,12 +141,14 @@ class NativeChannel:
 
     async def _connect(self) -> None:
         context = self._renewed_context()
-        connection = ClientConnection(self._target, "http" if context is None else "https", on_retired=self.left, on_lost=self.lost)
+        connection = ClientConnection(
+            self._target, "http" if context is None else "https", on_retired=self.retire_connection, on_lost=self.forget_connection
+        )
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: connection, self._host, self._port, ssl=context)
                 self._connections.add(connection)
-                await connection.greeted
+                await connection.ready
             self._connection = connection
         except (OSError, UnicodeError):  # OSError includes timeouts and TLS errors; UnicodeError is an invalid host name
             self._has_failed = True
@@ -165,7 +167,7 @@ class NativeChannel:
         return f"<NativeChannel {self._target} {self.get_state().name}>"
 
 
-class _NotHere:
+class _UnsupportedMethod:
     def __init__(self, method: str) -> None:
         self._method = method
 
@@ -173,10 +175,10 @@ class _NotHere:
         raise NotImplementedError(f"{self._method} is a unary method; call it over a grpcio channel")
 
 
-@last_right
+@keep_last_good
 def client_context(tls: TlsFiles) -> ssl.SSLContext:
     """Build a client's TLS context. Raises CannotStart."""
-    _, certificate, authority = checked(tls)
+    _, certificate, authority = read_validated(tls)
     context = ssl.create_default_context(cadata=None if authority is None else authority.decode("ascii", "replace"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # from Python 3.13, strict mode rejects CAs that grpcio accepts
     context.set_alpn_protocols(["h2"])

@@ -18,23 +18,27 @@ from roost.service.rpc.channels import MAX_HEADERS_BYTES, MAX_MESSAGE_BYTES
 from roost.service.rpc.h2.client.call import ClientCallTransport, NativeResponseStream
 from roost.service.rpc.h2.headers import Header
 from roost.service.rpc.h2.keepalive import Keepalive
-from roost.service.rpc.h2.messages import ACCEPTED, framed
+from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, framed
 from roost.service.rpc.h2.server.call import UNSENT_BYTES
-from roost.service.rpc.h2.server.connection import CONNECTION_WINDOW_BYTES, SENT_AT_ONCE_BYTES, STREAM_WINDOW_BYTES
+from roost.service.rpc.h2.server.connection import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WRITE_CHUNK_BYTES
 from roost.service.rpc.receive_limit import ReceiveLimiter
 
 Response = TypeVar("Response")
 # A busy server replies in one batch per loop iteration, so it needs a large window. There is only 1 such stream per scheduler.
-CONVERSATION_WINDOW_BYTES: Final = 1024 * 1024
+BIDI_WINDOW_BYTES: Final = 1024 * 1024
 _SETTINGS: Final = {
     ngh2.Setting.ENABLE_PUSH: 0,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
     ngh2.Setting.MAX_HEADER_LIST_SIZE: MAX_HEADERS_BYTES,
 }
 _CONFIGURATION: Final = ngh2.Configuration(auto_window_update=False, max_inbound_header_list_size=MAX_HEADERS_BYTES)
-_ALWAYS: Final = ((b"te", b"trailers"), (b"content-type", b"application/grpc"), (b"grpc-accept-encoding", ACCEPTED.encode()))
-_MOST_MS: Final = 10**8  # grpc-timeout allows 8 digits
-_unless_over: Final = contextlib.suppress(ngh2.NGH2Error)  # the stream or connection may have closed before its event is handled
+_GRPC_HEADERS: Final = (
+    (b"te", b"trailers"),
+    (b"content-type", b"application/grpc"),
+    (b"grpc-accept-encoding", ACCEPTED_ENCODINGS.encode()),
+)
+_MAX_TIMEOUT_VALUE: Final = 10**8  # grpc-timeout allows 8 digits
+_ignore_closed: Final = contextlib.suppress(ngh2.NGH2Error)  # the stream or connection may have closed before its event is handled
 
 
 class ClientConnection(ClientCallTransport):
@@ -47,23 +51,23 @@ class ClientConnection(ClientCallTransport):
         super().__init__(MAX_MESSAGE_BYTES, ReceiveLimiter())
         self._on_retired = on_retired
         self._on_lost = on_lost
-        self._always = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
+        self._pseudo_headers = ((b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode()))
         self._h2 = ngh2.Connection(ngh2.Role.CLIENT, _CONFIGURATION)
         self._calls: dict[int, NativeResponseStream[object]] = {}
         self._is_flush_due = self._is_paused = self._is_lost = False
         self._loop = asyncio.get_running_loop()
         self._flushed = asyncio.Event()
-        self.greeted: asyncio.Future[None] = self._loop.create_future()
-        self._hears = cast(
+        self.ready: asyncio.Future[None] = self._loop.create_future()
+        self._event_handlers = cast(
             "Mapping[type[ngh2.Event], Callable[[ngh2.Event], None]]",
             {
-                ngh2.DataReceived: self._data,
-                ngh2.ResponseReceived: self._response,
-                ngh2.TrailersReceived: self._trailers,
-                ngh2.StreamClosed: self._closed,
-                ngh2.StreamReset: self._closed,
-                ngh2.SettingsReceived: self._greeted,
-                ngh2.GoAwayReceived: self._farewell,
+                ngh2.DataReceived: self._on_data,
+                ngh2.ResponseReceived: self._on_response,
+                ngh2.TrailersReceived: self._on_trailers,
+                ngh2.StreamClosed: self._on_closed,
+                ngh2.StreamReset: self._on_closed,
+                ngh2.SettingsReceived: self._on_settings,
+                ngh2.GoAwayReceived: self._on_goaway,
             },
         )
 
@@ -73,13 +77,13 @@ class ClientConnection(ClientCallTransport):
         self._transport = cast("asyncio.Transport", transport)
         self._h2.initiate_connection(_SETTINGS)
         self._h2.set_local_window_size(CONNECTION_WINDOW_BYTES)
-        self._watch = Keepalive(self._ping, self._transport.abort)
+        self._keepalive = Keepalive(self._ping, self._transport.abort)
         self._flush()
 
     def data_received(self, data: bytes) -> None:
         if self._is_lost:
             return
-        self._watch.has_heard = True
+        self._keepalive.has_received = True
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error:
@@ -88,8 +92,8 @@ class ClientConnection(ClientCallTransport):
             return
         self._is_flush_due = True  # flush once, after all events
         for event in self._h2.events():
-            if (hear := self._hears.get(type(event))) is not None:
-                hear(event)
+            if (handler := self._event_handlers.get(type(event))) is not None:
+                handler(event)
         self._flush()
 
     def pause_writing(self) -> None:
@@ -101,53 +105,53 @@ class ClientConnection(ClientCallTransport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
-        self._watch.stop()
+        self._keepalive.stop()
         self._flushed.set()
-        if not self.greeted.done():
-            self.greeted.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed during the handshake"))
+        if not self.ready.done():
+            self.ready.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed during the handshake"))
         self._on_lost(self)
         calls, self._calls = self._calls, {}
         for call in calls.values():
-            call.lose(f"Socket closed{f': {exc}' if exc else ''}")
+            call.terminate(f"Socket closed{f': {exc}' if exc else ''}")
 
-    def _data(self, event: ngh2.DataReceived) -> None:
+    def _on_data(self, event: ngh2.DataReceived) -> None:
         call = self._calls.get(event.stream_id)
         if call is None:  # the call was cancelled
-            self.give_room(event.stream_id, len(event.data))
+            self.grant_window(event.stream_id, len(event.data))
         else:
-            call.hear(event.data)
+            call.receive_data(event.data)
 
-    def _response(self, event: ngh2.ResponseReceived) -> None:
+    def _on_response(self, event: ngh2.ResponseReceived) -> None:
         if (call := self._calls.get(event.stream_id)) is not None:
-            if call.is_conversation:  # libnghttp2 knows a stream only after it has started
-                with _unless_over:
-                    self._h2.set_local_window_size(CONVERSATION_WINDOW_BYTES, stream_id=event.stream_id)
-            call.answered(event.headers, is_last=event.end_stream)
+            if call.is_bidirectional:  # libnghttp2 knows a stream only after it has started
+                with _ignore_closed:
+                    self._h2.set_local_window_size(BIDI_WINDOW_BYTES, stream_id=event.stream_id)
+            call.receive_headers(event.headers, is_last=event.end_stream)
 
-    def _trailers(self, event: ngh2.TrailersReceived) -> None:
+    def _on_trailers(self, event: ngh2.TrailersReceived) -> None:
         if (call := self._calls.get(event.stream_id)) is not None:
-            call.over(event.headers)
+            call.receive_trailers(event.headers)
 
-    def _closed(self, event: ngh2.StreamClosed | ngh2.StreamReset) -> None:
+    def _on_closed(self, event: ngh2.StreamClosed | ngh2.StreamReset) -> None:
         if (call := self._calls.pop(event.stream_id, None)) is not None:
-            call.lose("the server has reset the call")
+            call.terminate("the server has reset the call")
 
-    def _greeted(self, event: ngh2.SettingsReceived) -> None:
+    def _on_settings(self, event: ngh2.SettingsReceived) -> None:
         del event  # libnghttp2 applies the settings
-        if not self.greeted.done():
-            self.greeted.set_result(None)
+        if not self.ready.done():
+            self.ready.set_result(None)
 
-    def _farewell(self, event: ngh2.GoAwayReceived) -> None:
+    def _on_goaway(self, event: ngh2.GoAwayReceived) -> None:
         del event  # libnghttp2 resets the calls that the server will not process
         self._on_retired(self)
 
     # --- called by the channel and by calls -------------------------------------------------------
 
     def begin(
-        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, shown: Sequence[Header]
+        self, method: str, read: Callable[[bytes], Response], timeout_s: float | None, auth_headers: Sequence[Header]
     ) -> NativeResponseStream[Response]:
         """Start a call to `method` with an optional deadline, adding `auth_headers` to its headers."""
-        headers = [*self._always, (b":path", method.encode()), *_ALWAYS, *shown]
+        headers = [*self._pseudo_headers, (b":path", method.encode()), *_GRPC_HEADERS, *auth_headers]
         if timeout_s is not None:
             headers.append((b"grpc-timeout", _timeout(timeout_s)))
         stream_id = self._h2.send_request(headers)
@@ -159,12 +163,12 @@ class ClientConnection(ClientCallTransport):
         return call
 
     def send(self, stream_id: int, request: bytes, *, is_last: bool = False) -> None:
-        with _unless_over:
+        with _ignore_closed:
             self._h2.send_data(stream_id, framed(request), end_stream=is_last)
         self._flush_soon()
 
-    def has_room(self, stream_id: int) -> bool:
-        with _unless_over:
+    def is_writable(self, stream_id: int) -> bool:
+        with _ignore_closed:
             return not self._is_lost and self._h2.queued_body_size(stream_id) <= UNSENT_BYTES
         return True
 
@@ -172,7 +176,7 @@ class ClientConnection(ClientCallTransport):
         self._flushed.clear()
         await self._flushed.wait()
 
-    def give_room(self, stream_id: int, size: int) -> None:
+    def grant_window(self, stream_id: int, size: int) -> None:
         if self._is_lost:
             return
         try:
@@ -183,7 +187,7 @@ class ClientConnection(ClientCallTransport):
 
     def reset(self, stream_id: int) -> None:
         if self._calls.pop(stream_id, None) is not None and not self._is_lost:
-            with _unless_over:
+            with _ignore_closed:
                 self._h2.reset_stream(stream_id, ngh2.ErrorCode.CANCEL)
             self._flush_soon()
 
@@ -192,7 +196,7 @@ class ClientConnection(ClientCallTransport):
         if not self._is_lost:
             for call in list(self._calls.values()):
                 call.cancel()
-            with _unless_over:
+            with _ignore_closed:
                 self._h2.terminate_connection()
             self._flush()
             self._transport.close()
@@ -207,17 +211,17 @@ class ClientConnection(ClientCallTransport):
     def _flush(self) -> None:
         self._is_flush_due = False
         self._flushed.set()
-        while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(SENT_AT_ONCE_BYTES)):
+        while not (self._is_paused or self._is_lost) and (data := self._h2.data_to_send(WRITE_CHUNK_BYTES)):
             self._transport.write(data)
         if not (self._is_lost or self._h2.want_read or self._h2.want_write):  # the last call after GOAWAY has ended
             self._transport.close()
 
     def _ping(self) -> None:
-        with _unless_over:
+        with _ignore_closed:
             self._h2.ping()
         self._flush()
 
 
 def _timeout(seconds: float) -> bytes:
     milliseconds = max(1, round(seconds * 1000))
-    return b"%dm" % milliseconds if milliseconds < _MOST_MS else b"%dS" % min(milliseconds // 1000, _MOST_MS - 1)
+    return b"%dm" % milliseconds if milliseconds < _MAX_TIMEOUT_VALUE else b"%dS" % min(milliseconds // 1000, _MAX_TIMEOUT_VALUE - 1)

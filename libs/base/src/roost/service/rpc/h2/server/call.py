@@ -16,38 +16,38 @@ from typing import ClassVar, Final, NoReturn, cast
 import grpc
 
 from roost.service.auth.guard import CredentialSource
-from roost.service.rpc.eager import rest_of
-from roost.service.rpc.h2.headers import Header, Metadata, metadata_from_wire, seconds_of
+from roost.service.rpc.eager import resume_in_task
+from roost.service.rpc.h2.headers import Header, Metadata, metadata_from_wire, parse_timeout
 from roost.service.rpc.h2.inbox import Inbox
-from roost.service.rpc.h2.messages import ACCEPTED, MessageReader, NotGrpc, Packed, TooLarge, only_message
+from roost.service.rpc.h2.messages import ACCEPTED_ENCODINGS, CompressedMessage, MessageReader, NotGrpc, TooLarge, parse_single_message
 from roost.service.rpc.h2.server.methods import Method
 from roost.service.rpc.h2.server.requests import Requests
 from roost.service.rpc.interceptors import Context
 from roost.service.rpc.receive_limit import ReceiveLimiter
-from roost.service.rpc.streams import CallEnded, Rest
+from roost.service.rpc.streams import CallEnded, Continuation
 
 UNSENT_BYTES: Final = 64 * 1024  # writes block while more response bytes than this are unsent
-MESSAGE_COSTS_BYTES: Final = 256  # added to each message's size, because many small messages also cost time
+MESSAGE_OVERHEAD_BYTES: Final = 256  # added to each message's size, because many small messages also cost time
 _CODE: Final = grpc.StatusCode
 
 
 class ServerCallTransport(asyncio.Protocol):
     """The part of a connection that its calls use. A base class rather than a `typing.Protocol`, so that mypyc emits native calls."""
 
-    def __init__(self, longest: int, gate: ReceiveLimiter) -> None:
-        self.longest = longest
-        self.gate = gate
-        self.crowded: set[NativeCall] = set()
-        self.begun: list[NativeCall] = []  # calls whose task started in this loop iteration; most also finish in it
+    def __init__(self, max_message_bytes: int, limiter: ReceiveLimiter) -> None:
+        self.max_message_bytes = max_message_bytes
+        self.limiter = limiter
+        self.blocked_calls: set[NativeCall] = set()
+        self.started_calls: list[NativeCall] = []  # calls whose task started in this loop iteration; most also finish in it
         self.peer = "unknown"  # in gRPC's format
         self.names: tuple[bytes, ...] = ()  # from the peer's verified certificate, if any
 
     @abstractmethod
-    def remember(self, task: asyncio.Task[None]) -> None:
+    def track_cancelled(self, task: asyncio.Task[None]) -> None:
         """Track the cancelled handler of a terminated call until it has cleaned up."""
 
     @abstractmethod
-    def give_room(self, stream_id: int, size: int) -> None:
+    def grant_window(self, stream_id: int, size: int) -> None:
         """Let the peer send `size` more bytes on a stream."""
 
     @abstractmethod
@@ -59,7 +59,7 @@ class ServerCallTransport(asyncio.Protocol):
         """Queue a response message, and return its size with framing."""
 
     @abstractmethod
-    def send_only_answer(self, call: NativeCall, message: bytes) -> None:
+    def send_unary_response(self, call: NativeCall, message: bytes) -> None:
         """Send a complete successful unary response: headers, message and OK trailers."""
 
     @abstractmethod
@@ -82,17 +82,17 @@ class NativeCall:
 
     # Class-level defaults, so that a typical call does not pay to initialize them.
     task: asyncio.Task[None] | None = None
-    has_answered = False  # the headers have been sent
-    is_heard_out = False  # the peer will send nothing more
+    has_sent_headers = False  # the headers have been sent
+    is_request_complete = False  # the peer will send nothing more
     _inbox: Inbox | None = None
     _encoding = b"identity"
     _deadline: float | None = None
     _timer: asyncio.TimerHandle | None = None
     _unsent = 0
-    _room: asyncio.Event | None = None
+    _writable: asyncio.Event | None = None
     _details = ""
     _trailing: Metadata = ()
-    _is_over = False
+    _has_ended = False
     _is_cancelled = False
 
     def __init__(self, connection: ServerCallTransport, stream_id: int, method: Method, headers: tuple[Header, ...]) -> None:
@@ -110,75 +110,77 @@ class NativeCall:
         timeout = fields.get(b"grpc-timeout")
         try:
             if timeout is not None:
-                self._deadline = time.monotonic() + seconds_of(timeout)
+                self._deadline = time.monotonic() + parse_timeout(timeout)
             if b"grpc-encoding" in fields:
                 self._encoding = fields[b"grpc-encoding"]
                 self._open_inbox()
-            if self._method.takes_many:
-                self._start(Requests(self._inbox or self._open_inbox(), self._method.read, self._refuse))
+            if self._method.is_client_streaming:
+                self._start(Requests(self._inbox or self._open_inbox(), self._method.read, self._reject))
         except ValueError as error:
-            self.lose(_CODE.INTERNAL, str(error))
+            self.terminate(_CODE.INTERNAL, str(error))
         except NotGrpc as error:
-            self.lose(_CODE.UNIMPLEMENTED, str(error), (("grpc-accept-encoding", ACCEPTED),))
+            self.terminate(_CODE.UNIMPLEMENTED, str(error), (("grpc-accept-encoding", ACCEPTED_ENCODINGS),))
 
-    def hear(self, data: bytes, *, is_last: bool) -> None:
+    def receive_data(self, data: bytes, *, is_last: bool) -> None:
         """Process request bytes. `is_last` means that the client has finished sending."""
-        if is_last and self._inbox is None and (message := only_message(data, self.connection.longest)) is not None:
-            self.is_heard_out = True
-            self.connection.give_room(self.stream_id, len(data))
+        if is_last and self._inbox is None and (message := parse_single_message(data, self.connection.max_message_bytes)) is not None:
+            self.is_request_complete = True
+            self.connection.grant_window(self.stream_id, len(data))
             self._start(self._method.read(message))  # fast path
             return
         try:
             (self._inbox or self._open_inbox()).feed(data)
         except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
+            self._reject(error)
         else:
             if is_last:
-                self.hear_out()
+                self.receive_end()
 
-    def hear_out(self) -> None:
+    def receive_end(self) -> None:
         """Handle the end of the request stream, and start the handler of a unary-request method."""
-        self.is_heard_out = True
+        self.is_request_complete = True
         inbox = self._inbox or self._open_inbox()
         inbox.complete()
-        if self._method.takes_many:
+        if self._method.is_client_streaming:
             return
-        message = inbox.only()
+        message = inbox.single_message()
         if message is None:
-            self.lose(_CODE.UNIMPLEMENTED, "this method requires exactly one complete request message")
-        elif isinstance(message, Packed):
-            self._begin(self._unpack(inbox, message))
+            self.terminate(_CODE.UNIMPLEMENTED, "this method requires exactly one complete request message")
+        elif isinstance(message, CompressedMessage):
+            self._start_task(self._decompress_and_serve(inbox, message))
         else:
             self._start(self._method.read(message))
 
-    def lose(self, code: grpc.StatusCode | None = None, details: str = "", trailing: Metadata = ()) -> None:
+    def terminate(self, code: grpc.StatusCode | None = None, details: str = "", trailing: Metadata = ()) -> None:
         """End the call and cancel its handler. Sends `code` as the status; None means that the peer is gone. Idempotent."""
-        if self._is_over:
+        if self._has_ended:
             return
         self._is_cancelled = True
         if code is None:
-            self._is_over = True
+            self._has_ended = True
         else:
             self._code = code
             self._end(code, details, trailing)
         self._close()
         if self.task is not None:
             self.task.cancel()
-            self.connection.remember(self.task)
+            self.connection.track_cancelled(self.task)
 
-    def watch_time(self) -> None:
+    def start_deadline_timer(self) -> None:
         """Start the deadline timer of a call that did not finish immediately."""
-        if self._deadline is not None and not self._is_over:
+        if self._deadline is not None and not self._has_ended:
             left_s = self._deadline - time.monotonic()
-            timer = asyncio.get_running_loop().call_later(left_s, self.lose, _CODE.DEADLINE_EXCEEDED, "the caller's deadline has passed")
+            timer = asyncio.get_running_loop().call_later(
+                left_s, self.terminate, _CODE.DEADLINE_EXCEEDED, "the caller's deadline has passed"
+            )
             self._timer = timer
 
-    def look_for_room(self) -> bool:
+    def wake_if_writable(self) -> bool:
         """Wake the blocked writer if enough output has been sent. Return whether it was woken."""
-        if self._room is None or self.connection.unsent_bytes(self.stream_id) > UNSENT_BYTES:
+        if self._writable is None or self.connection.unsent_bytes(self.stream_id) > UNSENT_BYTES:
             return False
-        self._room.set()
-        self._room = None
+        self._writable.set()
+        self._writable = None
         return True
 
     # --- called by the handler --------------------------------------------------------------------
@@ -187,9 +189,9 @@ class NativeCall:
         """Send a response, waiting if too much output is unsent. Raises CallEnded if the call has ended."""
         self._send(message)
         if self._unsent > UNSENT_BYTES:
-            await self._until_room()
+            await self._wait_writable()
 
-    def post(self, message: object) -> Rest | None:
+    def post(self, message: object) -> Continuation | None:
         """Send a reply to a streamed request without yielding. Return a continuation to await if too much output is unsent.
 
         The peer's window already limits the requests per loop iteration. Yielding would cap a stream at 4,500 decisions/s while 1,000
@@ -199,28 +201,28 @@ class NativeCall:
         if self._unsent > UNSENT_BYTES:
             self.connection.flush()
             self._unsent = self.connection.unsent_bytes(self.stream_id)
-        return self._until_room if self._unsent > UNSENT_BYTES else None
+        return self._wait_writable if self._unsent > UNSENT_BYTES else None
 
     def _send(self, message: object) -> None:
-        if self._is_over:
+        if self._has_ended:
             raise CallEnded("the call has ended")
         connection = self.connection
-        if not self.has_answered:
+        if not self.has_sent_headers:
             connection.send_headers(self, ())
         # An upper bound: assumes that nothing was sent since the last check.
-        self._unsent += connection.send_message(self.stream_id, self._method.write(message)) + MESSAGE_COSTS_BYTES
+        self._unsent += connection.send_message(self.stream_id, self._method.write(message)) + MESSAGE_OVERHEAD_BYTES
 
-    async def _until_room(self) -> None:
+    async def _wait_writable(self) -> None:
         await asyncio.sleep(0)  # lets the connection flush and other calls run
         self._unsent = self.connection.unsent_bytes(self.stream_id)
-        if self._unsent > UNSENT_BYTES and not self._is_over:
-            self._room = self._room or asyncio.Event()
-            self.connection.crowded.add(self)
-            await self._room.wait()
+        if self._unsent > UNSENT_BYTES and not self._has_ended:
+            self._writable = self._writable or asyncio.Event()
+            self.connection.blocked_calls.add(self)
+            await self._writable.wait()
 
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
         """Send the response headers, before the first response."""
-        if not self._is_over:
+        if not self._has_ended:
             self.connection.send_headers(self, initial_metadata)
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
@@ -269,49 +271,49 @@ class NativeCall:
 
     def done(self) -> bool:
         """Return whether the call has ended."""
-        return self._is_over
+        return self._has_ended
 
     # --- running the handler ----------------------------------------------------------------------
 
     def _open_inbox(self) -> Inbox:
         connection, stream_id = self.connection, self.stream_id
-        reader = MessageReader(connection.longest, self._encoding)
-        self._inbox = Inbox(reader, connection.gate, lambda size: connection.give_room(stream_id, size))
+        reader = MessageReader(connection.max_message_bytes, self._encoding)
+        self._inbox = Inbox(reader, connection.limiter, lambda size: connection.grant_window(stream_id, size))
         return self._inbox
 
-    async def _unpack(self, inbox: Inbox, message: Packed) -> None:
+    async def _decompress_and_serve(self, inbox: Inbox, message: CompressedMessage) -> None:
         try:
-            request = self._method.read(await inbox.unpacked(message))
+            request = self._method.read(await inbox.decompress(message))
         except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
+            self._reject(error)
         else:
             await self._serve(request)
 
-    def _refuse(self, error: TooLarge | NotGrpc) -> None:
-        self.lose(_CODE.RESOURCE_EXHAUSTED if isinstance(error, TooLarge) else _CODE.INTERNAL, str(error))
+    def _reject(self, error: TooLarge | NotGrpc) -> None:
+        self.terminate(_CODE.RESOURCE_EXHAUSTED if isinstance(error, TooLarge) else _CODE.INTERNAL, str(error))
 
     def _start(self, request: object) -> None:
-        serving = self._serve(request)
-        if not self._method.is_prompt:
-            self._begin(serving)
+        coroutine = self._serve(request)
+        if not self._method.is_eager:
+            self._start_task(coroutine)
             return
         variables = copy_context()  # shared with the task, if the handler needs one
         try:
-            awaited = variables.run(next, serving.__await__(), self)  # catching StopIteration would cost 3% of a call
+            awaited = variables.run(next, coroutine.__await__(), self)  # catching StopIteration would cost 3% of a call
         except Exception as error:  # noqa: BLE001 - report it like a task's error, and spare other calls
             asyncio.get_running_loop().call_exception_handler({"message": "a handler has failed", "exception": error})
             return
         if awaited is not self:  # rare: the handler is suspended
-            self._begin(rest_of(serving, awaited), variables)
+            self._start_task(resume_in_task(coroutine, awaited), variables)
 
-    def _begin(self, serving: Coroutine[object, object, None], variables: Variables | None = None) -> None:
-        self.task = asyncio.get_running_loop().create_task(serving, context=variables)
-        self.connection.begun.append(self)
+    def _start_task(self, coroutine: Coroutine[object, object, None], variables: Variables | None = None) -> None:
+        self.task = asyncio.get_running_loop().create_task(coroutine, context=variables)
+        self.connection.started_calls.append(self)
 
     async def _serve(self, request: object) -> None:
         method = self._method
         try:
-            answer = await method.behaviour(request, cast("Context", self))
+            response = await method.behaviour(request, cast("Context", self))
         except grpc.aio.AbortError:
             self._end(self._code or _CODE.UNKNOWN, self._details, self._trailing)
         except asyncio.CancelledError:
@@ -320,25 +322,25 @@ class NativeCall:
             self._end(_CODE.UNKNOWN)
             raise
         else:
-            if self._is_over:
+            if self._has_ended:
                 return
-            if method.answers_many or self._code or self._trailing or self.has_answered:
-                self._end_well(answer)
+            if method.is_server_streaming or self._code or self._trailing or self.has_sent_headers:
+                self._end_normally(response)
             else:
-                self._is_over = True
-                self.connection.send_only_answer(self, method.write(answer))  # fast path
+                self._has_ended = True
+                self.connection.send_unary_response(self, method.write(response))  # fast path
         finally:
             self._close()
 
-    def _end_well(self, answer: object) -> None:
-        if not (self._method.answers_many or self._code):
+    def _end_normally(self, response: object) -> None:
+        if not (self._method.is_server_streaming or self._code):
             self.connection.send_headers(self, ())
-            self.connection.send_message(self.stream_id, self._method.write(answer))
+            self.connection.send_message(self.stream_id, self._method.write(response))
         self._end(self._code or 0, self._details, self._trailing)
 
     def _end(self, code: grpc.StatusCode | int, details: str = "", trailing: Metadata = ()) -> None:
-        if not self._is_over:
-            self._is_over = True
+        if not self._has_ended:
+            self._has_ended = True
             self.connection.end_call(self, code if isinstance(code, int) else code.value[0], details, trailing)
 
     def _close(self) -> None:
@@ -347,16 +349,18 @@ class NativeCall:
             self._timer = None
         if self._inbox is not None:
             self._inbox.close()
-        if self._room is not None:
-            self._room.set()
+        if self._writable is not None:
+            self._writable.set()
 
 
-def _header(call: NativeCall) -> bytes:
+def _authorization(call: NativeCall) -> bytes:
     return call.fields.get(b"authorization", b"")
 
 
-def _names(call: NativeCall) -> tuple[bytes, ...]:
+def _certificate_names(call: NativeCall) -> tuple[bytes, ...]:
     return call.connection.names
 
 
-SHOWN: Final = CredentialSource(cast("Callable[[Context], bytes]", _header), cast("Callable[[Context], tuple[bytes, ...]]", _names))
+NATIVE_CREDENTIALS: Final = CredentialSource(
+    cast("Callable[[Context], bytes]", _authorization), cast("Callable[[Context], tuple[bytes, ...]]", _certificate_names)
+)

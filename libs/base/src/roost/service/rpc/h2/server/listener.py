@@ -22,24 +22,24 @@ from roost.service.rpc.server_tls import server_context
 from roost.service.tls import TlsFiles
 
 BACKLOG: Final = 1024
-CONNECTION_LIVES_S: Final = 600.0  # clients then reconnect, which spreads load to new servers
-_SPREAD: Final = 0.1  # jitter on the maximum age, so that connections do not all close at once
-LAST_WORDS_S: Final = 1.0  # how long shutdown waits for final statuses to reach clients
-LAST_S: Final = 5.0  # how long shutdown waits for cancelled handlers
+MAX_CONNECTION_AGE_S: Final = 600.0  # clients then reconnect, which spreads load to new servers
+_AGE_JITTER: Final = 0.1  # jitter on the maximum age, so that connections do not all close at once
+FINAL_FLUSH_S: Final = 1.0  # how long shutdown waits for final statuses to reach clients
+HANDLER_CLEANUP_S: Final = 5.0  # how long shutdown waits for cancelled handlers
 
 
 class NativeListener:
     """A `Listener` backed by libnghttp2. Tracks open connections, and cancelled handlers that are still running."""
 
-    def __init__(self, around: Sequence[WrappingInterceptor], *, longest: int, shares_port: bool) -> None:
+    def __init__(self, interceptors: Sequence[WrappingInterceptor], *, max_message_bytes: int, shares_port: bool) -> None:
         """Create the server with `interceptors`, outermost first. `shares_port` lets identical processes listen on the same port."""
-        self.methods = Methods(around)
-        self.longest = longest
-        self.gate = ReceiveLimiter()
+        self.methods = Methods(interceptors)
+        self.max_message_bytes = max_message_bytes
+        self.limiter = ReceiveLimiter()
         self.connections: set[NativeConnection] = set()
         self.is_stopping = False
         self._shares_port = shares_port
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._cancelled_handlers: set[asyncio.Task[None]] = set()
         self._servers: list[asyncio.Server] = []
         self._is_empty = asyncio.Event()
 
@@ -63,8 +63,10 @@ class NativeListener:
         return port
 
     def _socket(self, family: socket.AddressFamily, address: str, port: int) -> socket.socket:
-        is_both = address == "::" and socket.has_dualstack_ipv6()  # like grpcio
-        found = socket.create_server((address, port), family=family, backlog=BACKLOG, reuse_port=self._shares_port, dualstack_ipv6=is_both)
+        is_dual_stack = address == "::" and socket.has_dualstack_ipv6()  # like grpcio
+        found = socket.create_server(
+            (address, port), family=family, backlog=BACKLOG, reuse_port=self._shares_port, dualstack_ipv6=is_dual_stack
+        )
         # Accepted sockets inherit this. asyncio sets it only if a socket names its protocol; without it, responses wait up to 40 ms.
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return found
@@ -74,36 +76,36 @@ class NativeListener:
         self.is_stopping = True
         await stop_listening(self._servers)
         for connection in list(self.connections):
-            connection.leave()
-        await self._left_by_all(grace_s)
+            connection.drain()
+        await self._wait_until_empty(grace_s)
         for connection in list(self.connections):
             connection.end(STOPPING)
-        await self._left_by_all(LAST_WORDS_S)
+        await self._wait_until_empty(FINAL_FLUSH_S)
         for connection in list(self.connections):
             connection.drop()
-        if self._leaving:
-            await asyncio.wait(self._leaving, timeout=LAST_S)
+        if self._cancelled_handlers:
+            await asyncio.wait(self._cancelled_handlers, timeout=HANDLER_CLEANUP_S)
 
-    async def _left_by_all(self, within_s: float) -> None:
+    async def _wait_until_empty(self, within_s: float) -> None:
         if self.connections:
             self._is_empty.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(within_s):
                     await self._is_empty.wait()
 
-    def left(self, connection: NativeConnection) -> None:
+    def connection_closed(self, connection: NativeConnection) -> None:
         """Forget a closed connection."""
         self.connections.discard(connection)
         if not self.connections:
             self._is_empty.set()
 
-    def remember(self, task: asyncio.Task[None]) -> None:
+    def track_cancelled(self, task: asyncio.Task[None]) -> None:
         """Track a cancelled handler, so that `stop` can wait for its cleanup."""
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+        self._cancelled_handlers.add(task)
+        task.add_done_callback(self._cancelled_handlers.discard)
 
     def _connection(self) -> NativeConnection:
-        return NativeConnection(self, lives_s=CONNECTION_LIVES_S * random.uniform(1 - _SPREAD, 1 + _SPREAD))  # noqa: S311 - only jitter
+        return NativeConnection(self, max_age_s=MAX_CONNECTION_AGE_S * random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER))  # noqa: S311 - only jitter
 
     def __repr__(self) -> str:
         return f"<NativeListener, {len(self.connections)} connections>"

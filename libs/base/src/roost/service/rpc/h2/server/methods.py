@@ -8,7 +8,7 @@ from typing import cast
 
 import grpc
 
-from roost.service.rpc.eager import is_prompt
+from roost.service.rpc.eager import is_eager
 from roost.service.rpc.interceptors import Behaviour, Handler, WrappingInterceptor, behaviour_of
 
 Read = Callable[[bytes], object]
@@ -22,17 +22,17 @@ class Method:
     behaviour: Behaviour
     read: Read
     write: Write
-    takes_many: bool
-    answers_many: bool
-    is_prompt: bool
+    is_client_streaming: bool
+    is_server_streaming: bool
+    is_eager: bool
 
 
 class Methods:
     """Accepts servicers from generated code, like `grpc.aio.Server`. Wraps each method on its first call, and caches it."""
 
-    def __init__(self, around: Sequence[WrappingInterceptor]) -> None:
+    def __init__(self, interceptors: Sequence[WrappingInterceptor]) -> None:
         """`interceptors` are given outermost first, as in gRPC."""
-        self._around = tuple(around)
+        self._interceptors = tuple(interceptors)
         self._added: list[grpc.GenericRpcHandler] = []
         self._found: dict[bytes, Method] = {}
 
@@ -47,20 +47,22 @@ class Methods:
         """Return the method at "/package.Service/Method", or None."""
         method = self._found.get(path)
         if method is None and (handler := self._handler(name := path.decode("latin-1"))) is not None:
-            begins_at_once = is_prompt(handler.unary_unary)
-            for interceptor in reversed(self._around):
-                handler = interceptor.wrapped(name, handler)
-            method = _method_of(handler, begins_at_once=begins_at_once)
+            starts_eagerly = is_eager(handler.unary_unary)
+            for interceptor in reversed(self._interceptors):
+                handler = interceptor.wrap_handler(name, handler)
+            method = _method_of(handler, starts_eagerly=starts_eagerly)
             if method is not None:
                 self._found[path] = method
         return method
 
     def _handler(self, name: str) -> Handler[object, object] | None:
-        asked = _Asked(name)
-        return next((cast("Handler[object, object]", found) for added in self._added if (found := added.service(asked)) is not None), None)
+        details = _MethodLookup(name)
+        return next(
+            (cast("Handler[object, object]", found) for added in self._added if (found := added.service(details)) is not None), None
+        )
 
 
-class _Asked(grpc.HandlerCallDetails):
+class _MethodLookup(grpc.HandlerCallDetails):
     """The argument that gRPC's generic handlers need to look up a method."""
 
     def __init__(self, method: str) -> None:
@@ -68,7 +70,7 @@ class _Asked(grpc.HandlerCallDetails):
         self.invocation_metadata = ()
 
 
-def _method_of(handler: Handler[object, object], *, begins_at_once: bool) -> Method | None:
+def _method_of(handler: Handler[object, object], *, starts_eagerly: bool) -> Method | None:
     behaviour = behaviour_of(handler)
     if behaviour is None:
         return None
@@ -76,7 +78,7 @@ def _method_of(handler: Handler[object, object], *, begins_at_once: bool) -> Met
         behaviour,
         handler.request_deserializer or bytes,
         cast("Write", handler.response_serializer or bytes),
-        takes_many=bool(handler.request_streaming),
-        answers_many=bool(handler.response_streaming),
-        is_prompt=begins_at_once,
+        is_client_streaming=bool(handler.request_streaming),
+        is_server_streaming=bool(handler.response_streaming),
+        is_eager=starts_eagerly,
     )

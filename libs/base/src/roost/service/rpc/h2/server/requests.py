@@ -9,16 +9,16 @@ from contextvars import copy_context
 from roost.service.rpc.h2.inbox import Inbox
 from roost.service.rpc.h2.messages import NotGrpc, TooLarge
 from roost.service.rpc.h2.server.methods import Read
-from roost.service.rpc.streams import Rest
+from roost.service.rpc.streams import Continuation
 
 
 class Requests:
     """The request stream of one call. `reject` ends the call if a message is oversized or malformed."""
 
-    def __init__(self, inbox: Inbox, read: Read, refuse: Callable[[TooLarge | NotGrpc], None]) -> None:
+    def __init__(self, inbox: Inbox, read: Read, reject: Callable[[TooLarge | NotGrpc], None]) -> None:
         self._inbox = inbox
         self._read = read
-        self._refuse = refuse
+        self._reject = reject
 
     def __aiter__(self) -> Requests:
         return self
@@ -27,17 +27,17 @@ class Requests:
         try:
             message = await self._inbox.next()
         except (TooLarge, NotGrpc) as error:
-            self._refuse(error)
+            self._reject(error)
             await asyncio.sleep(0)  # lets the cancellation reach the handler
             message = None
         if message is None:
             raise StopAsyncIteration
         return self._read(message)
 
-    def take_at_once(self, take: Callable[[object], Rest | None]) -> None:
+    def take_at_once(self, handle: Callable[[object], Continuation | None]) -> None:
         """Pass messages that arrive while the handler is waiting straight to `handle`, with the handler's context variables."""
         run, read = copy_context().run, self._read
-        self._inbox.taker = lambda message: run(take, read(message))
+        self._inbox.handler = lambda message: run(handle, read(message))
 
     async def aclose(self) -> None:
         """Do nothing: the inbox closes with its call. Exists to match grpcio's request generator."""
