@@ -21,7 +21,7 @@ from pathlib import Path
 import grpc
 import httpx
 import uvloop
-from bench_gateway import await_listening, started
+from bench_gateway import await_listening, cpu_s, started
 from own_ports import free_port
 from scheduler_beside_echo import MODELS, states
 
