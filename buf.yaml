@@ -15,6 +15,11 @@ lint:
     - proto/roost/v1/etcd.proto # external protocol
     - proto/roost/v1/open_inference.proto # external protocol
   ignore_only:
+    # Worker.Forward streams the same events as Worker.Generate.
+    RPC_REQUEST_RESPONSE_UNIQUE:
+      - proto/roost/v1/worker.proto
+    RPC_RESPONSE_STANDARD_NAME:
+      - proto/roost/v1/worker.proto
     DIRECTORY_SAME_PACKAGE:
       - proto/roost/v1 # needed by the three external protocols
 breaking:

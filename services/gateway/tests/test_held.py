@@ -16,7 +16,7 @@ from gateways import gateway_for
 from roost.client import Token
 from roost.cluster.errors import InvalidField
 from roost.gateway.generations import ServedRequest
-from roost.gateway.openai.asking import Question
+from roost.gateway.builtin.request import Question
 from roost.service.rpc.channels import open_channel
 from roost.v1 import inference_pb2, inference_pb2_grpc
 

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from roost.gateway.openai.asking import read_chat
+from roost.gateway.builtin.request import read_chat
 from roost.gateway.openai.responses import read_response
 
 HUGE = "9" * 400

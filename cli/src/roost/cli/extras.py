@@ -14,8 +14,8 @@ _REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyTy
         "roost.cli.app": ("cli", ("cryptography", "grpc_health", "rich", "tomlkit", "typer")),
         "roost.coordinator": ("coordinator", _SERVICE),
         "roost.gossip": ("gossip", (*_SERVICE, "cryptography")),
-        "roost.gateway": ("gateway", (*_SERVICE, "httptools", "starlette", "uvicorn", "uvloop")),
-        "roost.worker": ("worker", (*_SERVICE, "httpx", "httpx_sse", "pynvml")),
+        "roost.gateway": ("gateway", (*_SERVICE, "httptools", "msgspec", "starlette", "uvicorn", "uvloop")),
+        "roost.worker": ("worker", (*_SERVICE, "httptools", "httpx", "httpx_sse", "msgspec", "pynvml", "uvloop")),
         "roost.cli.simulate": ("sim", ("matplotlib", "scipy")),
         "roost.lab.experiments": ("sim", ("matplotlib", "scipy")),
     }

@@ -35,6 +35,7 @@ QUANTIZATIONS: Final = ("Q2_K", "Q4_0", "Q4_K_M", "Q5_K_M", "Q6_K", "Q8_0")
 Option = str | int | float | bool
 
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
+_ROUTE: Final = re.compile(r"(/[A-Za-z0-9_][A-Za-z0-9_.:-]*)+")
 _PACKAGE: Final = re.compile(r"[a-z0-9]+(?:[._-][a-z0-9]+)*")
 _NO_OPTIONS: Final[Mapping[str, Option]] = MappingProxyType({})
 _GGUF_SOURCES: Final = (
@@ -104,6 +105,7 @@ OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
         "cache_type_k": OptionRule(choices=CACHE_TYPES),
         "cache_type_v": OptionRule(choices=CACHE_TYPES),
         "pooling": OptionRule(choices=POOLINGS),
+        "routes": OptionRule(),
     },
     LLAMACPP: {
         "threads": OptionRule(1, 256),
@@ -116,6 +118,7 @@ OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
         "check_timeout_s": OptionRule(0.01, 600, is_whole=False),
         "listing": OptionRule(choices=LISTINGS),
         "residency": OptionRule(choices=RESIDENCIES),
+        "routes": OptionRule(),
     },
     SIMULATED: {
         "tier": OptionRule(choices=TIERS),
@@ -183,6 +186,8 @@ class ModelSpec:
             if rule is None:
                 raise InvalidField(f"options.{name}", unknown_key(f"an option of the {self.engine} engine", name, OPTIONS[self.engine]))
             rule.check(f"options.{name}", value)
+        if not all(_ROUTE.fullmatch(path) for path in self.extra_routes):
+            raise InvalidField("options.routes", 'must be paths separated by commas, such as "/classify, /v1/pooling"')
 
     def tokens_unless_told(self, *, is_chat: bool) -> int:
         """Return the output token limit for a request that sets none. Chats get `max_tokens`, because they stop on their own."""
@@ -202,6 +207,11 @@ class ModelSpec:
     def has_embeddings(self) -> bool:
         """Whether the model may serve embeddings. Always True for a remote model, whose server decides."""
         return self.engine == OPENAI or "pooling" in self.options
+
+    @property
+    def extra_routes(self) -> list[str]:
+        """The paths in `options.routes`, which are forwarded in addition to the route table."""
+        return str(self.options.get("routes", "")).replace(",", " ").split()
 
     @property
     def has_file(self) -> bool:

@@ -15,7 +15,12 @@ MAX_BLOCKS: Final = 64  # 32 KiB; prompts that match this far are assumed to kee
 def prefix_blocks(parts: Iterable[str]) -> tuple[int, ...]:
     """Return a 64-bit hash per full block of the text. Each hash covers all preceding text, so equal prefixes give equal hashes."""
     max_bytes = MAX_BLOCKS * BLOCK_BYTES
-    text = b"".join(part[:max_bytes].encode("utf-8", "replace") for part in islice(parts, max_bytes))[:max_bytes]
+    return hash_blocks(b"".join(part[:max_bytes].encode("utf-8", "replace") for part in islice(parts, max_bytes)))
+
+
+def hash_blocks(prompt: bytes) -> tuple[int, ...]:
+    """Return `prefix_blocks` of a prompt that is already encoded."""
+    text = prompt[: MAX_BLOCKS * BLOCK_BYTES]
     running = hashlib.blake2b(digest_size=8)
     blocks = []
     for end in range(BLOCK_BYTES, len(text) + 1, BLOCK_BYTES):

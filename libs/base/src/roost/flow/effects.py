@@ -9,6 +9,7 @@ from roost.cluster.values import value
 from roost.flow.events import DecisionT
 from roost.flow.stream_events import Accepted, Completed, Progress, Resumed, Token
 from roost.flow.transcript import ResumeState
+from roost.relay.messages import HttpChunk
 
 TargetT = TypeVar("TargetT")
 
@@ -48,7 +49,7 @@ class CallWorker(Generic[DecisionT]):
 class Emit:
     """Deliver a stream event to the caller."""
 
-    step: Accepted | Progress | Resumed | Token | Completed
+    step: Accepted | Progress | Resumed | Token | HttpChunk | Completed
 
 
 @value

@@ -63,8 +63,8 @@ class GenerationInterrupted(RoostError):
 
     reason = "GENERATION_INTERRUPTED"
 
-    def __init__(self, worker_id: str, why: str, tokens: Sequence[Token]) -> None:
-        super().__init__(f"{worker_id} was lost after {len(tokens)} tokens: {why}")
+    def __init__(self, worker_id: str, why: str, tokens: Sequence[Token], count: int | None = None) -> None:
+        super().__init__(f"{worker_id} was lost after {len(tokens) if count is None else count} tokens: {why}")
         self.worker_id = worker_id
         self.tokens = tuple(tokens)
         self.text = "".join(token.text for token in tokens)

@@ -9,6 +9,7 @@ from roost.cluster.values import value
 from roost.flow.errors import Failure
 from roost.flow.stream_events import Accepted, Completed, Progress, Started, Token
 from roost.flow.worker_failures import FailureKind
+from roost.relay.messages import HttpChunk
 
 
 class WorkerChoice(Protocol):
@@ -60,5 +61,15 @@ class WorkerLost:
 
 
 FlowEvent = (
-    Decided[DecisionT] | SchedulerRejected | Unreachable | WorkerRejected | WorkerLost | Accepted | Started | Progress | Token | Completed
+    Decided[DecisionT]
+    | SchedulerRejected
+    | Unreachable
+    | WorkerRejected
+    | WorkerLost
+    | Accepted
+    | Started
+    | Progress
+    | Token
+    | HttpChunk
+    | Completed
 )

@@ -28,6 +28,7 @@ from roost.flow.transcript import Transcript
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
 from roost.flow.worker_failures import FailureKind, WorkerFailures
 from roost.placement.rng import Rng
+from roost.relay.messages import HttpChunk
 
 MIN_TIMEOUT_S: Final = 0.001  # no call gets a zero timeout
 MAX_SERVICE_SHARE: Final = 0.5  # the largest share of the remaining time that is set aside for the generation itself
@@ -145,7 +146,9 @@ class Flow(Generic[TargetT, DecisionT]):
         if type(event) is Token:
             if event.index != self._transcript.tokens.count:
                 event = WorkerLost(f"sent token {event.index}, expected token {self._transcript.tokens.count}")
-        elif type(event) is Accepted or type(event) is Started:
+        elif type(event) is HttpChunk:  # a response that is not streamed reaches the client only when it is complete
+            return self._step(Trigger.TOKEN if event.is_stream else Trigger.PROGRESS, event, now)
+        elif (type(event) is Accepted or type(event) is Started) and self._transcript.relayed_tokens is None:
             mismatch = self._transcript.resume_mismatch(event, self._config.resume)
             event = WorkerLost(mismatch, FailureKind.CANNOT_RESUME) if mismatch else event
         return self._step(_TRIGGERS.get(type(event)) or _classify_rejection(event), event, now)
@@ -272,6 +275,10 @@ class Flow(Generic[TargetT, DecisionT]):
         if type(event) is Token:
             self._transcript.tokens.append(event)
             return Emit(event)
+        if type(event) is HttpChunk:
+            if event.is_stream:
+                self._transcript.relayed_tokens = (self._transcript.relayed_tokens or 0) + event.tokens
+            return Emit(event)
         assert isinstance(event, (Accepted, Progress, Completed))  # noqa: S101  # guaranteed by TABLE
         if type(event) is Accepted:
             self._transcript.on_accepted(event)
@@ -304,7 +311,7 @@ class Flow(Generic[TargetT, DecisionT]):
         if isinstance(event.error, NoWorkers) and failures is not None and failures.exclusions:
             is_late = now >= self._searching_since + RESUME_WAIT_S
             will_try = event.error.will_try and retry_after_s <= RESUME_WAIT_S and not is_late
-            if (failures.is_hopeless and not will_try) or (self.token_count and failures.is_stuck and is_late):
+            if (failures.is_hopeless and not will_try) or (self._transcript.has_output and failures.is_stuck and is_late):
                 return self._step(Trigger.GAVE_UP, None, now)
             retry_after_s = failures.readmit() or retry_after_s
             cause = failures.no_worker_error("no other worker is available")  # more detail than the scheduler has
@@ -377,14 +384,14 @@ class Flow(Generic[TargetT, DecisionT]):
     def _interrupt(self, _: FlowEvent[DecisionT] | None, __: float) -> Fail:
         assert self._failures is not None  # noqa: S101  # a worker was lost
         last = self._failures.failures[-1]
-        return Fail(GenerationInterrupted(last.who, last.why, self._transcript.tokens.unpacked()))
+        return Fail(GenerationInterrupted(last.who, last.why, self._transcript.tokens.unpacked(), self._transcript.relayed_tokens))
 
     def _failed(self, error: RoostError) -> Fail:
         """Fail with `error`. After the first token, wrap it in GenerationInterrupted with the output so far."""
         transcript, decision = self._transcript, self._decision
-        if decision is None or not transcript.tokens.count:
+        if decision is None or not transcript.has_output:
             return Fail(error)
-        interrupted = GenerationInterrupted(decision.worker_id, str(error), transcript.tokens.unpacked())
+        interrupted = GenerationInterrupted(decision.worker_id, str(error), transcript.tokens.unpacked(), transcript.relayed_tokens)
         interrupted.__cause__ = error
         return Fail(interrupted)
 

@@ -78,7 +78,17 @@ class Transcript:
     None.
     """
 
-    __slots__ = ("approximate_because", "exactness", "fingerprint", "handed_over_at", "handed_over_by", "resumes", "seed", "tokens")
+    __slots__ = (
+        "approximate_because",
+        "exactness",
+        "fingerprint",
+        "handed_over_at",
+        "handed_over_by",
+        "relayed_tokens",
+        "resumes",
+        "seed",
+        "tokens",
+    )
 
     def __init__(self) -> None:
         self.tokens = PackedTokens()
@@ -89,6 +99,12 @@ class Transcript:
         self.approximate_because = ""
         self.handed_over_at: float | None = None
         self.handed_over_by = ""
+        self.relayed_tokens: int | None = None  # of a forwarded stream, whose events the caller keeps; None before its first event
+
+    @property
+    def has_output(self) -> bool:
+        """Whether the caller has received a token or a forwarded event."""
+        return self.tokens.count > 0 or self.relayed_tokens is not None
 
     def on_accepted(self, step: Accepted) -> None:
         """Record the accepting worker's seed and fingerprint, unless tokens were already emitted."""
@@ -118,7 +134,7 @@ class Transcript:
 
     def resume_state(self, now: float) -> ResumeState | None:
         """Return the state to send to the next worker, or None before the first token."""
-        if not self.tokens.count:
+        if not self.has_output:
             return None
         handed_over_s = None if self.handed_over_at is None else min(MAX_WAITED_S, max(0.0, now - self.handed_over_at))
         return ResumeState(

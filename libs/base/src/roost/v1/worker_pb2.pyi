@@ -398,6 +398,7 @@ class GenerateResponse(_message.Message):
     COMPLETION_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def accepted(self) -> Global___GenerationAccepted:
         """The request is in the worker's queue."""
@@ -418,6 +419,10 @@ class GenerateResponse(_message.Message):
     def started(self) -> Global___GenerationStarted:
         """Sent before the first token, with details that were not known at acceptance."""
 
+    @_builtins.property
+    def http(self) -> Global___HttpChunk:
+        """A part of the model server's response. Sent only by Forward."""
+
     def __init__(
         self,
         *,
@@ -426,16 +431,117 @@ class GenerateResponse(_message.Message):
         completion: Global___Completion | None = ...,
         progress: Global___Progress | None = ...,
         started: Global___GenerationStarted | None = ...,
+        http: Global___HttpChunk | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "completion", b"completion", "event", b"event", "http", b"http", "progress", b"progress", "started", b"started", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["accepted", "token", "completion", "progress", "started"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["accepted", "token", "completion", "progress", "started", "http"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
 Global___GenerateResponse: _TypeAlias = GenerateResponse  # noqa: Y015
+
+@_typing.final
+class ForwardRequest(_message.Message):
+    """An HTTP request for the server that runs a model."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENVELOPE_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    STREAM_FIELD_NUMBER: _builtins.int
+    CONTINUABLE_FIELD_NUMBER: _builtins.int
+    DETERMINISTIC_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """POST or GET."""
+    path: _builtins.str
+    """A path from the route table or from the model's options.routes. "{model}" stands for a model name in the path."""
+    body: _builtins.bytes
+    """At most 64 MiB."""
+    stream: _builtins.bool
+    """The body asks for server-sent events."""
+    continuable: _builtins.bool
+    """The response is one plain text, which another server could continue."""
+    deterministic: _builtins.bool
+    """Sampling is greedy or seeded, so a rerun should repeat the response."""
+    @_builtins.property
+    def envelope(self) -> Global___GenerateRequest:
+        """The model, priority, decision, generation id and attempt, as for Generate. Its prompt and sampling fields stay unset.
+        generated.text and generated.tokens ask for a continuation of that text; the worker reruns the request if its server cannot continue.
+        """
+
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Lower-case header names alternating with their values. The worker drops credentials and hop-by-hop headers."""
+
+    def __init__(
+        self,
+        *,
+        envelope: Global___GenerateRequest | None = ...,
+        method: _builtins.str = ...,
+        path: _builtins.str = ...,
+        headers: _abc.Iterable[_builtins.str] | None = ...,
+        body: _builtins.bytes = ...,
+        stream: _builtins.bool = ...,
+        continuable: _builtins.bool = ...,
+        deterministic: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["envelope", b"envelope"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuable", b"continuable", "deterministic", b"deterministic", "envelope", b"envelope", "headers", b"headers", "method", b"method", "path", b"path", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForwardRequest: _TypeAlias = ForwardRequest  # noqa: Y015
+
+@_typing.final
+class HttpChunk(_message.Message):
+    """A part of a model server's response, with the model name that the caller used."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BODY_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    STREAM_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    CONTINUATION_FIELD_NUMBER: _builtins.int
+    body: _builtins.bytes
+    """Whole server-sent events if stream is set, else the next bytes of the body."""
+    tokens: _builtins.int
+    """Generated tokens in this chunk: the server's count, or else one per event."""
+    stream: _builtins.bool
+    """The response is a stream of events."""
+    status: _builtins.int
+    """The HTTP status in the first chunk; 0 in later ones."""
+    continuation: _builtins.bool
+    """In the first chunk: the response continues generated.text instead of starting again."""
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In the first chunk: lower-case header names alternating with their values."""
+
+    def __init__(
+        self,
+        *,
+        body: _builtins.bytes = ...,
+        tokens: _builtins.int = ...,
+        stream: _builtins.bool = ...,
+        status: _builtins.int = ...,
+        headers: _abc.Iterable[_builtins.str] | None = ...,
+        continuation: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "continuation", b"continuation", "headers", b"headers", "status", b"status", "stream", b"stream", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HttpChunk: _TypeAlias = HttpChunk  # noqa: Y015
 
 @_typing.final
 class GenerationAccepted(_message.Message):

@@ -35,6 +35,10 @@ class WorkerStub:
     def __new__(cls, channel: _aio.Channel) -> WorkerAsyncStub: ...
     Generate: _grpc.UnaryStreamMultiCallable[_worker_pb2.GenerateRequest, _worker_pb2.GenerateResponse]
     """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
+    Forward: _grpc.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]
+    """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
+    arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+    """
     LoadModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]
     """Loads a model and returns when it is ready."""
     UnloadModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.WorkerUnloadModelRequest, _worker_pb2.WorkerUnloadModelResponse]
@@ -57,6 +61,10 @@ class WorkerAsyncStub(WorkerStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Generate: _aio.UnaryStreamMultiCallable[_worker_pb2.GenerateRequest, _worker_pb2.GenerateResponse]  # type: ignore[assignment]
     """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
+    Forward: _aio.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]  # type: ignore[assignment]
+    """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
+    arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+    """
     LoadModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]  # type: ignore[assignment]
     """Loads a model and returns when it is ready."""
     UnloadModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.WorkerUnloadModelRequest, _worker_pb2.WorkerUnloadModelResponse]  # type: ignore[assignment]
@@ -82,6 +90,16 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_worker_pb2.GenerateResponse], _abc.AsyncIterator[_worker_pb2.GenerateResponse]]:
         """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
+
+    @_abc_1.abstractmethod
+    def Forward(
+        self,
+        request: _worker_pb2.ForwardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_worker_pb2.GenerateResponse], _abc.AsyncIterator[_worker_pb2.GenerateResponse]]:
+        """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
+        arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+        """
 
     @_abc_1.abstractmethod
     def LoadModel(

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from types import TracebackType
-from typing import Self, Unpack
+from typing import Self, Unpack, cast
 
 import grpc
 
@@ -19,6 +19,7 @@ from roost.client.codec import cluster_state_from_wire, decision_from_wire, fore
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable, Failure
 from roost.client.explain import ExplainedDecision, explained_from_wire
+from roost.client.forwarding import Forward
 from roost.client.generation import GenerationRun
 from roost.client.requests import MAX_INT32, GenerateOptions, generate_request
 from roost.client.results import (
@@ -41,7 +42,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
-from roost.cluster.prefix import prefix_blocks
+from roost.cluster.prefix import hash_blocks, prefix_blocks
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler, Pause
 from roost.flow.flow import Flow
@@ -51,6 +52,7 @@ from roost.flow.service_times import ObservedServiceTimes
 from roost.flow.stream_events import ResumePolicy
 from roost.placement.request import PlacementRequest
 from roost.placement.rng import Rng
+from roost.relay.messages import HttpChunk
 from roost.service.codec.decisions import request_to_wire
 from roost.service.rpc.channels import open_channel
 from roost.service.tls import TlsFiles
@@ -169,6 +171,20 @@ class RoostClient:
         and NoWorkerTookIt, GenerationInterrupted (with the text so far), CallTimedOut, EngineFailed, ModelLoadFailed.
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
+        return cast("AsyncGenerator[Event, None]", self._run(request, prefix_blocks(_prompt_parts(request)), options))
+
+    def forward(self, model: str, forward: Forward, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event | HttpChunk, None]:
+        """Relay an HTTP request to the model's server. Works like `generate`, with HttpChunks in place of Tokens; the gateway uses it.
+
+        After a failover, the next attempt's response starts with a new status. The caller must join it to what it already has.
+        """
+        request = generate_request(model, None, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
+        return self._run(request, hash_blocks(forward.prompt_start), options, forward)
+
+    def _run(
+        self, request: worker_pb2.GenerateRequest, prefix: tuple[int, ...], options: GenerateOptions, forward: Forward | None = None
+    ) -> AsyncGenerator[Event | HttpChunk, None]:
+        model = request.model
         timeout_s = options.get("timeout_s")
         config = FlowConfig(
             timeout_s or self._long_timeout_s,
@@ -188,7 +204,7 @@ class RoostClient:
 
         def call_scheduler(effect: CallScheduler[Target]) -> PendingSchedule:
             self._prober.ensure_probing()
-            schedule_request = _schedule_request(request, effect)
+            schedule_request = _schedule_request(request, prefix, effect)
             schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
             return self._schedule_streams.submit(effect.target, schedule_request)
 
@@ -201,7 +217,7 @@ class RoostClient:
             served_s=self._service_times.expected_s(kind),
             recall=recall,
         )
-        run = GenerationRun(flow, call_scheduler, self._worker_channels, options.get("on_pause", _ignore_pause))
+        run = GenerationRun(flow, call_scheduler, self._worker_channels, options.get("on_pause", _ignore_pause), forward)
 
         def on_completed(completed: Completed) -> None:
             if run.decision is not None:
@@ -375,7 +391,9 @@ class RoostClient:
         return f"<RoostClient {self._schedulers!r} {self._worker_channels!r}>"
 
 
-def _schedule_request(request: worker_pb2.GenerateRequest, effect: CallScheduler[Target]) -> scheduler_pb2.ScheduleRequest:
+def _schedule_request(
+    request: worker_pb2.GenerateRequest, prefix: tuple[int, ...], effect: CallScheduler[Target]
+) -> scheduler_pb2.ScheduleRequest:
     """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
     schedule_request = PlacementRequest(
         request_id=request.request_id,
@@ -385,7 +403,7 @@ def _schedule_request(request: worker_pb2.GenerateRequest, effect: CallScheduler
         deadline_s=effect.deadline_s,
         excluded=effect.excluded,
         may_queue=effect.may_wait,
-        prefix=prefix_blocks(_prompt_parts(request)),
+        prefix=prefix,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

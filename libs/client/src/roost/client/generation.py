@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 import grpc
 
@@ -18,6 +18,7 @@ from roost.client.codec import (
     token_from_wire,
 )
 from roost.client.failover_check import FailoverCheck
+from roost.client.forwarding import Forward, chunk_from_wire
 from roost.client.results import Accepted, Completed, Decision, Event, Progress, Scheduled, Token
 from roost.client.transport.channels import CannotConnect, ChannelCache, connect
 from roost.client.transport.cluster_caller import (
@@ -36,15 +37,18 @@ from roost.flow.events import FlowEvent, WorkerLost, WorkerRejected
 from roost.flow.flow import Flow
 from roost.flow.stream_events import Started
 from roost.flow.worker_failures import FailureKind, failure_kind_of
+from roost.relay.messages import HttpChunk
 from roost.service.errors import RemoteError, from_rpc_error, retry_after_s
 from roost.v1 import worker_pb2
-from roost.v1.worker_pb2_grpc import WorkerStub
 
 GRACE_S = 0.5  # added to the gRPC deadline, so that the flow's own timer fires first
 LAG_S: Final = 0.1  # a timer this late means that this process was paused, not that the peer was silent
 SLOW_HANDSHAKE_S: Final = 1.0  # a connection that fails sooner was refused, not slow
 CONNECT_POLL_S: Final = 0.05
 END_TIMEOUT_S = 1.0  # how long a worker gets to end the call after its completion message
+
+_GENERATE: Final = "/roost.v1.Worker/Generate"
+_FORWARD: Final = "/roost.v1.Worker/Forward"
 
 GenerateCall = grpc.aio.UnaryStreamCall[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse]
 StartSchedule = Callable[[CallScheduler[Target]], PendingSchedule]
@@ -76,9 +80,11 @@ def event_from_error(error: grpc.aio.AioRpcError) -> WorkerLost | WorkerRejected
 
 
 class WorkerCall:
-    """One Generate call to a worker, exposed as a stream of flow events."""
+    """One Generate or Forward call to a worker, exposed as a stream of flow events."""
 
-    def __init__(self, channels: ChannelCache, call: CallWorker[Decision], request: worker_pb2.GenerateRequest) -> None:
+    def __init__(
+        self, channels: ChannelCache, call: CallWorker[Decision], request: worker_pb2.GenerateRequest | worker_pb2.ForwardRequest
+    ) -> None:
         self._channels = channels
         self._call = call
         self._address = call.decision.worker_address
@@ -94,7 +100,7 @@ class WorkerCall:
             response: object = None
             try:
                 await self._connect(channel)
-                call = WorkerStub(channel).Generate(self._request, timeout=self._call.timeout_s + GRACE_S)
+                call = self._start(channel)
                 response = await call.read()
                 while isinstance(response, worker_pb2.GenerateResponse):
                     step = _decode_event(response)
@@ -118,6 +124,13 @@ class WorkerCall:
                 if call is not None:
                     call.cancel()
 
+    def _start(self, channel: grpc.aio.Channel) -> GenerateCall:
+        """Start the call without a stub, which would build a callable for each of the service's methods."""
+        request = self._request
+        method = _FORWARD if isinstance(request, worker_pb2.ForwardRequest) else _GENERATE
+        start = channel.unary_stream(method, type(request).SerializeToString, worker_pb2.GenerateResponse.FromString)
+        return cast("GenerateCall", start(request, timeout=self._call.timeout_s + GRACE_S))
+
     async def _connect(self, channel: grpc.aio.Channel) -> None:
         """Connect, and keep trying while the worker listens but is too slow for the handshake. The flow's silence limit ends that wait.
 
@@ -139,8 +152,10 @@ class WorkerCall:
             raise
 
 
-def _decode_event(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | Completed | None:
+def _decode_event(response: worker_pb2.GenerateResponse) -> Accepted | Started | Progress | Token | HttpChunk | Completed | None:  # noqa: PLR0911
     match response.WhichOneof("event"):
+        case "http":
+            return chunk_from_wire(response.http)
         case "token":
             return token_from_wire(response.token)
         case "accepted":
@@ -165,8 +180,14 @@ class GenerationRun:
     """Runs one flow. At most one scheduler or worker call is active, and it is closed before the next starts."""
 
     def __init__(
-        self, flow: Flow[Target, Decision], start_schedule: StartSchedule, channels: ChannelCache, on_pause: Callable[[Pause], None]
+        self,
+        flow: Flow[Target, Decision],
+        start_schedule: StartSchedule,
+        channels: ChannelCache,
+        on_pause: Callable[[Pause], None],
+        forward: Forward | None = None,
     ) -> None:
+        self._forward = forward
         self._flow = flow
         self._start_schedule = start_schedule
         self._channels = channels
@@ -176,7 +197,9 @@ class GenerationRun:
         self._failover = FailoverCheck(flow, channels)
         self._timer = DeadlineTimer(self._failover.start)
 
-    async def events(self, request: worker_pb2.GenerateRequest, on_completed: Callable[[Completed], None]) -> AsyncGenerator[Event, None]:
+    async def events(
+        self, request: worker_pb2.GenerateRequest, on_completed: Callable[[Completed], None]
+    ) -> AsyncGenerator[Event | HttpChunk, None]:
         """Yield Scheduled per attempt, and the flow's events. Call `on_completed` with the last. Raises like `RoostClient.generate`."""
         flow, failover, clock = self._flow, self._failover, asyncio.get_running_loop().time
         effect = flow.begin()
@@ -229,7 +252,7 @@ class GenerationRun:
             case CallWorker(decision):
                 self.decision = decision
                 _write_attempt(request, effect)
-                return WorkerCall(self._channels, effect, request).events()
+                return WorkerCall(self._channels, effect, request if self._forward is None else self._forward.to_wire(request)).events()
             case Fail(error):
                 raise error
             case Pause():

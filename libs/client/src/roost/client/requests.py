@@ -58,7 +58,7 @@ class GenerateOptions(TypedDict, total=False):
 
 
 def generate_request(
-    model: str, prompt: Input, request_id: str, options: GenerateOptions, generation_id: bytes = b""
+    model: str, prompt: Input | None, request_id: str, options: GenerateOptions, generation_id: bytes = b""
 ) -> worker_pb2.GenerateRequest:
     """Build the Generate request, without the per-attempt fields. Raises InvalidField for values that cannot be encoded."""
     chat = prompt if isinstance(prompt, Chat) else None

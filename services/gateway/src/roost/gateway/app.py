@@ -15,14 +15,16 @@ from prometheus_client import CollectorRegistry
 from roost.client import RoostClient
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.endpoints import Endpoints
+from roost.gateway.forwarding.backend import Backend
+from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.generations import Generations, Limits
+from roost.gateway.http.application import HttpApplication
+from roost.gateway.http.authentication import HttpAuthenticator
+from roost.gateway.http.gate import HttpGate
+from roost.gateway.http.origins import AllowedOrigins, for_pages
 from roost.gateway.http_server import http_server
 from roost.gateway.metrics import GatewayMetrics
 from roost.gateway.open_requests import OpenRequests, TrackingInterceptor
-from roost.gateway.openai.authentication import HttpAuthenticator
-from roost.gateway.openai.doors import openai_application
-from roost.gateway.openai.gate import HttpGate
-from roost.gateway.openai.pages import AllowedOrigins, for_pages
 from roost.gateway.servicers.endpoint_picker import EndpointPicker
 from roost.gateway.servicers.inference import InferenceServicer
 from roost.gateway.servicers.open_inference import OpenInferenceServicer
@@ -69,7 +71,10 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float = STOP_GRACE
         spans = stack.enter_context(export_spans("gateway"))
         generations = Generations(client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=tenants, spans=spans)
         requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
-        application = openai_application(client, generations, max_body_bytes=settings.max_body_bytes)
+        models = ModelDirectory(client, time.monotonic)
+        stack.push_async_callback(models.close)
+        backend = Backend(generations, models, settings.forward_headers.lower().replace(",", " ").split())
+        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes)
         gate = HttpGate(application, origins, HttpAuthenticator(settings.access), requests)
         http = await stack.enter_async_context(
             http_server(

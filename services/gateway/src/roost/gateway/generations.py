@@ -7,14 +7,16 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, cast
 
 from roost.client import Event, Pause, Resumed, RoostClient, Scheduled, Token
+from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.embedding import Input
 from roost.cluster.errors import NoCapacity, RoostError, ServerStopping
 from roost.cluster.names import PRIORITIES
 from roost.gateway.metrics import Exemplar, GatewayMetrics
+from roost.relay.messages import HttpChunk
 from roost.service.auth.tenants import Tenants, tenant_of_caller
 from roost.service.console.snapshots import LAST_DECISIONS
 from roost.service.process.request_memory import RequestMemory
@@ -24,6 +26,8 @@ from roost.service.telemetry.tracing import OpenSpan, Spans, trace_id, tracepare
 RETRY_S: Final = 1.0  # retry delay when full; capacity frees up as soon as any request ends
 NAME: Final = "the gateway"
 
+GatewayEvent = Event | HttpChunk
+
 
 @dataclass(frozen=True, slots=True)
 class GatewayRequest:
@@ -31,7 +35,7 @@ class GatewayRequest:
 
     protocol: str
     model: str
-    prompt: Input
+    prompt: Input | Forward
     request_id: str
     options: GenerateOptions = field(default_factory=GenerateOptions)
     user: str = ""
@@ -65,6 +69,7 @@ class ServedRequest:
         self.first_token_s = -1.0
         self.tokens = 0
         self.resumes = 0
+        self.is_rejected = False  # by the model server
         self.attempts = 0
         self.worker_id = ""
         self.action = ""
@@ -96,9 +101,13 @@ class ServedRequest:
             }
             self._span.end("" if result == "ok" else result, attributes)
 
-    def add(self, event: Event) -> None:
-        """Record an event other than a token."""
-        if isinstance(event, Scheduled):
+    def add(self, event: GatewayEvent) -> None:
+        """Record an event other than a token, or the first chunk of a forwarded response."""
+        if isinstance(event, HttpChunk):
+            self.is_rejected = event.status >= 400
+            self.resumes += event.is_stream and self.tokens > 0
+            self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
+        elif isinstance(event, Scheduled):
             self.attempts = event.attempt
             self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
         elif isinstance(event, Resumed):
@@ -131,7 +140,7 @@ class Generations:
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.is_stopping = False
 
-    async def run(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
+    async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
         Raises that method's errors, and the gateway's own NoCapacity, TenantLimit and ServerStopping.
@@ -151,21 +160,27 @@ class Generations:
             with tenant_slot:
                 async with aclosing(self._events(served)) as events:
                     async for event in events:
-                        if type(event) is not Token:
-                            served.add(event)
-                        elif served.tokens:
+                        if type(event) is Token:
                             served.tokens += 1
+                        elif type(event) is HttpChunk and not event.status:
+                            served.tokens += event.tokens
                         else:
-                            served.tokens, served.first_token_s = 1, self._clock() - served.began_at
+                            served.add(event)
+                        if served.tokens and served.first_token_s < 0:
+                            served.first_token_s = self._clock() - served.began_at
                             self._metrics.record_ttft(request.protocol, served.first_token_s, served.exemplar)
                         yield event
-            result = "ok"
+            result = "invalid_field" if served.is_rejected else "ok"
         except RoostError as error:
             result = error.reason.lower()
             raise
         finally:
             self._running -= 1
             self._record_end(served, result)
+
+    def generate(self, request: GatewayRequest) -> AsyncGenerator[Event, None]:
+        """Like `run`, for a request that is not forwarded."""
+        return cast("AsyncGenerator[Event, None]", self.run(request))
 
     def log_rejection(self, protocol: str, request_id: str, error: RoostError) -> None:
         """Log a request that was rejected before it could run."""
@@ -175,11 +190,11 @@ class Generations:
     def _should_log(self) -> bool:
         return random.random() < self._limits.log_share  # noqa: S311 - log sampling
 
-    def _events(self, served: ServedRequest) -> AsyncGenerator[Event, None]:
+    def _events(self, served: ServedRequest) -> AsyncGenerator[GatewayEvent, None]:
         def on_pause(pause: Pause) -> None:
             """Fail a request that has waited `patience_s` for capacity, unless it has already produced tokens."""
             waited_s = self._clock() - served.began_at
-            if pause.cause is not None and not served.tokens and waited_s + pause.wait_s > self._limits.patience_s:
+            if pause.cause is not None and served.first_token_s < 0 and waited_s + pause.wait_s > self._limits.patience_s:
                 raise pause.cause
 
         request = served.request
@@ -192,6 +207,8 @@ class Generations:
             priority, max_priority = options.get("priority", 0), self._tenants.limits(served.tenant).priority
             if max_priority < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject
                 options["priority"], options["asked_priority"] = max_priority, priority
+        if isinstance(request.prompt, Forward):
+            return self._client.forward(request.model, request.prompt, **options)
         return self._client.generate(request.model, request.prompt, **options)
 
     def _record_end(self, served: ServedRequest, result: str) -> None:

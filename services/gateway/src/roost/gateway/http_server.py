@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, cast
 
 import httptools
@@ -31,6 +31,7 @@ DISCONNECT_PROBE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # a probe: live clie
 FIRST_PROBE_INTERVAL_S: Final = 0.1  # between the first 2 probes; doubles each time
 IDLE_S: Final = 620  # longer than proxies' idle timeouts (Google's is 600 s), so that the sender closes first
 CERTIFICATE_NAMES: Final = "roost.certificate_names"  # ASGI scope key: the verified client certificate's names, None without one
+DISCONNECT_CALLBACKS: Final = "roost.disconnect_callbacks"  # scope key: a set; each is removed and called when the client disconnects
 FLUSH_S: Final = 1.0  # the least time that connections get at shutdown to deliver their last bytes
 
 
@@ -62,12 +63,19 @@ class _Http11(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", CorkedTransport(transport))
+        self._disconnect_callbacks: set[Callable[[], object]] = set()
         if certificate := transport.get_extra_info("peercert"):
             self._certificate_names = certificate_names(certificate)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        while self._disconnect_callbacks:
+            self._disconnect_callbacks.pop()()
 
     def on_message_begin(self) -> None:
         self._is_in_head, self._head_bytes = True, 0
         super().on_message_begin()
+        cast("dict[str, object]", self.scope)[DISCONNECT_CALLBACKS] = self._disconnect_callbacks
         cast("Scope", self.scope)[CERTIFICATE_NAMES] = self._certificate_names
 
     def on_headers_complete(self) -> None:

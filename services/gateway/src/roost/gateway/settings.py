@@ -10,6 +10,7 @@ from pydantic_settings import SettingsConfigDict
 
 from roost.client.transport.targets import DEFAULT_TARGET, parse_schedulers
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
+from roost.relay.messages import MAX_BODY_BYTES
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
 from roost.service.telemetry.exposition import MetricsEndpoint
@@ -54,8 +55,11 @@ class GatewaySettings(ServiceSettings):
     )
     cluster_key: Path | None = Field(default=None, description="PEM file with that certificate's key; default: --tls-key")
     max_requests: int = Field(default=4096, ge=1, le=100_000, description="maximum concurrent requests; further requests get 429")
-    max_body_bytes: int = Field(
-        default=16 * 1024 * 1024, ge=1024, le=64 * 1024 * 1024, description="maximum request body size; prompts are limited to 8 MiB"
+    max_body_bytes: int = Field(default=MAX_BODY_BYTES, ge=1024, le=MAX_BODY_BYTES, description="maximum request body size; more gets 413")
+    forward_headers: str = Field(
+        default="x-session-id",
+        max_length=4096,
+        description="comma-separated request headers to forward to model servers, beside those of the protocols; never credentials",
     )
     request_memory: int = Field(
         default=256_000_000,

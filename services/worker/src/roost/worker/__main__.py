@@ -12,6 +12,8 @@ from roost.service.process.early_signals import prepare_service
 if sys.argv[1:2] != ["prepare"]:
     prepare_service()
 
+import uvloop
+
 from roost.cluster.errors import RoostError
 from roost.service.catalogue_file import read_catalogue
 from roost.service.process.lifecycle import EXIT_OK, Signals, freeze_after_start, reloading, restart_process, run
@@ -60,7 +62,7 @@ def serve(argv: Sequence[str]) -> int:
             should_restart = not signals.stop.is_set()
         log.info("worker_stopped", node_id=running.node_id, starts_anew=should_restart)
 
-    code = run(run_worker)
+    code = run(run_worker, loop_factory=uvloop.new_event_loop)
     if should_restart and code == EXIT_OK:
         restart_process()
     return code

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.service.catalogue_file import CatalogueFile
+from roost.service.rpc.channels import MAX_FORWARD_BYTES
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
@@ -121,7 +122,10 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
 
 def _build_server(settings: WorkerSettings, servicer: WorkerServicer, metrics: ServiceMetrics) -> AbstractAsyncContextManager[RpcServer]:
     binding = ServiceBinding(
-        SERVICE, lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server), large_methods=("Generate",)
+        SERVICE,
+        lambda server: worker_pb2_grpc.add_WorkerServicer_to_server(servicer, server),
+        large_methods=("Generate", "Forward"),
+        max_message_bytes=MAX_FORWARD_BYTES,
     )
     return rpc_server(
         host=settings.host,

@@ -9,6 +9,7 @@ from roost.cluster.embedding import Embedding
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES
 from roost.cluster.worker_state import CacheResult
+from roost.relay.messages import HttpChunk, HttpRequest
 from roost.v1 import state_pb2, worker_pb2
 from roost.worker.core.request_status import GenerationPhase, RequestStatus
 from roost.worker.engines.interface import FinishReason, ResumePolicy
@@ -52,7 +53,17 @@ _POLICIES_FROM_WIRE: Mapping[worker_pb2.ResumePolicy.ValueType, ResumePolicy] = 
 }
 
 
-def generation_request_from_wire(wire: worker_pb2.GenerateRequest) -> GenerationRequest:
+def forward_request_from_wire(wire: worker_pb2.ForwardRequest) -> GenerationRequest:
+    """Decode and validate a forwarded request. Raises InvalidField."""
+    flat = list(wire.headers)
+    if len(flat) % 2:
+        raise InvalidField("headers", "must alternate names and values")
+    headers = tuple(zip(flat[::2], flat[1::2], strict=True))
+    http = HttpRequest(wire.path, wire.body, headers, wire.method, wire.stream, wire.continuable, wire.deterministic)
+    return generation_request_from_wire(wire.envelope, http)
+
+
+def generation_request_from_wire(wire: worker_pb2.GenerateRequest, http: HttpRequest | None = None) -> GenerationRequest:
     """Decode and validate a request. Raises InvalidField with the proto field name."""
     return GenerationRequest(
         model=wire.model,
@@ -79,6 +90,7 @@ def generation_request_from_wire(wire: worker_pb2.GenerateRequest) -> Generation
         logprobs=wire.logprobs if wire.HasField("logprobs") else None,
         chat=_chat_from_wire(wire) if wire.messages or wire.chat_options_json else None,
         embedding=Embedding(tuple(wire.embed), wire.dimensions) if wire.embed else None,
+        http=http,
     )
 
 
@@ -167,6 +179,14 @@ def generation_request_to_wire(request: GenerationRequest) -> worker_pb2.Generat
 
 def generation_event_to_wire(event: GenerationEvent) -> worker_pb2.GenerateResponse:
     match event:
+        case HttpChunk():
+            response = worker_pb2.GenerateResponse()
+            chunk = response.http
+            chunk.body, chunk.tokens, chunk.stream = event.body, event.tokens, event.is_stream
+            if event.status:
+                chunk.status, chunk.continuation = event.status, event.is_continuation
+                chunk.headers.extend([part for header in event.headers for part in header])
+            return response
         case NumberedToken(index, token_id, text, delta):
             return worker_pb2.GenerateResponse(token=worker_pb2.Token(index=index, id=token_id, text=text, delta_json=delta))
         case AcceptedEvent():

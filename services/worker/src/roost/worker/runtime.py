@@ -13,9 +13,11 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.deltas import is_plain_text
 from roost.cluster.embedding import Input
-from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, RoostError
+from roost.cluster.errors import EngineFailed, HandedOver, InvalidField, ModelInUse, ModelLoadFailed, NoCapacity, NotServedHere, RoostError
 from roost.cluster.victims import NO_PREFERRED_VICTIMS, Victims
 from roost.cluster.worker_state import CacheResult
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import CHAT, HTTP_ENGINES
 from roost.service.telemetry.logs import get_logger
 from roost.worker.control.restart import Restart
 from roost.worker.core.effects import Effect, Grant, Ready, Reject, ReportChange
@@ -23,6 +25,7 @@ from roost.worker.core.jobs import Holder, Job
 from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
+from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import Exported, Finished, GeneratedToken, PrefillDone, PrefillProgress, Resume, Sampling, Stalled
 from roost.worker.metrics import WorkerMetrics
 from roost.worker.model_host import ModelHost
@@ -79,7 +82,7 @@ class Runtime:
             self._count_rejection(model)
             raise
 
-    async def generate(
+    async def generate(  # noqa: C901
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None
     ) -> AsyncGenerator[GenerationEvent | Exported, None]:
         """Run one request. Yield AcceptedEvent, optionally StartedEvent, the tokens, then CompletedEvent (or Exported on migration).
@@ -91,7 +94,9 @@ class Runtime:
         ModelLoadFailed, NoCapacity (memory is pinned or the engine is busy), InvalidField (engine-side checks) or EngineFailed.
         """
         with self.count_rejections(request.model, request.decision_id):
-            await self._preflight(self.core.catalogue.get(request.model), request.engine_input)
+            spec = self.core.catalogue.get(request.model)
+            engine_input = _engine_input(request, spec)
+            await self._preflight(spec, engine_input)
         job, sampling, position = self._admit(request)
         progress = progress or RequestProgress()
         progress.accepted(job, request.generated.first_index)
@@ -104,16 +109,18 @@ class Runtime:
             progress.granted(self._clock(), job.lease.residency.ready_at)
             model = self.host.model(job)
             resume = await _attach_kv_cache(request.resume, state)
-            async with aclosing(boundary.generate(model, job.model, request.engine_input, sampling, resume)) as events:
+            async with aclosing(boundary.generate(model, job.model, engine_input, sampling, resume)) as events:
                 async for event in events:
-                    if isinstance(event, GeneratedToken):
+                    if isinstance(event, HttpChunk):
+                        yield self._count_chunk(request, job, progress, event)
+                    elif isinstance(event, GeneratedToken):
                         yield self._count_token(request, job, progress, event)
                     elif isinstance(event, Stalled):
                         self._handle_stall(request, job, progress, event)
                     elif (outgoing := self._handle_event(event, progress, accepted, model.fingerprint)) is not None:
                         yield outgoing
             completed = self._complete(request, job, progress)
-            result = "ok"
+            result = "refused" if progress.is_rejected else "ok"
         except EngineFailed as error:
             self.core.failures.request_failed(job.model, request.request_id, error)
             if error.is_model_lost:
@@ -225,12 +232,13 @@ class Runtime:
 
     # --- admission and release ---
 
-    async def _preflight(self, spec: ModelSpec, prompt: Input = "") -> None:
+    async def _preflight(self, spec: ModelSpec, prompt: Input | UpstreamBody = "") -> None:
         """Run preflight checks before queueing, loading or evicting anything. Raises InvalidField or ModelLoadFailed."""
-        self._checks.check_prompt(spec, prompt)
+        if not isinstance(prompt, UpstreamBody):
+            self._checks.check_prompt(spec, prompt)
         if self.core.cache.find(spec.name) is CacheResult.COLD_START and not self.core.is_draining:
             await self._checks.check_model(spec)
-            if isinstance(prompt, Chat):
+            if isinstance(prompt, Chat) or (isinstance(prompt, UpstreamBody) and prompt.route is CHAT):
                 await self._checks.check_chat(spec)
 
     def _on_preflight_failure(self, error: ModelLoadFailed) -> None:
@@ -239,8 +247,11 @@ class Runtime:
 
     def _admit(self, request: GenerationRequest) -> tuple[Job, Sampling, int]:
         """Queue the request and lease its model in one step, so that a load can start before a slot is free."""
-        with self.count_rejections(request.model, request.decision_id):
-            sampling = request.sampling_for(self.core.catalogue.get(request.model))
+        if request.http is not None:
+            sampling = Sampling(0, request_id=request.request_id)  # the body has the parameters
+        else:
+            with self.count_rejections(request.model, request.decision_id):
+                sampling = request.sampling_for(self.core.catalogue.get(request.model))
         if sampling.seed is None and sampling.temperature > 0:
             sampling = replace(sampling, seed=secrets.randbits(32))
         now = self._clock()
@@ -333,16 +344,27 @@ class Runtime:
             raise HandedOver(self.core.node_id)
 
     def _count_token(self, request: GenerationRequest, job: Job, progress: RequestProgress, token: GeneratedToken) -> NumberedToken:
-        index = progress.token(self._clock())
         if token.delta and progress.is_plain_text:
             progress.is_plain_text = is_plain_text(token.delta)
+        return NumberedToken(self._record_tokens(request, job, progress, 1), token.id, token.text, token.delta)
+
+    def _count_chunk(self, request: GenerationRequest, job: Job, progress: RequestProgress, chunk: HttpChunk) -> HttpChunk:
+        progress.is_plain_text = chunk.is_plain_text
+        progress.is_rejected |= chunk.status >= 400
+        if chunk.tokens:
+            self._record_tokens(request, job, progress, chunk.tokens)
+        return chunk
+
+    def _record_tokens(self, request: GenerationRequest, job: Job, progress: RequestProgress, count: int) -> int:
+        """Count tokens in the metrics, and return the index of the first."""
+        index = progress.token(self._clock(), count)
         before = request.generated
         if before.handed_over_s is not None and index == before.first_index:
             self._metrics.record_migration_pause(job.model, before.handed_over_s + progress.first_token_s, used_state=progress.used_state)
         if index == 0:
             self._metrics.first_token(job.model, job.cache_result, progress.first_token_s)
-        self._metrics.generated(job.model)
-        return NumberedToken(index, token.id, token.text, token.delta)
+        self._metrics.generated(job.model, count)
+        return index
 
     def _complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         if progress.reason is None:
@@ -360,6 +382,15 @@ class Runtime:
         )
         self._metrics.completed(job.model, completed, progress.tokens_here)
         return completed
+
+
+def _engine_input(request: GenerationRequest, spec: ModelSpec) -> Input | UpstreamBody:
+    """Return what the engine gets. Raises NotServedHere or InvalidField for a request that cannot be forwarded."""
+    if request.http is None:
+        return request.engine_input
+    if spec.engine not in HTTP_ENGINES:
+        raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
+    return UpstreamBody(request.http, request.model, spec)
 
 
 async def _attach_kv_cache(resume: Resume | None, state: PendingKvCache | None) -> Resume | None:

@@ -13,7 +13,7 @@ from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, 
 from roost.service.process.request_memory import RequestMemory
 from roost.service.telemetry.tracing import Spans
 from roost.v1 import worker_pb2, worker_pb2_grpc
-from roost.worker.codec import CACHE_RESULTS, generation_id_from_wire, generation_request_from_wire
+from roost.worker.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
 from roost.worker.control.reporter import Reporter
 from roost.worker.requests.delivery import Deliveries
 from roost.worker.requests.kv_transfer import KvTransfer
@@ -46,6 +46,20 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
                 held.enter_context(self._request_memory.holding(*memory_of(generation)))
             parent = request.traceparent
             del request  # free the duplicate of the prompt
+            write = held.enter_context(generation_spans(self._spans, generation, parent, context.write)) if parent else context.write
+            await self._deliveries.deliver(generation, write)
+
+    async def Forward(  # type: ignore[override]  # as Generate
+        self,
+        request: worker_pb2.ForwardRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.ForwardRequest, worker_pb2.GenerateResponse],
+    ) -> None:
+        with ExitStack() as held:
+            with self._runtime.count_rejections(request.envelope.model, request.envelope.decision_id):
+                generation = forward_request_from_wire(request)
+                held.enter_context(self._request_memory.holding(*memory_of(generation)))
+            parent = request.envelope.traceparent
+            del request  # free the duplicate of the body
             write = held.enter_context(generation_spans(self._spans, generation, parent, context.write)) if parent else context.write
             await self._deliveries.deliver(generation, write)
 

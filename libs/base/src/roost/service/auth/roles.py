@@ -49,6 +49,7 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     },
     "roost.v1.Worker": {
         "Generate": _REQUESTING,
+        "Forward": _REQUESTING,
         "ListModels": _ALL,
         "GetState": _ALL,
         "LoadModel": _COMMANDING,

@@ -9,6 +9,7 @@ import grpc
 
 from roost.service.tls import TlsFiles, channel_credentials
 
+MAX_FORWARD_BYTES: Final = 80 << 20  # a forwarded body may have 64 MiB, beside the text to continue
 MAX_MESSAGE_BYTES: Final = 16 << 20  # a prompt may have 8 MiB
 MAX_HEADERS_BYTES: Final = 64 * 1024  # per call; large tokens plus proxy and trace headers exceed gRPC's default of 8 KiB
 MAX_REPORT_BYTES: Final = 2 << 20  # limit for servers that accept no prompts; a report of 10,000 models is 1 MiB
@@ -52,7 +53,7 @@ def keepalive_options(every_s: float, timeout_s: float) -> tuple[tuple[str, int]
 
 
 _OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_FORWARD_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     *keepalive_options(KEEPALIVE_S, KEEPALIVE_TIMEOUT_S),
     ("grpc.initial_reconnect_backoff_ms", round(RECONNECT_S[0] * 1000)),

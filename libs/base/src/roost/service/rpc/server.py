@@ -42,6 +42,7 @@ class ServiceBinding:
     name: str
     add: Callable[[grpc.aio.Server], None]
     large_methods: tuple[str, ...] = ()
+    max_message_bytes: int = MAX_MESSAGE_BYTES
 
 
 class RpcServer:
@@ -115,7 +116,7 @@ def _create_listener(
     front: Front, chain: Sequence[WrappingInterceptor], services: Sequence[ServiceBinding], *, shares_port: bool
 ) -> Listener:
     large_methods = [f"/{service.name}/{method}" for service in services for method in service.large_methods]
-    max_message_bytes = MAX_MESSAGE_BYTES if large_methods else MAX_REPORT_BYTES
+    max_message_bytes = max(service.max_message_bytes for service in services) if large_methods else MAX_REPORT_BYTES
     if front == "native":
         return NativeListener(
             (*chain, ReceiveLimitInterceptor(None, large_methods)), max_message_bytes=max_message_bytes, shares_port=shares_port

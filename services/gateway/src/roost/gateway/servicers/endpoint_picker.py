@@ -12,9 +12,9 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import MAX_REQUEST_ID
+from roost.gateway.builtin.request import read_model
 from roost.gateway.endpoints import Endpoints
-from roost.gateway.openai.asking import read_model
-from roost.gateway.openai.refusals import Refusal, refusal_of
+from roost.gateway.http.errors import ApiError, api_error_of
 from roost.v1 import endpoint_picking_pb2 as wire
 from roost.v1.endpoint_picking_pb2_grpc import ExternalProcessorServicer
 
@@ -54,7 +54,7 @@ class EndpointPicker(ExternalProcessorServicer):
                 for response in await self._process_message(part, buffered):
                     yield response
         except RoostError as error:  # respond to the proxy's client; a gRPC error would look like a picker outage
-            yield _error_response(refusal_of(error))
+            yield _error_response(api_error_of(error))
 
     async def _process_message(self, part: wire.ProcessingRequest, buffered: _BufferedRequest) -> Sequence[wire.ProcessingResponse]:
         """Process one ext_proc message. Requests are buffered until the body names the model; responses pass through unchanged."""
@@ -121,7 +121,7 @@ def _part(body: bytes, *, is_last: bool) -> wire.BodyResponse:
     return wire.BodyResponse(response=wire.CommonResponse(body_mutation=wire.BodyMutation(streamed_response=streamed)))
 
 
-def _error_response(refusal: Refusal) -> wire.ProcessingResponse:
+def _error_response(refusal: ApiError) -> wire.ProcessingResponse:
     headers = wire.HeaderMutation()
     for name, value in ((b"content-type", b"application/json"), *refusal.headers()):
         _set(headers, name.decode(), value.decode())

@@ -12,10 +12,10 @@ from grpc import aio
 from roost.client import Completed, Event, RoostClient, Token
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.errors import InvalidField
+from roost.gateway.builtin.response import numbers_of
 from roost.gateway.codec import InferenceRequestMessage, event_to_wire, gateway_request_from_wire
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.generations import Generations
-from roost.gateway.openai.answering import numbers_of
 from roost.service.codec.workers import catalogue_model_to_wire
 from roost.service.telemetry.tracing import enter_trace
 from roost.v1 import inference_pb2, inference_pb2_grpc
@@ -59,7 +59,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
 
     async def _run(self, request: InferenceRequestMessage) -> AsyncGenerator[Event, None]:
         with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
-            async with aclosing(with_translated_errors(self._generations.run(gateway_request_from_wire(request)))) as events:
+            async with aclosing(with_translated_errors(self._generations.generate(gateway_request_from_wire(request)))) as events:
                 async for event in events:
                     yield event
 

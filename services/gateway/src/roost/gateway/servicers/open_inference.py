@@ -143,7 +143,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
     async def _texts(self, request: wire.ModelInferRequest, parsed: TextRequest) -> AsyncGenerator[str, None]:
         call = GatewayRequest(PROTOCOL, request.model_name, parsed.prompt, request.id[:128] or uuid.uuid4().hex, parsed.options)
         with self._generations.request_memory.holding(REQUEST_MEMORY_FACTOR * request.ByteSize()):
-            async with aclosing(with_translated_errors(self._generations.run(call))) as events:
+            async with aclosing(with_translated_errors(self._generations.generate(call))) as events:
                 async for event in events:
                     if isinstance(event, Token) and event.text:
                         yield event.text

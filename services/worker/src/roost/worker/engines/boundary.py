@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Protocol
+from typing import Protocol, cast
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, RoostError, message_of
 from roost.service.telemetry.logs import get_logger
+from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import NO_EMBEDDINGS, Embedder, Engine, GenerationEvent, LoadedModel, Resume, Sampling
 
 log = get_logger()
@@ -23,6 +24,13 @@ class Closable(Protocol):
     """A loaded model or an engine."""
 
     async def close(self) -> None: ...
+
+
+class Forwarding(Protocol):
+    """A loaded model of an engine in HTTP_ENGINES."""
+
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """See `Forwarder.forward`."""
 
 
 async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
@@ -52,11 +60,16 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
 
 
 async def generate(
-    model: LoadedModel, name: str, prompt: Input, sampling: Sampling, resume: Resume | None = None
+    model: LoadedModel, name: str, prompt: Input | UpstreamBody, sampling: Sampling, resume: Resume | None = None
 ) -> AsyncGenerator[GenerationEvent, None]:
-    """Run a generation or embedding request on a model, converting unexpected errors to EngineFailed."""
+    """Run a generation, embedding or forwarded request on a model, converting unexpected errors to EngineFailed."""
     try:
-        source = _embed(model, prompt, sampling.request_id) if isinstance(prompt, Embedding) else model.generate(prompt, sampling, resume)
+        if isinstance(prompt, UpstreamBody):
+            source = cast("Forwarding", model).forward(prompt, sampling.request_id, resume)
+        elif isinstance(prompt, Embedding):
+            source = _embed(model, prompt, sampling.request_id)
+        else:
+            source = model.generate(prompt, sampling, resume)
         async with aclosing(source) as events:
             async for event in events:
                 yield event

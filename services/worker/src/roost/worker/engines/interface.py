@@ -14,6 +14,7 @@ from typing import Final, Protocol, runtime_checkable
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
+from roost.relay.messages import HttpChunk
 from roost.worker.engines.byte_chunks import ByteChunks
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
@@ -185,7 +186,7 @@ class Exported:
     state: KvCache | None
 
 
-GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | Finished | Exported
+GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | HttpChunk | Finished | Exported
 
 
 class LoadedModel(Protocol):

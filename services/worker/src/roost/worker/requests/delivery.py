@@ -56,7 +56,9 @@ class Delivery:
 
     def can_migrate(self, why: MigrationReason) -> bool:
         """Return whether another worker can resume it. A rerun may fail, so it is risked only when the drain's grace period is over."""
-        return self.request.is_resumable and self.progress.is_plain_text and (self.progress.can_continue or why is MigrationReason.DRAIN)
+        request, progress = self.request, self.progress
+        can_rerun = progress.is_plain_text if request.http is None else request.http.is_deterministic
+        return request.is_resumable and ((progress.is_plain_text and progress.can_continue) or (can_rerun and why is MigrationReason.DRAIN))
 
     async def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` to completion. If `abort` is called first, raise the error passed to it."""

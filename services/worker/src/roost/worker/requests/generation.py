@@ -12,6 +12,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
 from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
 from roost.cluster.worker_state import CacheResult
+from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
 from roost.worker.requests.resume_point import NOTHING_GENERATED, Generated
@@ -51,12 +52,16 @@ class GenerationRequest(SamplingParams):
     chat: Chat | None = None
     embedding: Embedding | None = None
     spare_copies: tuple[str, ...] = ()
+    http: HttpRequest | None = None  # set by Forward, in place of a prompt
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
         check_model_name(self.model)
         check_priority(self.priority)
-        if self.chat is None and self.embedding is None:
+        if self.http is not None:
+            if len(self.http.body) > MAX_BODY_BYTES:
+                raise InvalidField("body", f"has {len(self.http.body)} bytes; at most {MAX_BODY_BYTES} are allowed")
+        elif self.chat is None and self.embedding is None:
             _check_prompt(self.prompt)
         elif self.prompt or (self.chat and self.embedding):
             raise InvalidField("embed" if self.chat is None else "messages", "set only one of prompt, messages and embed")
@@ -218,4 +223,4 @@ class CompletedEvent:
     approximate_because: str = ""
 
 
-GenerationEvent = AcceptedEvent | StartedEvent | NumberedToken | CompletedEvent
+GenerationEvent = AcceptedEvent | StartedEvent | NumberedToken | HttpChunk | CompletedEvent

@@ -7,11 +7,14 @@ from typing import Final
 
 from roost.worker.requests.generation import GenerationRequest
 
+FORWARD_COPIES: Final = 2  # of a forwarded body: as received, and as sent to the server
 RECEIVE_OVERHEAD: Final = 9  # measured extra copies during receipt: chunks, joined bytes, parsed message and the next request
 
 
 def memory_of(request: GenerationRequest) -> tuple[int, int]:
     """Return the bytes that a request holds, and the extra bytes needed to receive it. One emoji makes an ASCII string 4 times larger."""
+    if request.http is not None:
+        return FORWARD_COPIES * len(request.http.body), FORWARD_COPIES * len(request.http.body)
     texts = [request.prompt, request.generated.text]
     if request.chat is not None:
         texts += [text for message in request.chat.messages for text in (message.content, message.more)]

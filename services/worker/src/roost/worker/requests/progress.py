@@ -22,6 +22,7 @@ class RequestProgress:
         self.request_export: Callable[[int], None] | None = None  # see PrefillDone
         self.is_plain_text = True  # false once a tool call or reasoning was sent: then no other worker can resume it
         self.can_continue = True  # see PrefillDone
+        self.is_rejected = False  # the model server rejected a forwarded request
         self.reason: FinishReason | None = None
         self._resumed_from = 0
         self._reported_tokens = -1
@@ -58,13 +59,13 @@ class RequestProgress:
         self.can_continue = read.can_continue
         self.approximate_because = self.approximate_because or read.approximate_because
 
-    def token(self, now: float) -> int:
-        """Record one token and return its index, counted from 0 or from the resume point."""
+    def token(self, now: float, count: int = 1) -> int:
+        """Record tokens and return the index of the first, counted from 0 or from the resume point."""
         if self._first_at is None:
             self._first_at = now
         self._last_at = now
-        self.tokens += 1
-        return self.tokens - 1
+        self.tokens += count
+        return self.tokens - count
 
     def running_status(self, now: float) -> RequestStatus | None:
         """Return the prefill or decode status, or None if the request has no slot yet."""

@@ -20,6 +20,8 @@ from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import LLAMA_SERVER
 from roost.worker.engines.gguf.engine import FileSource, GgufEngine, batch_tokens_of
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
+from roost.worker.engines.http.pool import ConnectionPool
+from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import GenerationEvent, Resume, Sampling
 from roost.worker.engines.llama_server.slots import FOLDER, SlotMemory
 from roost.worker.engines.openai.client import CONNECT_TIMEOUT_S
@@ -85,7 +87,8 @@ class LlamaServerModel:
         server = Server.of(self._spec, source=f"{address}/v1#{self._spec.name}")
         dialect = LlamaServer(address, get_str(ready, "fingerprint"), get_int(ready, "vocabulary"), can_chat=ready.get("chats") is True)
         memory.connect(self._client, address, get_int(ready, "token_bytes"))
-        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, seats=memory)
+        pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),))
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, seats=memory, pool=pool)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
         async with aclosing(self._relay(lambda upstream: upstream.generate(prompt, sampling, resume))) as events:
@@ -97,6 +100,10 @@ class LlamaServerModel:
         async with aclosing(self._relay(lambda upstream: upstream.embed(embedding, request_id))) as events:
             async for event in events:
                 yield event
+
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """See `Forwarder.forward`."""
+        return self._relay(lambda upstream: upstream.forward(request, request_id, resume))
 
     async def _relay(self, call: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
         """Relay a request's events, counting each as activity for the stall detector. Report a dead process as a lost model."""

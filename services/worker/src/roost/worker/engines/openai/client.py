@@ -13,6 +13,7 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
+from roost.worker.engines.http.pool import ConnectionPool
 from roost.worker.engines.openai.proxies import proxy_to
 from roost.worker.engines.openai.wire import Server
 
@@ -39,6 +40,15 @@ async def open_client(spec: ModelSpec, environment: Mapping[str, str]) -> httpx.
         )
     except (httpx.InvalidURL, ValueError) as error:
         raise ModelLoadFailed(spec.name, f"{server} cannot be asked through the proxy that the environment names: {error}") from error
+
+
+async def open_pool(spec: ModelSpec, environment: Mapping[str, str]) -> ConnectionPool | None:
+    """Return direct connections for forwarding, or None if the server needs a proxy or a password in its URL. Raises ModelLoadFailed."""
+    url = Server.of(spec).base_url
+    if "@" in url or await proxy_to(url, environment):
+        return None
+    headers = tuple((name.lower(), value) for name, value in _authorization(spec, environment).items())
+    return ConnectionPool(url, headers, _certificates(spec, is_used=True) if url.startswith("https:") else None)
 
 
 async def send(client: httpx.AsyncClient, request: httpx.Request) -> httpx.Response:

@@ -37,6 +37,9 @@ class UpstreamRequest:
 class Dialect(Protocol):
     """What one kind of server understands."""
 
+    continues: Continues
+    can_chat: bool
+
     @property
     def fingerprint(self) -> str:
         """See `LoadedModel.fingerprint`."""
@@ -50,13 +53,14 @@ class Completions:
 
     def __init__(self, server: Server, fingerprint: str = "", continues: Continues = Continues.NOTHING) -> None:
         self._server = server
-        self._continues = continues
+        self.continues = continues
+        self.can_chat = True
         self.fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
 
     def ask(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
         """See `Dialect.ask`."""
         url = f"{self._server.base_url}{path_of(prompt)}"
-        is_continued = can_continue(prompt, self._continues)
+        is_continued = can_continue(prompt, self.continues)
         if resume is None or not resume.first_index:
             return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
@@ -74,7 +78,8 @@ class LlamaServer:
     def __init__(self, root_url: str, fingerprint: str, vocabulary: int, *, can_chat: bool = True) -> None:
         self._url = f"{root_url}/completion"
         self._chats = Completions(Server(f"{root_url}/v1", "", 0.0, 0.0, "none", lists_all=False), fingerprint, Continues.BOTH)
-        self._can_chat = can_chat
+        self.can_chat = can_chat
+        self.continues = Continues.BOTH
         self._vocabulary = vocabulary
         self.fingerprint = fingerprint
 
@@ -93,7 +98,7 @@ class LlamaServer:
 
     def _ask_chat(self, chat: Chat, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
         """By its chat API, which knows tools and reasoning and tells no ids."""
-        if not self._can_chat:
+        if not self.can_chat:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         ask = self._chats.ask(chat, sampling, resume)
         return replace(ask, body={**ask.body, "return_progress": True})

@@ -15,7 +15,7 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
-from roost.worker.engines.openai.client import answer_to, open_client
+from roost.worker.engines.openai.client import answer_to, open_client, open_pool
 from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.model import NO_SUCH_WAY, OpenAIModel
 from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continues
@@ -61,6 +61,7 @@ class OpenAIEngine:
         client = await open_client(spec, self._environment)
         try:
             owner = await _check(spec, server, client)
+            pool = await open_pool(spec, self._environment)
             call = server.residency_call(is_wanted=True)
             if call is not None:
                 await _call(spec, server, client, call)
@@ -68,7 +69,7 @@ class OpenAIEngine:
             await client.aclose()
             raise
         dialect = Completions(server, continues=CONTINUES_BY_OWNER.get(owner, Continues.NOTHING))
-        model = OpenAIModel(spec, server, client, dialect, first_words=TtftLimit())
+        model = OpenAIModel(spec, server, client, dialect, first_words=TtftLimit(), pool=pool)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
 

@@ -22,6 +22,10 @@ from roost.cluster.chat import Chat, Prompt, text_of_prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, InvalidField, RoostError, message_of
 from roost.worker.engines.cancel_scope import CancelScope, ScopeCancelled
+from roost.worker.engines.http.forwarder import Forwarder, Sender, ServerTraits
+from roost.worker.engines.http.httpx_sender import HttpxSender
+from roost.worker.engines.http.pool import ConnectionPool
+from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import (
     NO_EMBEDDINGS,
     PREFILL_PROGRESS_S,
@@ -108,7 +112,7 @@ class OpenAIModel:
     `first_words` None: somebody else watches over the server.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917
         self,
         spec: ModelSpec,
         server: Server,
@@ -116,6 +120,7 @@ class OpenAIModel:
         dialect: Dialect | None = None,
         first_words: TtftLimit | None = None,
         seats: SlotPool = NO_SEATS,
+        pool: ConnectionPool | None = None,
     ) -> None:
         self._spec = spec
         self._server = server
@@ -129,6 +134,10 @@ class OpenAIModel:
         self._lifeline = CancelScope()
         self._now = asyncio.get_running_loop().time
         self._watch = ServerWatch(server, client)
+        self._pool = pool
+        fallback: Sender = HttpxSender(client, server.base_url)
+        traits = ServerTraits(self._dialect.fingerprint, self._dialect.continues, seats, first_words, self._dialect.can_chat)
+        self._forwarder = Forwarder(spec, server, pool or fallback, fallback, self._watch, traits)
 
     @property
     def is_open(self) -> bool:
@@ -138,7 +147,7 @@ class OpenAIModel:
     @property
     def is_waiting(self) -> bool:
         """Whether somebody waits for the server now."""
-        return self._waiting > 0
+        return self._waiting > 0 or self._forwarder.is_waiting
 
     @property
     def max_parallel(self) -> int:
@@ -148,6 +157,12 @@ class OpenAIModel:
     def fingerprint(self) -> str:
         """See `LoadedModel.fingerprint`."""
         return self._dialect.fingerprint
+
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """See `Forwarder.forward`."""
+        if not self.is_open:
+            raise self._ended()
+        return self._forwarder.forward(request, request_id, resume)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
         """See `LoadedModel.generate`. A token here is what the server sends at once; ids are -1, and resuming is by text."""
@@ -363,11 +378,18 @@ class OpenAIModel:
 
     async def wait_lost(self) -> str:
         """See `LoadedModel.wait_lost`."""
-        return await self._watch.wait_lost(lambda: self._left.tidy(self._now()))
+        return await self._watch.wait_lost(self._check_timeouts)
+
+    def _check_timeouts(self) -> None:
+        self._left.tidy(self._now())
+        self._forwarder.check_timeouts()
 
     def hang_up(self) -> None:
         """Ends what runs. Idempotent."""
         self._lifeline.cancel()
+        self._forwarder.abort(self._ended())
+        if self._pool is not None:
+            self._pool.close()
 
     async def close(self) -> None:
         """See `LoadedModel.close`."""

@@ -145,7 +145,7 @@ def _chunk(event: Mapping[str, object]) -> Chunk:
         finish_reason="length" if finish_reason in _LENGTH else finish_reason,
         prompt_tokens=_count(counts.get("prompt_tokens")),
         completion_tokens=_count(counts.get("completion_tokens")),
-        prompt_token_s=_prompt_token_s(event),
+        prompt_token_s=prompt_token_s(event),
     )
 
 
@@ -161,11 +161,11 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
         prompt_tokens=_count(event.get("tokens_evaluated")),
         completion_tokens=_count(event.get("tokens_predicted")),
         is_done=is_last,
-        prompt_token_s=_prompt_token_s(event),
+        prompt_token_s=prompt_token_s(event),
     )
 
 
-def _prompt_token_s(event: Mapping[str, object]) -> float:
+def prompt_token_s(event: Mapping[str, object]) -> float:
     """By llama-server's `timings`. A few tokens take as long as one, so they say nothing."""
     timings = event.get("timings")
     if not isinstance(timings, dict) or _count(timings.get("cache_n")) < 0 or _count(timings.get("prompt_n")) < FEW_TOKENS:

@@ -11,7 +11,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed
-from roost.gateway.openai.naming import header
+from roost.gateway.http.request_ids import header
 
 # What is served by this machine, and what is no web page: no site can give itself such an origin.
 _HERE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?|(app|capacitor|file|tauri|vscode-file|vscode-webview)://.*")

@@ -7,8 +7,8 @@ from typing import Final
 from starlette.types import Scope
 
 from roost.cluster.errors import NotAllowed, NotIdentified
+from roost.gateway.http.request_ids import header
 from roost.gateway.http_server import CERTIFICATE_NAMES
-from roost.gateway.openai.naming import header
 from roost.service.auth.callers import Caller, caller_from_certificate, parse_bearer_token
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
@@ -33,7 +33,7 @@ class HttpAuthenticator:
         if self._tokens is None and not self._terms.has_certificates:
             return None, ""
         if self._tokens is not None:
-            authorization = header(scope, b"authorization")
+            authorization = authorization_of(scope)
             if (found := self._tokens.caller(authorization)) is not None:
                 return _authorized(found), authorization
             # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
@@ -50,6 +50,12 @@ class HttpAuthenticator:
         if found is None:
             raise NotIdentified
         _authorized(found)
+
+
+def authorization_of(scope: Scope) -> str:
+    """Return the request's token as an Authorization value. Anthropic's clients send it in X-Api-Key."""
+    authorization, key = header(scope, b"authorization"), header(scope, b"x-api-key")
+    return f"Bearer {key}" if key and not parse_bearer_token(authorization).startswith(PREFIX) else authorization
 
 
 def _authorized(caller: Caller) -> Caller:

@@ -10,16 +10,18 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from roost.cluster.errors import NotAllowed, NotIdentified, RoostError
+from roost.gateway.http.application import HEALTH_PATHS
+from roost.gateway.http.authentication import HttpAuthenticator, authorization_of
+from roost.gateway.http.errors import api_error_of, style_of
+from roost.gateway.http.origins import AllowedOrigins
+from roost.gateway.http.request_ids import header, request_id_of
 from roost.gateway.open_requests import OpenRequest, OpenRequests
-from roost.gateway.openai.authentication import HttpAuthenticator
-from roost.gateway.openai.naming import header, request_id_of
-from roost.gateway.openai.pages import AllowedOrigins
-from roost.gateway.openai.refusals import refusal_of
 from roost.service.auth.callers import caller, parse_bearer_token
 from roost.service.process.addresses import join
 from roost.service.telemetry.logs import get_logger
 
-OPEN_PATHS: Final = frozenset({"/health", "/healthz", "/"})  # probes have no credentials
+OPEN_PATHS: Final = frozenset(HEALTH_PATHS)  # probes have no credentials
+STREAM_TYPES: Final = ("text/event-stream", "application/x-ndjson")
 TOKEN_POLL_S: Final = 1.0
 MAX_LOGGED_CHARACTERS: Final = 200  # of a value that the client chose
 
@@ -88,25 +90,27 @@ class _ResponseProgress:
     async def _send_and_record(self, message: Message) -> None:
         await self._send(message)
         self._has_started = True
-        self._is_open_stream = header(message, b"content-type").startswith("text/event-stream") if "headers" in message else False
+        self._is_open_stream = header(message, b"content-type").startswith(STREAM_TYPES) if "headers" in message else False
 
     async def fail(self, scope: Scope, receive: Receive, error: RoostError) -> None:
         """Send the error as the response, or as the last event of a stream that has started."""
-        refusal = refusal_of(error)
+        api_error = api_error_of(error)
         if self._is_open_stream:
-            await self._send({"type": "http.response.body", "body": refusal.event()})
+            await self._send({"type": "http.response.body", "body": style_of(scope["path"]).event(api_error)})
         elif not self._has_started:
-            headers = {"x-request-id": request_id_of(scope), **{name.decode(): value.decode() for name, value in refusal.headers()}}
-            await Response(refusal.body(), refusal.status, headers, "application/json")(scope, receive, self._send)
+            headers = {"x-request-id": request_id_of(scope), **{name.decode(): value.decode() for name, value in api_error.headers()}}
+            await Response(style_of(scope["path"]).body(api_error), api_error.status, headers, "application/json")(
+                scope, receive, self._send
+            )
 
 
 def _log_rejection(scope: Scope, error: NotIdentified | NotAllowed) -> None:
     """Log the event and fields that gRPC rejections have. Neither the token nor the query string is logged."""
-    unidentified = "unknown token" if parse_bearer_token(header(scope, b"authorization")) else "nobody"
+    unidentified = "unknown token" if parse_bearer_token(authorization_of(scope)) else "nobody"
     get_logger().warning(
         "call_refused",
         method=f"{scope['method']} {scope['path']}"[:MAX_LOGGED_CHARACTERS],
         caller=error.caller if isinstance(error, NotAllowed) else unidentified,
         peer=join(*scope["client"]) if scope.get("client") else "unknown",
-        status=refusal_of(error).status,
+        status=api_error_of(error).status,
     )

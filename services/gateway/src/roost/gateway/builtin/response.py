@@ -10,22 +10,18 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final, NotRequired, TypedDict
 
-from roost.client import Completed, Embedding, Event, FinishReason, Phase, Progress, Scheduled, Token, Usage
+from roost.client import Completed, Embedding, Event, FinishReason, Progress, Token, Usage
 from roost.cluster.chat import Chat
 from roost.cluster.errors import EngineFailed
-from roost.gateway.openai.asking import Question
-
-DONE: Final = b"data: [DONE]\n\n"
-# Signs of life, one a second, before the first is handed on: until then a refusal can still have a status of its own. Between tokens
-# they keep proxies from taking the connection for an unused one, which most do after a minute.
-QUIET: Final = 3
+from roost.gateway.builtin.request import Question
+from roost.gateway.http.keepalive import keepalive_comment
+from roost.relay.sse import DONE
 
 _REASONS: Final = {  # all else is a stop
     FinishReason.CONTENT_FILTER: "content_filter",
     FinishReason.LENGTH: "length",
     FinishReason.TOOL_CALLS: "tool_calls",
 }
-_PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}
 
 _quoted: Final = json.encoder.encode_basestring  # as json.dumps does it, which makes an encoder each time
 
@@ -56,18 +52,11 @@ class Writing:
         self.choices = [ResponseChoice(self, index) for index in range(question.choices)]
         self._left = question.choices
         self._usage = Usage(0, 0)
-        self.worker_id = ""
-        self.action = ""
 
     @property
     def is_over(self) -> bool:
         """Whether every choice is whole."""
         return not self._left
-
-    def note(self, event: Event) -> None:
-        """Who makes it may change until the first token."""
-        if isinstance(event, Scheduled):
-            self.worker_id, self.action = event.decision.worker_id, event.decision.action.value
 
     def end(self, index: int, usage: Usage) -> None:
         """A choice is whole. The prompt that several choices continue counts once."""
@@ -132,8 +121,7 @@ class ResponseChoice:
             return last + self._writing.closing() if self._writing.is_over else last
         if isinstance(event, Progress):
             self._signs += 1
-            return b"" if self._index else sign_of_life(event, self._writing.question.model, self._signs)  # the first speaks for all
-        self._writing.note(event)
+            return b"" if self._index else keepalive_comment(event, self._writing.question.model, self._signs)  # the first speaks for all
         return b""
 
     def _token(self, token: Token) -> bytes:
@@ -175,8 +163,6 @@ class ResponseChoice:
         elif isinstance(event, Completed):
             self._reason = _reason(event)
             self._writing.end(self._index, event.usage)
-        else:
-            self._writing.note(event)
 
     def whole(self) -> dict[str, object]:
         """As it stands among the answer's choices."""
@@ -185,15 +171,6 @@ class ResponseChoice:
         likely = self._logprobs([entry for one in beside for entry in one.pop("logprobs", [])], text)
         said = {"message": {"role": "assistant", "content": text, **_joined(beside)}} if self._writing.is_chat else {"text": text}
         return {"index": self._index, **said, "logprobs": likely, "finish_reason": self._reason}
-
-
-def sign_of_life(progress: Progress, model: str, signs: int) -> bytes:
-    """A comment, which every client skips and people see; nothing for the first `signs` of them."""
-    if signs < QUIET:
-        return b""
-    eta = f", ready in {progress.eta_s:.0f} s" if progress.eta_s >= 1 else ""
-    ahead = f", {progress.ahead} ahead" if progress.ahead else ""
-    return f": {_PHASES.get(progress.phase, 'working on')} {model}{ahead}{eta}\n\n".encode()
 
 
 def of_completion(entries: list[Entry], begins_at: int) -> dict[str, object]:

@@ -1,0 +1,80 @@
+"""Split a JSON object into its top-level fields without parsing their values. The bytes of every value stay as they were written."""
+
+from __future__ import annotations
+
+import codecs
+import itertools
+import re
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+
+Fields = dict[str, Raw]
+T = TypeVar("T")
+
+MAX_FIELDS: Final = 10_000
+_SMALL_BYTES: Final = 256 * 1024  # a smaller body cannot have enough fields to take much memory
+_OBJECT: Final = msgspec.json.Decoder(Fields)
+_NULL: Final = Raw(b"null")
+_ESCAPE: Final = re.compile(rb"\\(?:\\|u[dD][89abAB]..\\u[dD][c-fC-F]..|(u[dD][89a-fA-F]..))")  # group 1: half a surrogate pair
+
+
+class _CountedName(str):
+    """A field name that makes the decoder call its hook."""
+
+    __slots__ = ()
+
+
+def split_object(body: bytes) -> Fields:
+    """Return the fields of a JSON object. Raises InvalidField."""
+    try:
+        if len(body) <= _SMALL_BYTES:
+            return _OBJECT.decode(body)
+        counter = itertools.count()
+
+        def counted(_: type, name: str) -> _CountedName:
+            if next(counter) >= MAX_FIELDS:
+                raise InvalidField("body", f"has more than {MAX_FIELDS} top-level fields")
+            return _CountedName(name)
+
+        return {str(name): raw for name, raw in msgspec.json.decode(body, type=dict[_CountedName, Raw], dec_hook=counted).items()}
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+        raise InvalidField("body", f"must be a JSON object: {error}") from None
+
+
+def repaired(body: bytes) -> bytes:
+    """Remove a byte-order mark, and replace half a surrogate pair, which clients leave when they cut an emoji, with U+FFFD."""
+    return _ESCAPE.sub(lambda escape: rb"\ufffd" if escape[1] else escape[0], body.removeprefix(codecs.BOM_UTF8))
+
+
+def join_object(fields: Fields) -> bytes:
+    """Return the JSON object with these fields."""
+    return msgspec.json.encode(fields)
+
+
+def raw(value: object) -> Raw:
+    """Return a value as a field."""
+    return Raw(msgspec.json.encode(value))
+
+
+def value_of(fields: Fields, name: str, kind: type[T]) -> T | None:
+    """Return a field's value, or None if it is absent or of another type. An integer may be written as 3.0."""
+    field = fields.get(name)
+    if field is None:
+        return None
+    try:
+        if kind is int:
+            number: Any = msgspec.json.decode(field, type=int | float)
+            return int(number) if number % 1 == 0 else None  # type: ignore[return-value]
+        return msgspec.json.decode(field, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def is_set(fields: Fields, name: str) -> bool:
+    """Return whether a field is present and not null."""
+    field = fields.get(name)
+    return field is not None and field != _NULL

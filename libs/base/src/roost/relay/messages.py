@@ -1,0 +1,63 @@
+"""A forwarded HTTP request and the parts of its response, and which headers may cross Roost."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+Headers = tuple[tuple[str, str], ...]
+"""Names are in lower case."""
+
+MAX_BODY_BYTES: Final = 64 * 1024 * 1024  # of a request
+MAX_RESPONSE_BYTES: Final = 512 * 1024 * 1024  # of a response that is not streamed; 2,048 embeddings of 4,096 digits take 190 MB
+
+_HOP_BY_HOP: Final = frozenset(
+    {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
+)
+# Credentials, and whatever could make a server take the request for another one.
+PRIVATE_REQUEST_HEADERS: Final = _HOP_BY_HOP | {
+    "accept-encoding", "api-key", "authorization", "content-encoding", "cookie", "expect", "host", "proxy-authorization", "x-api-key",
+    "x-http-method-override", "x-original-url", "x-request-id", "x-rewrite-url",
+}  # fmt: skip
+PRIVATE_RESPONSE_HEADERS: Final = _HOP_BY_HOP | {"alt-svc", "date", "server", "set-cookie", "strict-transport-security", "x-request-id"}
+
+
+@dataclass(slots=True)
+class HttpRequest:
+    """A request for a model server. `path` has `{model}` where it names the model.
+
+    `can_continue`: the response is one plain text, so another server could continue it. `is_deterministic`: a rerun should repeat it.
+    """
+
+    path: str
+    body: bytes = field(repr=False)
+    headers: Headers = (("content-type", "application/json"),)
+    method: str = "POST"
+    is_stream: bool = False
+    can_continue: bool = False
+    is_deterministic: bool = False
+
+
+@dataclass(slots=True)
+class HttpChunk:
+    """A part of a response body. The first chunk of a response has its status and headers; later chunks have status 0.
+
+    `is_stream`: the body is whole server-sent events. `is_continuation`: the server continues the text that was already sent.
+    `tokens` counts the generated tokens in the chunk: one per event, unless the server reports usage.
+    """
+
+    body: bytes
+    tokens: int = 0
+    is_stream: bool = False
+    status: int = 0
+    headers: Headers = ()
+    is_continuation: bool = False
+    is_plain_text: bool = True  # known only to the worker: the stream so far has no tool call or reasoning
+
+
+def header_of(headers: Headers, name: str) -> str:
+    """Return the first header of that name, or ""."""
+    for key, value in headers:
+        if key == name:
+            return value
+    return ""

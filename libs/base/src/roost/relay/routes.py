@@ -1,0 +1,136 @@
+"""The table of routes that are forwarded to model servers. A path that is not listed here, or in `options.routes`, never reaches one."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import LLAMA_SERVER, OPENAI, ModelSpec
+
+HTTP_ENGINES: Final = frozenset({LLAMA_SERVER, OPENAI})
+
+
+class ModelIn(enum.Enum):
+    """Where a request names its model."""
+
+    JSON = enum.auto()  # the body's `model` field
+    FORM = enum.auto()  # the `model` field of a multipart form
+    PATH = enum.auto()  # in place of `{model}`
+
+
+class StreamFormat(enum.Enum):
+    """The format of a route's server-sent events. It decides how a stream ends, and how a rerun is compared with what was sent."""
+
+    OPENAI = enum.auto()
+    ANTHROPIC = enum.auto()
+    RESPONSES = enum.auto()
+    OTHER = enum.auto()
+
+
+class Task(enum.Enum):
+    """What a route does. Roost knows which tasks its own llama-server can do."""
+
+    GENERATE = "text generation"
+    EMBED = "embeddings"
+    RERANK = "reranking"
+    TOKENIZE = "token counting"
+    OTHER = "this route"
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One forwarded route. Paths under /v1 are relative to the server's base URL, and all others to its root.
+
+    `prompt_fields` hold the prompt in reading order, for prefix affinity. `max_tokens_fields` bound the output; the first is the usual one.
+    """
+
+    path: str
+    task: Task = Task.OTHER
+    stream: StreamFormat = StreamFormat.OTHER
+    prompt_fields: tuple[str, ...] = ()
+    max_tokens_fields: tuple[str, ...] = ()
+    model_in: ModelIn = ModelIn.JSON
+    method: str = "POST"
+
+
+CHAT: Final = Route(
+    "/v1/chat/completions", Task.GENERATE, StreamFormat.OPENAI, ("tools", "messages"), ("max_tokens", "max_completion_tokens")
+)
+COMPLETIONS: Final = Route("/v1/completions", Task.GENERATE, StreamFormat.OPENAI, ("prompt",), ("max_tokens",))
+EMBEDDINGS: Final = Route("/v1/embeddings", Task.EMBED)
+RESPONSES: Final = Route("/v1/responses", Task.GENERATE, StreamFormat.RESPONSES, ("tools", "instructions", "input"), ("max_output_tokens",))
+MESSAGES: Final = Route("/v1/messages", Task.GENERATE, StreamFormat.ANTHROPIC, ("tools", "system", "messages"), ("max_tokens",))
+COUNT_TOKENS: Final = Route("/v1/messages/count_tokens", Task.TOKENIZE)
+TOKENIZE: Final = Route("/tokenize", Task.TOKENIZE)
+
+ROUTES: Final = (
+    CHAT,
+    COMPLETIONS,
+    EMBEDDINGS,
+    RESPONSES,
+    MESSAGES,
+    COUNT_TOKENS,
+    TOKENIZE,
+    Route("/detokenize", Task.TOKENIZE),
+    Route("/v1/rerank", Task.RERANK),
+    Route("/v2/rerank"),
+    Route("/rerank", Task.RERANK),
+    Route("/v1/score"),
+    Route("/score"),
+    Route("/v1/audio/transcriptions", model_in=ModelIn.FORM),
+    Route("/v1/audio/translations", model_in=ModelIn.FORM),
+    Route("/v1/audio/speech"),
+    Route("/v1/images/generations"),
+    Route("/v1/images/edits", model_in=ModelIn.FORM),
+    Route("/v1/images/variations", model_in=ModelIn.FORM),
+    Route("/v2/models/{model}/infer", model_in=ModelIn.PATH),
+    Route("/v2/models/{model}/versions/{version}/infer", model_in=ModelIn.PATH),
+    Route("/v2/models/{model}/ready", model_in=ModelIn.PATH, method="GET"),
+    Route("/v2/models/{model}/config", model_in=ModelIn.PATH, method="GET"),
+    Route("/v2/models/{model}", model_in=ModelIn.PATH, method="GET"),
+)
+
+_BY_PATH: Final[Mapping[tuple[str, str], Route]] = {(route.method, route.path): route for route in ROUTES if "{" not in route.path}
+_PATTERNS: Final = tuple(
+    (route, re.compile(route.path.replace("{model}", "(?P<model>(?:(?!/versions/).)+?)").replace("{version}", r"\w[\w.-]*")))
+    for route in ROUTES
+    if route.model_in is ModelIn.PATH
+)
+
+
+def find_route(method: str, path: str) -> tuple[Route, str] | None:
+    """Return the route of a request and its path with `{model}` in place of a model name, or None if the table has no such route."""
+    if (route := _BY_PATH.get((method, path))) is not None:
+        return route, path
+    for route, pattern in _PATTERNS:
+        if route.method == method and (found := pattern.fullmatch(path)):
+            return route, f"{path[: found.start('model')]}{{model}}{path[found.end('model') :]}"
+    return None
+
+
+def model_in_path(path: str, template: str) -> str:
+    """Return the model name that `path` has where `template`, from `find_route`, has `{model}`."""
+    before, _, after = template.partition("{model}")
+    return path[len(before) : len(path) - len(after)]
+
+
+def route_for(spec: ModelSpec, method: str, path: str) -> Route:
+    """Return the route by which this model serves a forwarded request. Raises InvalidField if it is known not to serve it."""
+    found = find_route(method, path)
+    if found is None or found[1] != path:
+        if method == "POST" and path in spec.extra_routes:
+            return Route(path)
+        raise InvalidField("path", f"{method} {path[:200]} is not forwarded to {spec.name}; to allow a POST, list it in options.routes")
+    route = found[0]
+    if spec.engine == LLAMA_SERVER and path not in spec.extra_routes and route.task not in _llama_server_tasks(spec):
+        fix = '; for a reranker, set options.pooling = "rank"' if route.task is Task.RERANK else ""
+        raise InvalidField("model", f"{spec.name} runs on llama-server and does not support {route.task.value} ({path}){fix}")
+    return route
+
+
+def _llama_server_tasks(spec: ModelSpec) -> tuple[Task, ...]:
+    return (Task.RERANK, Task.TOKENIZE) if spec.options.get("pooling") == "rank" else (Task.GENERATE, Task.EMBED, Task.TOKENIZE)

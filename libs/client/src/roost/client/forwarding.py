@@ -1,0 +1,47 @@
+"""The client's side of `Worker.Forward`: an HTTP request for a model server, scheduled and retried like a generation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from roost.relay.messages import HttpChunk, HttpRequest
+from roost.v1 import worker_pb2
+
+
+@dataclass(slots=True)
+class Forward:
+    """A request to forward. `prompt_start` is the start of its prompt, for prefix affinity.
+
+    `sent_text` is called before each attempt. It returns the text that the attempt may continue and its token count, or ("", 0).
+    """
+
+    http: HttpRequest
+    prompt_start: bytes = b""
+    sent_text: Callable[[], tuple[str, int]] = lambda: ("", 0)
+
+    def to_wire(self, envelope: worker_pb2.GenerateRequest) -> worker_pb2.ForwardRequest:
+        """Return the request of one attempt."""
+        http, (text, tokens) = self.http, self.sent_text()
+        if text:
+            envelope.generated.text, envelope.generated.tokens = text, tokens
+        else:
+            envelope.ClearField("generated")
+        return worker_pb2.ForwardRequest(
+            envelope=envelope,
+            method=http.method,
+            path=http.path,
+            headers=[part for header in http.headers for part in header],
+            body=http.body,
+            stream=http.is_stream,
+            continuable=http.can_continue,
+            deterministic=http.is_deterministic,
+        )
+
+
+def chunk_from_wire(wire: worker_pb2.HttpChunk) -> HttpChunk:
+    """Decode a part of a response."""
+    if not wire.status:
+        return HttpChunk(wire.body, wire.tokens, wire.stream)
+    flat = list(wire.headers)
+    return HttpChunk(wire.body, wire.tokens, wire.stream, wire.status, tuple(zip(flat[::2], flat[1::2], strict=False)), wire.continuation)

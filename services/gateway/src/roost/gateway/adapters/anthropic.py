@@ -1,0 +1,2 @@
+def anthropic_handlers(backend):
+    return {}

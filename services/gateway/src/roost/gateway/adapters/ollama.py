@@ -1,0 +1,2 @@
+def ollama_handlers(backend):
+    return {}

@@ -1,0 +1,2 @@
+def responses_handlers(backend):
+    return {}

@@ -1,0 +1,1 @@
+"""Serve chat, completions and embeddings through `Worker.Generate`: for engines without an HTTP server, and for older workers."""

@@ -1,0 +1,104 @@
+"""Run a chat, completions or embeddings request through `Worker.Generate`, with one generation per choice."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing, nullcontext
+from typing import Final
+
+from roost.client import Scheduled
+from roost.cluster.errors import RoostError
+from roost.gateway.builtin.request import Body, Question, read_body, read_chat, read_completion, read_embedding
+from roost.gateway.builtin.response import Writing
+from roost.gateway.forwarding.summary import RequestSummary
+from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
+from roost.gateway.http.call import EVENT_STREAM, JSON, HttpCall, RawHeaders, Reply, StreamStart, Whole
+from roost.gateway.http.keepalive import worker_headers
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, Route
+
+BUILTIN_ROUTES: Final[Mapping[Route, Callable[[Body], Question]]] = {
+    CHAT: read_chat,
+    COMPLETIONS: read_completion,
+    EMBEDDINGS: read_embedding,
+}
+COPIES_PER_CHOICE: Final = 2  # of the prompt: the message to the worker, and that message's bytes
+
+_Events = AsyncGenerator[GatewayEvent, None]
+
+
+async def run_builtin(generations: Generations, call: HttpCall, route: Route, summary: RequestSummary) -> Reply:
+    """Yield the reply in OpenAI's format. Raises RoostError."""
+    try:
+        question = BUILTIN_ROUTES[route](read_body(summary.body))
+    except RoostError as error:
+        generations.log_rejection(call.protocol, call.request_id, error)
+        raise
+    question.options["priority"] = summary.priority
+    writing = Writing(question, call.request_id, int(time.time()))
+    streams = [generations.run(request) for request in _requests(call, question)]
+    extra_bytes = len(summary.body) * (question.copies - 1) * COPIES_PER_CHOICE
+    has_started, routing = False, RawHeaders()
+    with generations.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
+        async with aclosing(_single(streams[0]) if len(streams) == 1 else _merged(streams)) as events:
+            async for index, event in events:
+                if isinstance(event, Scheduled | HttpChunk):
+                    routing = worker_headers(event.decision) if isinstance(event, Scheduled) else routing
+                elif not question.is_streamed:
+                    writing.choices[index].keep(event)
+                elif part := writing.choices[index].part(event):
+                    if not has_started:
+                        has_started = True
+                        yield StreamStart([EVENT_STREAM, *routing])
+                    yield part
+    if not question.is_streamed:
+        yield Whole(200, [JSON, *routing], [writing.whole()])
+
+
+def _requests(call: HttpCall, question: Question) -> list[GatewayRequest]:
+    """Return one request per choice, each with its own id and seed."""
+    requests = []
+    for index in range(question.choices):
+        prompt, copy = divmod(index, question.copies)
+        options, seed = question.options.copy(), question.options.get("seed")
+        if seed is not None:
+            options["seed"] = (seed + copy) % 2**32
+        request_id = f"{call.request_id}-{index}" if index else call.request_id
+        requests.append(GatewayRequest(call.protocol, question.model, question.prompts[prompt], request_id, options, question.user))
+    return requests
+
+
+async def _single(stream: _Events) -> AsyncGenerator[tuple[int, GatewayEvent], None]:
+    """Work like `_merged` for one stream, without a task or a queue."""
+    async with aclosing(stream) as events:
+        async for event in events:
+            yield 0, event
+
+
+async def _merged(streams: Sequence[_Events]) -> AsyncGenerator[tuple[int, GatewayEvent], None]:
+    """Yield the events of all streams as they come, each with its stream's index. The first error ends all streams."""
+    queue: asyncio.Queue[tuple[int, GatewayEvent] | Exception | None] = asyncio.Queue(len(streams))
+
+    async def pump(index: int) -> None:
+        try:
+            async with aclosing(streams[index]) as events:
+                async for event in events:
+                    await queue.put((index, event))
+        except Exception as error:  # noqa: BLE001  # raised by the reader
+            await queue.put(error)
+        else:
+            await queue.put(None)
+
+    tasks = [asyncio.create_task(pump(index)) for index in range(len(streams))]
+    try:
+        for _ in tasks:
+            while (item := await queue.get()) is not None:
+                if isinstance(item, Exception):
+                    raise item
+                yield item
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)

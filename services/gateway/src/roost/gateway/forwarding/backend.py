@@ -1,0 +1,163 @@
+"""Send a request to its model: forward it to the model's HTTP server, or run it through `Generate` if the model has none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import aclosing
+from typing import Final
+
+import grpc
+
+from roost.client import Completed, Progress, Scheduled
+from roost.client.forwarding import Forward
+from roost.client.requests import GenerateOptions
+from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.names import check_model_name
+from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
+from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
+from roost.gateway.forwarding.model_directory import ModelDirectory
+from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
+from roost.gateway.generations import GatewayRequest, Generations
+from roost.gateway.http.call import EVENT_STREAM, HttpCall, RawHeaders, Reply, StreamStart, Whole
+from roost.gateway.http.errors import ApiError, api_error_of_response
+from roost.gateway.http.keepalive import keepalive_comment, worker_headers
+from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
+from roost.relay.routes import HTTP_ENGINES, ModelIn, Route, model_in_path
+from roost.relay.sse import DONE
+from roost.service.errors import status_of
+
+FORWARDED_HEADERS: Final = ("accept", "anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta")
+_REPLACED_IN_STREAMS: Final = (b"cache-control", b"content-type", b"x-accel-buffering")
+
+
+class RouteUnsupported(ApiError):
+    """The model's engine has no HTTP server, or its worker is too old to forward, and `Generate` cannot serve the route."""
+
+    def __init__(self, model: str, path: str) -> None:
+        fix = "it needs the llama-server or openai engine, on a worker of this release"
+        super().__init__(400, "invalid_request_error", "unsupported_route", f"{model} does not support {path}: {fix}", "model")
+
+
+class Backend:
+    """What every handler calls to run a request. `extra_headers` are forwarded in addition to FORWARDED_HEADERS."""
+
+    def __init__(self, generations: Generations, models: ModelDirectory, extra_headers: Iterable[str] = ()) -> None:
+        self.models = models
+        self._generations = generations
+        self._headers = frozenset(name.encode() for name in {*FORWARDED_HEADERS, *extra_headers} - PRIVATE_REQUEST_HEADERS)
+
+    async def may_forward(self, body: bytes) -> bool:
+        """Return whether a JSON body names a model that runs on an HTTP server."""
+        try:
+            return await self.models.engine_of(summarize_json(Route(""), body).model) in HTTP_ENGINES
+        except InvalidField:
+            return False
+
+    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:
+        """Run a request on `route`, with the call's own body or an adapter's. `path` is the call's path with `{model}` in it, if any.
+
+        A stream consists of whole server-sent events and comments. A model server's rejection is a `Whole` with its status.
+        Raises RoostError and ApiError, including RouteUnsupported.
+        """
+        try:
+            summary = _summarize(call, route, call.body if body is None else body, path)
+        except RoostError as error:
+            self._generations.log_rejection(call.protocol, call.request_id, error)
+            raise
+        has_started = False
+        if await self.models.may_forward(summary.model):
+            try:
+                async with aclosing(self._forward(call, route, path or route.path, summary)) as reply:
+                    async for item in reply:
+                        has_started = True
+                        yield item
+            except RoostError as error:
+                if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
+                    raise
+                self.models.cannot_forward(summary.model)
+            else:
+                return
+        if route not in BUILTIN_ROUTES:
+            raise RouteUnsupported(summary.model, route.path)
+        async with aclosing(run_builtin(self._generations, call, route, summary)) as reply:
+            async for item in reply:
+                if not (has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
+                    yield item
+
+    async def _forward(self, call: HttpCall, route: Route, path: str, summary: RequestSummary) -> Reply:  # noqa: C901, PLR0912
+        """Forward the request. This is one generator, because each further one would cost time for every token."""
+        failover = StreamFailover(route.stream, can_continue=summary.can_continue)
+        has_started, heartbeats, routing = False, 0, RawHeaders()
+        whole: Whole | None = None
+        while True:
+            try:
+                async with aclosing(self._generations.run(self._request(call, route, path, summary, failover))) as events:
+                    async for event in events:
+                        part = b""
+                        if type(event) is HttpChunk:
+                            if event.is_stream:
+                                heartbeats, part = 0, failover.accept(event)
+                            elif event.status:
+                                whole = Whole(event.status, _encoded(event) + routing, [event.body])
+                            elif whole is not None:
+                                whole.parts.append(event.body)
+                        elif type(event) is Scheduled:
+                            whole, routing = None, worker_headers(event.decision)
+                        elif type(event) is Progress and summary.is_stream:
+                            heartbeats += 1
+                            part = keepalive_comment(event, summary.model, heartbeats)
+                        elif type(event) is Completed and whole is None:
+                            failover.check_complete()
+                        if part and not has_started:
+                            has_started = True
+                            upstream = _encoded(event) if type(event) is HttpChunk else []
+                            yield StreamStart([EVENT_STREAM, *(one for one in upstream if one[0] not in _REPLACED_IN_STREAMS), *routing])
+                        if part:
+                            yield part
+            except RerunNeeded:
+                continue
+            except StreamComplete as complete:
+                if complete.lacks_done:
+                    yield DONE
+                return
+            break
+        if whole is not None and has_started:
+            raise api_error_of_response(whole.status, whole.body)
+        if whole is not None:
+            yield whole
+        elif not has_started:  # a stream without events
+            yield StreamStart([EVENT_STREAM, *routing])
+
+    def _request(self, call: HttpCall, route: Route, path: str, summary: RequestSummary, failover: StreamFailover) -> GatewayRequest:
+        content_type = "application/json" if route.model_in is ModelIn.JSON else call.header(b"content-type") or "application/json"
+        headers = [(name.decode(), value.decode("latin-1")) for name, value in call.headers if name in self._headers]
+        http = HttpRequest(
+            path,
+            summary.body,
+            (("content-type", content_type), *headers),
+            route.method,
+            summary.is_stream,
+            failover.can_continue,
+            summary.is_deterministic,
+        )
+        options = GenerateOptions(priority=summary.priority, max_tokens=summary.max_tokens)
+        forward = Forward(http, summary.prompt_start, failover.sent_text)
+        return GatewayRequest(call.protocol, summary.model, forward, call.request_id, options, summary.user)
+
+
+def _summarize(call: HttpCall, route: Route, body: bytes, path: str) -> RequestSummary:
+    if route.model_in is ModelIn.JSON:
+        summary = summarize_json(route, body)
+    elif route.model_in is ModelIn.FORM:
+        summary = summarize_form(body, call.header(b"content-type"))
+    else:
+        summary = RequestSummary(check_model_name(model_in_path(call.path, path)), body)
+    if priority := call.header(b"x-roost-priority"):
+        if not priority.isdecimal():
+            raise InvalidField("x-roost-priority", f"must be 0-9 (got {priority[:20]!r})")
+        summary.priority = int(priority[:4])
+    return summary
+
+
+def _encoded(chunk: HttpChunk) -> RawHeaders:
+    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in chunk.headers]

@@ -1,0 +1,95 @@
+"""The failover ladder of a forwarded stream. Pure.
+
+When a worker is lost, the first step that applies is taken:
+1. Nothing was sent to the client: run the request again.
+2. Only plain text was sent, and the next server is known to continue it correctly: continue.
+3. Run the request again, check that it repeats what was sent, and pass on the rest. This works for deterministic requests.
+4. End with an error.
+"""
+
+from __future__ import annotations
+
+from roost.gateway.forwarding.sent_log import SentLog
+from roost.gateway.forwarding.splice import ChoicesContinuation, ChoicesRerun, Diverged, EventsRerun, SentChoices, Splice
+from roost.gateway.http.errors import ApiError
+from roost.relay.messages import HttpChunk
+from roost.relay.routes import StreamFormat
+from roost.relay.sse import DONE
+
+
+class RerunNeeded(Exception):
+    """A continuation started the response again. Nothing of it was sent, so the request can still be rerun."""
+
+
+class StreamComplete(Exception):
+    """The client has the whole response, so no further attempt is needed. `lacks_done`: only `[DONE]` is missing."""
+
+    def __init__(self, *, lacks_done: bool) -> None:
+        super().__init__()
+        self.lacks_done = lacks_done
+
+
+class StreamFailover:
+    """Remembers what one client was sent, and filters the events of later attempts."""
+
+    __slots__ = ("_format", "_log", "_splice", "can_continue")
+
+    def __init__(self, stream_format: StreamFormat, *, can_continue: bool) -> None:
+        self._format = stream_format
+        self._log = SentLog()
+        self._splice: Splice | None = None
+        self.can_continue = can_continue
+
+    def sent_text(self) -> tuple[str, int]:
+        """Return the text that the next attempt may continue and its token count, or ("", 0). Raises StreamComplete."""
+        if not self._log or self._format is not StreamFormat.OPENAI:
+            return "", 0
+        events = self._log.read()
+        sent = SentChoices(events)
+        if events.endswith(DONE) or sent.has_usage:
+            raise StreamComplete(lacks_done=not events.endswith(DONE))
+        text = sent.plain_text if self.can_continue else ""
+        return (text, sent.tokens) if text and _is_unicode(text) else ("", 0)
+
+    def accept(self, chunk: HttpChunk) -> bytes:
+        """Return the events of this chunk that the client should get. Raises RerunNeeded, and ApiError if the stream cannot go on."""
+        if chunk.status and self._log:
+            self._splice = self._new_splice(is_continuation=chunk.is_continuation)
+        events = chunk.body
+        if self._splice is not None:
+            try:
+                events = self._splice.filter(events)
+            except Diverged:
+                raise self._diverged() from None
+        self._log.add(events)
+        return events
+
+    def check_complete(self) -> None:
+        """Check that the attempt that has just ended caught up with the client. Raises like `accept`."""
+        try:
+            if self._splice is not None:
+                self._splice.check_complete()
+        except Diverged:
+            raise self._diverged() from None
+
+    def _new_splice(self, *, is_continuation: bool) -> Splice:
+        if self._format is not StreamFormat.OPENAI:
+            return EventsRerun(self._log.read())
+        sent = SentChoices(self._log.read())
+        return ChoicesContinuation(sent) if is_continuation else ChoicesRerun(sent)
+
+    def _diverged(self) -> Exception:
+        if isinstance(self._splice, ChoicesContinuation):
+            self.can_continue = False
+            return RerunNeeded()
+        why = "the worker was lost, and a rerun produced different output; send the request again, or set a seed to make reruns repeatable"
+        return ApiError(502, "server_error", "generation_interrupted", why)
+
+
+def _is_unicode(text: str) -> bool:
+    """Return false for text that ends in half a surrogate pair, which no prompt can hold."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True

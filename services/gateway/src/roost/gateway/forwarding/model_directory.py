@@ -1,0 +1,72 @@
+"""The gateway's recent copy of the cluster's model list. It decides whether a request is forwarded or run through `Generate`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final
+
+from roost.client import ModelSnapshot, RoostClient
+from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.relay.routes import HTTP_ENGINES
+
+REFRESH_S: Final = 5.0
+FIRST_LIST_S: Final = 1.0  # how long a request waits for a list that lacks its model
+RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
+
+
+class ModelDirectory:
+    """Knows which models run on an HTTP server. A stale entry costs only a second attempt."""
+
+    def __init__(self, client: RoostClient, clock: Callable[[], float]) -> None:
+        self._client = client
+        self._clock = clock
+        self._engines: dict[str, str] = {}
+        self._aliases: dict[str, str] = {}
+        self._listed_at = -math.inf
+        self._refreshing: asyncio.Task[tuple[ModelSnapshot, ...]] | None = None
+        self._not_forwarded_until: dict[str, float] = {}
+
+    async def fresh(self) -> tuple[ModelSnapshot, ...]:
+        """Return the scheduler's current list. Raises ClusterUnreachable."""
+        models = await self._client.models()
+        self._engines = {snapshot.model.name: snapshot.model.engine for snapshot in models}
+        self._aliases = dict(names_by_alias(snapshot.model for snapshot in models))
+        return models
+
+    async def engine_of(self, name: str) -> str:
+        """Return the model's engine, or "" if it is not known. Only a request for an unlisted model waits for the scheduler."""
+        engine = self._engines.get(name) or self._engines.get(canonical_name(name, self._engines, self._aliases), "")
+        if self._refreshing is None and (not engine or self._clock() >= self._listed_at + REFRESH_S):
+            self._listed_at = self._clock()
+            self._refreshing = asyncio.create_task(self.fresh(), name="list the models")
+            self._refreshing.add_done_callback(self._refreshed)
+        if not engine and self._refreshing is not None:
+            await asyncio.wait({self._refreshing}, timeout=FIRST_LIST_S)
+            engine = self._engines.get(canonical_name(name, self._engines, self._aliases), "")
+        return engine
+
+    async def may_forward(self, name: str) -> bool:
+        """Return whether to try forwarding. A model of unknown engine is tried, because only forwarding loses no field."""
+        if self._not_forwarded_until and self._clock() < self._not_forwarded_until.get(name, 0.0):
+            return False
+        engine = await self.engine_of(name)
+        return not engine or engine in HTTP_ENGINES
+
+    def cannot_forward(self, name: str) -> None:
+        """Record that a worker has no HTTP server for the model, or is too old to forward."""
+        now = self._clock()
+        self._not_forwarded_until = {each: until for each, until in self._not_forwarded_until.items() if until > now}
+        self._not_forwarded_until[name] = now + RETRY_FORWARDING_S
+
+    def _refreshed(self, task: asyncio.Task[tuple[ModelSnapshot, ...]]) -> None:
+        self._refreshing = None
+        if not task.cancelled():
+            task.exception()  # the old list stays in use; the request itself reports an unreachable cluster
+
+    async def close(self) -> None:
+        """Cancel a running refresh."""
+        if (task := self._refreshing) is not None:
+            task.cancel()
+            await asyncio.wait({task})

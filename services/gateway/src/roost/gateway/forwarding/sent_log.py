@@ -1,0 +1,32 @@
+"""Keep the events that a client was sent, unparsed and compressed, in case its worker is lost. Pure."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+BLOCK_BYTES: Final = 16 * 1024  # events repeat most of their bytes, so a block shrinks to about a twentieth
+
+
+class SentLog:
+    """The events of one stream so far."""
+
+    __slots__ = ("_blocks", "_tail")
+
+    def __init__(self) -> None:
+        self._blocks: list[bytes] = []
+        self._tail = bytearray()
+
+    def add(self, events: bytes) -> None:
+        """Append whole events."""
+        self._tail += events
+        if len(self._tail) >= BLOCK_BYTES:
+            self._blocks.append(zlib.compress(self._tail, 1))
+            self._tail = bytearray()
+
+    def read(self) -> bytes:
+        """Return all events."""
+        return b"".join([*map(zlib.decompress, self._blocks), self._tail])
+
+    def __bool__(self) -> bool:
+        return bool(self._tail or self._blocks)

@@ -1,0 +1,247 @@
+"""Join the stream of a new attempt to what the client has already received, or fail. Pure.
+
+A *rerun* starts from the beginning: its output must repeat what was sent, and only the rest is passed on.
+A *continuation* starts where the text ended: it must not start the response again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from typing import Any, Final, Protocol
+
+from roost.relay.sse import DONE, split_events, write_event
+
+RESTART_CHARACTERS: Final = 24  # a continuation that repeats this much of the response's start is taken for a restart
+
+_Key = tuple[object, ...]
+_Object = dict[str, Any]
+_STREAM_IDENTITY: Final = ("id", "created")
+_CALL_IDENTITY: Final = ("id", "type")
+# Fields of Anthropic's and the Responses API's events that differ between two runs of the same request.
+_IDS: Final = frozenset({"id", "item_id", "call_id"})
+_VOLATILE: Final = _IDS | {"created_at", "completed_at", "obfuscation", "timings", "usage"}
+
+
+class Diverged(Exception):
+    """The new attempt's output does not fit what the client has."""
+
+
+class Splice(Protocol):
+    """Filters the events of one new attempt."""
+
+    def filter(self, events: bytes) -> bytes:
+        """Return the events to pass on to the client. Raises Diverged."""
+
+    def check_complete(self) -> None:
+        """Raise Diverged if the attempt ended before it caught up with the client."""
+
+
+class SentChoices:
+    """What the client has of a chat or completions stream: the text of each field of each choice, such as a tool call's arguments."""
+
+    def __init__(self, events: bytes) -> None:
+        self.identity: _Object = {}
+        self.has_usage = False
+        self.tokens = 0
+        self.calls: set[_Key] = set()
+        pieces: defaultdict[_Key, list[str]] = defaultdict(list)
+        for _, data in split_events(events):
+            if data is None:
+                continue
+            self.identity = self.identity or {name: data[name] for name in _STREAM_IDENTITY if data.get(name)}
+            self.has_usage = bool(data.get("usage")) and not data.get("choices")
+            for choice in _choices(data):
+                self.calls.update(key for key, _ in _tool_calls(choice))
+                outputs = list(_outputs(choice))
+                self.tokens += bool(outputs)
+                for key, holder, name in outputs:
+                    pieces[key].append(_as_text(holder[name]))
+        self.fields = {key: "".join(texts) for key, texts in pieces.items()}
+
+    @property
+    def plain_text(self) -> str:
+        """The text so far, if the client has nothing else; otherwise ""."""
+        return "".join(self.fields.values()) if self.fields.keys() in ({(0, "content")}, {(0, "text")}) else ""
+
+
+class ChoicesRerun:
+    """Compares a rerun of a chat or completions stream field by field, so it may split its text into other events."""
+
+    def __init__(self, sent: SentChoices) -> None:
+        self._sent = sent
+        self._matched = dict.fromkeys(sent.fields, 0)  # characters, of the fields that have not caught up
+
+    def filter(self, events: bytes) -> bytes:
+        """See `Splice.filter`."""
+        passed = []
+        for event, data in split_events(events):
+            if data is None:
+                if event == DONE:
+                    self.check_complete()
+                passed.append(event)
+            elif choices := _choices(data):
+                if new := [choice for choice in choices if self._strip(choice)]:
+                    passed.append(write_event({**data, **self._sent.identity, "choices": new}))
+            elif data.get("usage") and not self._sent.has_usage:
+                passed.append(write_event({**data, **self._sent.identity}))
+        return b"".join(passed)
+
+    def check_complete(self) -> None:
+        """See `Splice.check_complete`."""
+        if self._matched:
+            raise Diverged
+
+    def _strip(self, choice: _Object) -> bool:  # noqa: C901
+        """Remove from the choice what the client has. Return whether anything new is left."""
+        is_new = False
+        for key, holder, name in list(_outputs(choice)):
+            text = _as_text(holder[name])
+            if key in self._matched:
+                at, sent = self._matched[key], self._sent.fields[key]
+                expected = sent[at : at + len(text)]
+                if not text.startswith(expected) or (len(text) > len(expected) and not isinstance(holder[name], str)):
+                    raise Diverged
+                self._matched[key] += len(expected)
+                if self._matched[key] == len(sent):
+                    del self._matched[key]
+                holder[name] = text = text[len(expected) :]
+                if not text:
+                    holder[name] = None if name == "finish_reason" else ""
+                    if name not in ("finish_reason", "text"):
+                        del holder[name]
+            is_new = is_new or bool(text)
+        index = choice.get("index") or 0
+        if is_new and (any(key[0] == index for key in self._matched) or (index, "finish_reason") in self._sent.fields):
+            raise Diverged
+        for key, call in _tool_calls(choice):
+            if key not in self._sent.calls:
+                is_new = True
+            else:
+                for name in _CALL_IDENTITY:  # the client keeps the id that it was sent
+                    call.pop(name, None)
+        if any(key[0] == index for key in self._sent.fields):
+            _delta(choice).pop("role", None)
+        return is_new or "role" in _delta(choice)
+
+
+class ChoicesContinuation:
+    """Passes on a continuation under the first attempt's id. It holds back events while they repeat the start of the response."""
+
+    def __init__(self, sent: SentChoices) -> None:
+        self._sent = sent
+        self._start = sent.plain_text.lstrip()[:RESTART_CHARACTERS]
+        self._text = ""
+        self._held: list[bytes] = []
+
+    def filter(self, events: bytes) -> bytes:
+        """See `Splice.filter`."""
+        is_over = False
+        for event, data in split_events(events):
+            if data is None:
+                self._held.append(event)
+                continue
+            for choice in _choices(data):
+                _delta(choice).pop("role", None)
+                is_over = is_over or bool(choice.get("finish_reason"))
+                if self._start:
+                    self._text += _as_text(_delta(choice).get("content") or choice.get("text") or "")
+            self._held.append(write_event({**data, **self._sent.identity, **self._usage(data.get("usage"))}))
+        if self._start:
+            text = self._text.lstrip()
+            if text.startswith(self._start):
+                raise Diverged
+            if self._start.startswith(text) and not is_over:
+                return b""
+            self._start = ""
+        passed, self._held = b"".join(self._held), []
+        return passed
+
+    def check_complete(self) -> None:
+        """See `Splice.check_complete`."""
+        if self._held:
+            raise Diverged
+
+    def _usage(self, usage: object) -> _Object:
+        """Count the text that was sent as output. The server counted it as prompt."""
+        if not isinstance(usage, dict) or not all(type(usage.get(name)) is int for name in ("prompt_tokens", "completion_tokens")):
+            return {}
+        moved = min(self._sent.tokens, usage["prompt_tokens"])
+        return {"usage": usage | {"prompt_tokens": usage["prompt_tokens"] - moved, "completion_tokens": usage["completion_tokens"] + moved}}
+
+
+class EventsRerun:
+    """Compares a rerun of any other stream event by event. Later events get the ids that the client already has."""
+
+    def __init__(self, events: bytes) -> None:
+        self._expected = deque(data for _, data in split_events(events) if _is_output(data))
+        self._ids: dict[bytes, bytes] = {}
+
+    def filter(self, events: bytes) -> bytes:
+        """See `Splice.filter`."""
+        passed = []
+        for event, data in split_events(events):
+            if not self._expected:
+                passed.append(event)
+            elif _is_output(data):
+                self._compare(self._expected.popleft(), data)
+        result = b"".join(passed)
+        for new, sent in self._ids.items():
+            result = result.replace(new, sent)
+        return result
+
+    def check_complete(self) -> None:
+        """See `Splice.check_complete`."""
+        if self._expected:
+            raise Diverged
+
+    def _compare(self, sent: object, new: object) -> None:
+        if isinstance(sent, dict) and isinstance(new, dict):
+            for name in sent.keys() | new.keys():
+                old_value, new_value = sent.get(name), new.get(name)
+                if name not in _VOLATILE:
+                    self._compare(old_value, new_value)
+                elif name in _IDS and isinstance(old_value, str) and isinstance(new_value, str) and old_value != new_value:
+                    self._ids[json.dumps(new_value).encode()] = json.dumps(old_value).encode()
+        elif isinstance(sent, list) and isinstance(new, list) and len(sent) == len(new):
+            for pair in zip(sent, new, strict=True):
+                self._compare(*pair)
+        elif sent != new:
+            raise Diverged
+
+
+def _is_output(data: _Object | None) -> bool:
+    return data is not None and data.get("type") != "ping"
+
+
+def _choices(data: _Object) -> list[_Object]:
+    choices = data.get("choices")
+    return [choice for choice in choices if isinstance(choice, dict)] if isinstance(choices, list) else []
+
+
+def _delta(choice: _Object) -> _Object:
+    delta = choice.get("delta")
+    return delta if isinstance(delta, dict) else {}
+
+
+def _tool_calls(choice: _Object) -> Iterator[tuple[_Key, _Object]]:
+    calls = _delta(choice).get("tool_calls")
+    for position, call in enumerate(calls if isinstance(calls, list) else ()):
+        if isinstance(call, dict):
+            yield (choice.get("index") or 0, "tool_calls", call.get("index", position)), call
+
+
+def _outputs(choice: _Object) -> Iterator[tuple[_Key, _Object, str]]:
+    """Yield each non-empty output of a choice: its key in the whole response, and the object and field that hold it."""
+    index, delta = choice.get("index") or 0, _delta(choice)
+    yield from (((index, name), delta, name) for name, value in delta.items() if value and name not in ("role", "tool_calls"))
+    for key, call in _tool_calls(choice):
+        for kind, part in call.items():
+            if isinstance(part, dict):
+                yield from (((*key, kind, name), part, name) for name, value in part.items() if value)
+    yield from (((index, name), choice, name) for name in ("text", "finish_reason") if choice.get(name))
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value, sort_keys=True)

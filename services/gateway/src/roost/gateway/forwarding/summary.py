@@ -1,0 +1,104 @@
+"""Read only what scheduling and failover need from a request's body. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_model_name
+from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS
+from roost.relay.json_fields import Fields, is_set, repaired, split_object, value_of
+from roost.relay.multipart import find_field
+from roost.relay.routes import CHAT, COMPLETIONS, Route
+
+MAX_INT32: Final = 2**31 - 1
+_PREFIX_BYTES: Final = BLOCK_BYTES * MAX_BLOCKS
+_GZIP: Final = b"\x1f\x8b"
+# Fields that keep no state across a response. With any other, such as a grammar or tools, a continuation may be wrong.
+_CONTINUABLE: Final = frozenset(
+    {
+        "cache_prompt", "cache_salt", "frequency_penalty", "ignore_eos", "logit_bias", "max_completion_tokens", "max_tokens", "messages",
+        "metadata", "min_p", "model", "n", "presence_penalty", "priority", "prompt", "prompt_cache_key", "repeat_penalty",
+        "repetition_penalty", "safety_identifier", "seed", "service_tier", "stop", "stop_token_ids", "store", "stream", "stream_options",
+        "temperature", "top_k", "top_p", "user",
+    }
+)  # fmt: skip
+_MAX_MESSAGES_BYTES: Final = 4 * 1024 * 1024  # listing more to find the last one could take many times their size
+
+
+class _Message(msgspec.Struct, gc=False):
+    role: str = ""
+
+
+_MESSAGES: Final = msgspec.json.Decoder(list[_Message])
+
+
+@dataclass(slots=True)
+class RequestSummary:
+    """`body` is the body to forward. `max_tokens` is 0 if not given. See `HttpRequest` for the last two fields."""
+
+    model: str
+    body: bytes
+    is_stream: bool = False
+    priority: int = 0
+    max_tokens: int = 0
+    prompt_start: bytes = b""
+    user: str = ""
+    can_continue: bool = False
+    is_deterministic: bool = False
+
+
+def summarize_json(route: Route, body: bytes) -> RequestSummary:
+    """Summarize a JSON request. Raises InvalidField. Every field that Roost does not need is the model server's to check."""
+    try:
+        fields = split_object(body)
+    except InvalidField:
+        if body.startswith(_GZIP):
+            raise InvalidField("body", "is compressed; send it with Content-Encoding: gzip") from None
+        body = repaired(body)
+        fields = split_object(body)
+    model = value_of(fields, "model", str)
+    if not model:
+        raise InvalidField("model", "is required, as a string")
+    summary = RequestSummary(check_model_name(model), body, value_of(fields, "stream", bool) is True)
+    if is_set(fields, "priority"):
+        priority = value_of(fields, "priority", int)
+        if priority is None:
+            raise InvalidField("priority", "must be a whole number from 0 to 9")
+        summary.priority = priority
+    if "user" in fields:
+        summary.user = (value_of(fields, "user", str) or "")[:128]
+    for name in route.max_tokens_fields:
+        summary.max_tokens = min(MAX_INT32, max(summary.max_tokens, value_of(fields, name, int) or 0))
+    summary.prompt_start = b"".join([memoryview(fields[name])[:_PREFIX_BYTES] for name in route.prompt_fields if name in fields])
+    if summary.is_stream:
+        seed = value_of(fields, "seed", int)
+        summary.is_deterministic = (seed is not None and seed != -1) or value_of(fields, "temperature", float) == 0
+        summary.can_continue = _can_continue(route, fields)
+    return summary
+
+
+def summarize_form(body: bytes, content_type: str) -> RequestSummary:
+    """Summarize a multipart request. Raises InvalidField."""
+    model, stream = (find_field(body, content_type, name) for name in ("model", "stream"))
+    if model is None:
+        raise InvalidField("model", "is required, as a form field")
+    is_stream = stream is not None and body[stream].lower() == b"true"
+    return RequestSummary(check_model_name(body[model].decode("utf-8", "replace")), body, is_stream)
+
+
+def _can_continue(route: Route, fields: Fields) -> bool:
+    if any(is_set(fields, name) for name in fields.keys() - _CONTINUABLE) or value_of(fields, "n", int) not in (None, 1):
+        return False
+    if route is COMPLETIONS:  # without max_tokens, the server's default would count from the continuation's start
+        return bytes(memoryview(fields.get("prompt", Raw()))[:1]) == b'"' and is_set(fields, "max_tokens")
+    if route is not CHAT or len(fields.get("messages", Raw())) > _MAX_MESSAGES_BYTES:
+        return False
+    try:
+        return _MESSAGES.decode(fields["messages"])[-1].role != "assistant"  # else the request continues a message already
+    except (msgspec.DecodeError, UnicodeDecodeError, LookupError):
+        return False

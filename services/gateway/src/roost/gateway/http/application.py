@@ -1,0 +1,117 @@
+"""Map each HTTP request to its handler."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+from starlette.types import Receive, Scope, Send
+
+from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.names import nearest_names
+from roost.gateway.adapters.handlers import adapter_handlers
+from roost.gateway.forwarding.backend import Backend
+from roost.gateway.generations import Generations
+from roost.gateway.http.call import JSON, HttpCall, Reply, Whole
+from roost.gateway.http.endpoint import Handler, HttpEndpoint
+from roost.gateway.http.errors import ApiError, style_of
+from roost.relay.routes import ROUTES, Route, find_route
+from roost.service.telemetry.tracing import enter_trace
+
+HEALTH_PATHS: Final = ("/", "/health", "/healthz", "/v2/health/live", "/v2/health/ready")
+_MODEL_PATH: Final = "/v1/models/"
+_V1_PREFIX: Final = re.compile(r"/*(?:v1/+)*")
+_METHODS: Final = ("GET", "HEAD", "POST", "DELETE")
+
+
+class HttpApplication:
+    """The gateway's ASGI application. An adapter takes precedence over a forwarded route of the same path, and may forward itself."""
+
+    def __init__(self, backend: Backend, generations: Generations, *, max_body_bytes: int) -> None:
+        self._backend = backend
+        self._generations = generations
+        self._endpoint = HttpEndpoint(generations, max_body_bytes)
+        self._handlers: Mapping[tuple[str, str], Handler] = {
+            **{(route.method, route.path): partial(backend.send, route=route) for route in ROUTES if "{" not in route.path},
+            **{("GET", path): self._health for path in HEALTH_PATHS},
+            ("GET", "/v1/models"): self._models,
+            ("GET", _MODEL_PATH): self._models,
+            **adapter_handlers(backend),
+        }
+        self._prefixes = [path for _, path in self._handlers if path != "/" and path.endswith("/")]  # these take any rest of a path
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        handler = self._handlers.get((scope["method"], scope["path"]))
+        if handler is None:
+            scope["path"] = self._canonical(scope["path"])
+            handler = self._find(scope["method"], scope["path"]) or self._unlisted
+        enter_trace(scope["headers"])
+        await self._endpoint.serve(handler, style_of(scope["path"]), scope, receive, send)
+
+    def _find(self, method: str, path: str) -> Handler | None:
+        method = "GET" if method == "HEAD" else method
+        listed = next((prefix for prefix in self._prefixes if path.startswith(prefix)), path)
+        if (handler := self._handlers.get((method, path)) or self._handlers.get((method, listed))) is not None:
+            return handler
+        found = find_route(method, path)
+        return None if found is None else partial(self._backend.send, route=found[0], path=found[1])
+
+    def _methods(self, path: str) -> list[str]:
+        return [method for method in _METHODS if self._find(method, path)]
+
+    def _canonical(self, path: str) -> str:
+        """Return the listed path that is meant. Clients are configured with or without /v1, and add slashes."""
+        under_v1 = "/v1/" + _V1_PREFIX.sub("", path, count=1)
+        spellings = (path.rstrip("/") or "/", under_v1.rstrip("/"), under_v1[3:].rstrip("/"))
+        return next((spelling for spelling in spellings if self._methods(spelling)), path)
+
+    async def _unlisted(self, call: HttpCall) -> Reply:
+        """Reject a request that no table lists, unless the model that it names may have the path in `options.routes`."""
+        if allowed := ", ".join(self._methods(call.path)):
+            error = ApiError(405, "invalid_request_error", "unknown_url", f"{call.path} accepts {allowed}, not {call.method}")
+            yield Whole(405, [JSON, (b"allow", allowed.encode())], [style_of(call.path).body(error)])
+            return
+        paths = ", ".join(sorted({path for _, path in self._handlers if path not in HEALTH_PATHS and path not in self._prefixes}))
+        unknown = ApiError(404, "invalid_request_error", "unknown_url", f"unknown path; see options.routes, or use one of: {paths}")
+        if call.method != "POST" or not await self._backend.may_forward(call.body):
+            raise unknown
+        try:
+            async with aclosing(self._backend.send(call, Route(call.path))) as reply:
+                async for item in reply:
+                    yield item
+        except InvalidField as error:
+            if error.field != "path":
+                raise
+            raise unknown from None
+
+    async def _health(self, _: HttpCall) -> Reply:
+        """Report 503 while the gateway stops, so that a load balancer sends no more requests."""
+        yield _json({"status": "stopping"}, 503) if self._generations.is_stopping else _json({"status": "ok"})
+
+    async def _models(self, call: HttpCall) -> Reply:
+        """List the cluster's models, or describe one. `root` is the model that an alias stands for."""
+        entries = {
+            name: {
+                "id": name,
+                "object": "model",
+                "created": 0,
+                "owned_by": f"roost:{snapshot.model.engine}",
+                "root": snapshot.model.name,
+                "max_model_len": snapshot.model.context_tokens or None,
+                "loaded": bool(snapshot.ready_on),
+            }
+            for snapshot in await self._backend.models.fresh()
+            for name in snapshot.names
+        }
+        name = call.path[len(_MODEL_PATH) :]
+        if name and name not in entries:
+            raise UnknownModel(name, nearest_names(name, entries))
+        yield _json(entries[name] if name else {"object": "list", "data": list(entries.values())})
+
+
+def _json(value: object, status: int = 200) -> Whole:
+    return Whole(status, [JSON], [json.dumps(value).encode()])

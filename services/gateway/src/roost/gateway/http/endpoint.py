@@ -1,0 +1,136 @@
+"""Run one handler as an ASGI application: read the body, write the reply, and report errors in the protocol's format.
+
+A client that disconnects cancels its request. A client that reads slowly slows it down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import ExitStack, aclosing
+from typing import Final
+
+from starlette.types import Receive, Scope, Send
+
+from roost.cluster.errors import RoostError
+from roost.gateway.generations import Generations
+from roost.gateway.http.call import JSON, HttpCall, RawHeaders, Reply, StreamStart, Whole
+from roost.gateway.http.decompression import BodyTooLarge, decompressed
+from roost.gateway.http.errors import ApiError, ErrorStyle, api_error_of
+from roost.gateway.http.request_ids import header, request_id_of
+from roost.gateway.http_server import DISCONNECT_CALLBACKS
+from roost.service.process.request_memory import clear_tracebacks
+from roost.service.telemetry.logs import get_logger
+
+BODY_COPIES: Final = 3  # while a request runs: the body, the message to the worker, and that message's bytes
+ACCOUNTING_BYTES: Final = 65_536  # a body's memory is counted in steps of this size
+_NO_BUFFERING: Final = [(b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
+
+Handler = Callable[[HttpCall], Reply]
+
+
+class _Disconnected(Exception):
+    """The client left before its request was complete."""
+
+
+class HttpEndpoint:
+    """Serves the requests of all handlers."""
+
+    def __init__(self, generations: Generations, max_body_bytes: int) -> None:
+        self._generations = generations
+        self._max_body_bytes = max_body_bytes
+
+    async def serve(self, handler: Handler, style: ErrorStyle, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one request."""
+        writer = _ReplyWriter(send, request_id_of(scope))
+        task, callbacks = asyncio.current_task(), scope[DISCONNECT_CALLBACKS]
+        assert task is not None  # noqa: S101  # called by the server's task
+        cancel = task.cancel
+        try:
+            with ExitStack() as held:
+                body = await self._read_body(scope, receive, held)
+                call = HttpCall(scope["method"], scope["path"], scope["headers"], body, writer.request_id, style.protocol)
+                callbacks.add(cancel)
+                async with aclosing(handler(call)) as reply:
+                    await writer.write(reply)
+        except _Disconnected:
+            pass
+        except asyncio.CancelledError:
+            if cancel in callbacks or not writer.is_used or task.uncancel():  # the connection removes a callback when it calls it
+                raise
+        except (RoostError, ApiError) as error:
+            callbacks.discard(cancel)
+            clear_tracebacks(error)
+            await writer.fail(error if isinstance(error, ApiError) else api_error_of(error), style)
+        except Exception:  # noqa: BLE001  # a bug must cost only this request
+            callbacks.discard(cancel)
+            get_logger().exception("request_broke", request_id=writer.request_id)
+            await writer.fail(ApiError(500, "server_error", "internal", f"internal error, logged as request {writer.request_id}"), style)
+        finally:
+            callbacks.discard(cancel)
+
+    async def _read_body(self, scope: Scope, receive: Receive, held: ExitStack) -> bytes:
+        """Read and decompress the body, counting its memory. Raises BodyTooLarge, InvalidField, NoCapacity."""
+        limit, memory = self._max_body_bytes, self._generations.request_memory
+        if int(header(scope, b"content-length") or 0) > limit:
+            raise BodyTooLarge(limit)
+        parts, size, counted = [], 0, 0
+        while True:
+            message = await receive()
+            if message["type"] == "http.disconnect":
+                raise _Disconnected
+            parts.append(message.get("body", b""))
+            size += len(parts[-1])
+            if size > limit:
+                raise BodyTooLarge(limit)
+            if not message.get("more_body", False):
+                break
+            if size - counted >= ACCOUNTING_BYTES:
+                held.enter_context(memory.holding(BODY_COPIES * (size - counted)))
+                counted = size
+        body = decompressed(b"".join(parts), header(scope, b"content-encoding"), limit)
+        held.enter_context(memory.holding(BODY_COPIES * max(0, len(body) - counted)))
+        return body
+
+
+class _ReplyWriter:
+    """Writes one response. Once a stream has started, an error can only be its last event."""
+
+    def __init__(self, send: Send, request_id: str) -> None:
+        self._send = send
+        self._is_streaming = False
+        self.request_id = request_id
+        self.is_used = False
+
+    async def write(self, reply: Reply) -> None:
+        self.is_used = True
+        whole: Whole | None = None
+        async for item in reply:
+            if type(item) is bytes:
+                await self._send({"type": "http.response.body", "body": item, "more_body": True})
+            elif isinstance(item, StreamStart):
+                self._is_streaming = True
+                await self._start(200, [*item.headers, *_NO_BUFFERING])
+            elif isinstance(item, Whole):
+                whole = item
+        if whole is None:
+            await self._send({"type": "http.response.body"})
+        else:
+            await self._write_whole(whole)
+
+    async def fail(self, error: ApiError, style: ErrorStyle) -> None:
+        if self._is_streaming:
+            await self._send({"type": "http.response.body", "body": style.event(error)})
+        else:
+            await self._write_whole(Whole(error.status, [JSON, *error.headers()], [style.body(error)]))
+
+    async def _write_whole(self, whole: Whole) -> None:
+        parts = whole.parts[::-1] or [b""]
+        whole.parts.clear()
+        await self._start(whole.status, [*whole.headers, (b"content-length", b"%d" % sum(map(len, parts)))])
+        while parts:  # one by one, to free each and to wait for a slow reader
+            await self._send({"type": "http.response.body", "body": parts.pop(), "more_body": bool(parts)})
+
+    async def _start(self, status: int, headers: RawHeaders) -> None:
+        headers.append((b"x-request-id", self.request_id.encode("latin-1", "replace")))
+        await self._send({"type": "http.response.start", "status": status, "headers": headers})

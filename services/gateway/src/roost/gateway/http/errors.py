@@ -1,0 +1,140 @@
+"""HTTP errors: the status and code of each Roost error, and the format in which each protocol's clients expect it."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import grpc
+
+from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
+from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NotIdentified, RoostError, UnknownModel
+from roost.cluster.names import MAX_MODEL_NAME
+from roost.service.errors import MAX_TEXT_BYTES, retry_after_s, status_of, truncate_utf8
+
+_INVALID: Final = "invalid_request_error"
+_SERVER: Final = "server_error"
+_BUSY: Final = "rate_limit_error"
+# These errors are mapped by class, and all others by their gRPC status.
+_BY_KIND: Final[Mapping[type[RoostError], tuple[int, str]]] = {
+    CallTimedOut: (504, _SERVER),
+    ClusterUnreachable: (503, _SERVER),
+    GenerationInterrupted: (502, _SERVER),
+    NoWorkerTookIt: (503, _SERVER),
+    ModelLoadFailed: (500, _SERVER),
+    ModelTooLarge: (500, _SERVER),
+}
+_BY_STATUS: Final[Mapping[grpc.StatusCode, tuple[int, str]]] = {
+    grpc.StatusCode.INVALID_ARGUMENT: (400, _INVALID),
+    grpc.StatusCode.UNAUTHENTICATED: (401, _INVALID),
+    grpc.StatusCode.PERMISSION_DENIED: (403, _INVALID),
+    grpc.StatusCode.NOT_FOUND: (404, _INVALID),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: (429, _BUSY),
+    grpc.StatusCode.UNAVAILABLE: (503, _SERVER),
+    grpc.StatusCode.DEADLINE_EXCEEDED: (504, _SERVER),
+    grpc.StatusCode.ABORTED: (502, _SERVER),
+    grpc.StatusCode.UNIMPLEMENTED: (501, _INVALID),
+}
+_CODES: Final[Mapping[type[RoostError], str]] = {
+    NotIdentified: "invalid_api_key",
+    UnknownModel: "model_not_found",
+    InvalidField: "invalid_value",
+}
+_TOO_LONG: Final = "context"  # occurs in the message of every built-in engine for a prompt that does not fit
+_RETRIED: Final = frozenset({429, 502, 503, 504})
+_ANTHROPIC_TYPES: Final = {
+    400: _INVALID, 401: "authentication_error", 403: "permission_error", 404: "not_found_error", 405: _INVALID, 413: "request_too_large",
+    429: _BUSY, 503: "overloaded_error", 504: "timeout_error",
+}  # fmt: skip
+
+
+class ApiError(Exception):
+    """An error for an HTTP client. `kind` and `code` are OpenAI's `type` and `code`. `retry_s` is 0.0 if no delay is known."""
+
+    def __init__(self, status: int, kind: str, code: str, message: str, param: str | None = None, retry_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.status = status
+        self.kind = kind
+        self.code = code
+        self.message = message
+        self.param = param
+        self.retry_s = retry_s
+
+    def body(self) -> bytes:
+        """Return the error in OpenAI's format."""
+        return json.dumps({"error": {"message": self.message, "type": self.kind, "param": self.param, "code": self.code}}).encode()
+
+    def headers(self) -> list[tuple[bytes, bytes]]:
+        """Return the headers that tell OpenAI's and Anthropic's SDKs whether and when to retry."""
+        headers = [(b"x-should-retry", b"true" if self.status in _RETRIED else b"false")]
+        if self.retry_s > 0:
+            headers.append((b"retry-after-ms", str(math.ceil(self.retry_s * 1000)).encode()))
+            headers.append((b"retry-after", str(math.ceil(self.retry_s)).encode()))
+        return headers
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorStyle:
+    """How one protocol reports an error: `body` as a response, and `event_format` around it in a stream that has started."""
+
+    protocol: str
+    body: Callable[[ApiError], bytes]
+    event_format: bytes = b"data: %s\n\n"
+
+    def event(self, error: ApiError) -> bytes:
+        """Return the last event of a stream, on which the protocol's SDKs raise."""
+        return self.event_format % self.body(error)
+
+
+def _anthropic_body(error: ApiError) -> bytes:
+    message = f"prompt is too long: {error.message}" if error.code == "context_length_exceeded" else error.message
+    return json.dumps({"type": "error", "error": {"type": _ANTHROPIC_TYPES.get(error.status, "api_error"), "message": message}}).encode()
+
+
+def _message_body(error: ApiError) -> bytes:
+    return json.dumps({"error": error.message}).encode()
+
+
+_OPENAI: Final = ErrorStyle("openai", ApiError.body)
+_STYLES: Final = (
+    ("/v1/messages", ErrorStyle("anthropic", _anthropic_body, b"event: error\ndata: %s\n\n")),
+    ("/api/", ErrorStyle("ollama", _message_body, b"%s\n")),
+    ("/v2/models/", ErrorStyle("open-inference", _message_body)),
+)
+
+
+def style_of(path: str) -> ErrorStyle:
+    """Return the error format of the protocol that a path belongs to."""
+    for prefix, style in _STYLES:
+        if path.startswith(prefix):
+            return style
+    return _OPENAI
+
+
+def api_error_of_response(status: int, body: bytes) -> ApiError:
+    """Convert a model server's response into an error, for a stream that has started or a client of another protocol."""
+    if status < 400:
+        return ApiError(502, _SERVER, "engine_failed", "the model server did not stream its response; send the request without stream")
+    try:
+        parsed = json.loads(body)
+    except (ValueError, RecursionError):
+        parsed = body.decode("utf-8", "replace")
+    error = parsed.get("error", parsed) if isinstance(parsed, dict) else parsed
+    details = error if isinstance(error, dict) else {"message": error}
+    kind, code, param = (value if isinstance(value := details.get(name), str) else "" for name in ("type", "code", "param"))
+    message = truncate_utf8(str(details.get("message") or details.get("detail") or error), MAX_TEXT_BYTES)
+    return ApiError(status, kind or _INVALID, code or "invalid_value", message, param or None)
+
+
+def api_error_of(error: RoostError) -> ApiError:
+    """Return the HTTP form of a Roost error."""
+    status, kind = _BY_KIND.get(type(error)) or _BY_STATUS.get(status_of(error), (500, _SERVER))
+    if isinstance(error, NoWorkerTookIt) and error.retry_after_s:  # every worker was busy
+        status, kind = 429, _BUSY
+    is_too_long = isinstance(error, InvalidField) and _TOO_LONG in error.problem  # agents shorten their conversation on this code
+    code = "context_length_exceeded" if is_too_long else _CODES.get(type(error), error.reason.lower())
+    param = error.field[:MAX_MODEL_NAME] if isinstance(error, InvalidField) else "model" if isinstance(error, UnknownModel) else None
+    return ApiError(status, kind, code, truncate_utf8(str(error), MAX_TEXT_BYTES), param, retry_after_s(error))

@@ -1,0 +1,30 @@
+"""The request id, which follows a request from the client's log to the model server's."""
+
+from __future__ import annotations
+
+import secrets
+
+from starlette.types import Scope
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.names import check_request_id
+
+
+def header(scope: Scope, name: bytes) -> str:
+    """Return the first header of that lower-case name, or ""."""
+    for key, value in scope["headers"]:
+        if key == name:
+            return str(value.decode("latin-1"))
+    return ""
+
+
+def request_id_of(scope: Scope) -> str:
+    """Return the client's X-Request-Id if it is valid, or else a random id."""
+    if (given := header(scope, b"x-request-id")) and given.isprintable():
+        try:
+            check_request_id(given)
+        except InvalidField:
+            pass
+        else:
+            return given
+    return secrets.token_hex(16)

@@ -1,0 +1,284 @@
+"""Forward requests to one model server and relay its responses. No task or timer runs per request: `check_timeouts` covers all."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass
+from typing import Final, Protocol
+from urllib.parse import quote, urlsplit
+
+from roost.cluster.errors import EngineFailed, InvalidField
+from roost.cluster.model_spec import ModelSpec
+from roost.relay.messages import MAX_RESPONSE_BYTES, PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, header_of
+from roost.relay.routes import CHAT, COMPLETIONS, ModelIn, Task
+from roost.worker.engines.http.pool import LAST_BYTES_S, ConnectFailed, Exchange, ResponseFailed
+from roost.worker.engines.http.rejections import relayed_error, status_in_event
+from roost.worker.engines.http.request_rewrite import UpstreamBody
+from roost.worker.engines.http.response_relay import ResponseRelay
+from roost.worker.engines.interface import (
+    NO_CHAT_TEMPLATE,
+    Exported,
+    Finished,
+    FinishReason,
+    GenerationEvent,
+    KvCache,
+    PrefillDone,
+    Resume,
+    Stalled,
+)
+from roost.worker.engines.openai.resume_rules import Continues
+from roost.worker.engines.openai.slots import NO_SEATS, SlotPool
+from roost.worker.engines.openai.sse import prompt_token_s
+from roost.worker.engines.openai.ttft_limit import LONGER, TtftLimit
+from roost.worker.engines.openai.watch import ServerWatch
+from roost.worker.engines.openai.wire import Server, naming
+
+CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
+SLOT_PROMPT_BYTES: Final = 256 * 1024  # compared to find the slot that has a prompt's prefix cached
+PARKED_S: Final = 10.0  # how long a stalled request's response is kept for its caller's return, once it has started
+_REDIRECTS: Final = (307, 308)
+_CONTINUED_BY: Final = {CHAT.path: Continues.CHATS, COMPLETIONS.path: Continues.COMPLETIONS}
+_FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
+
+
+class Sender(Protocol):
+    """Sends requests to the server."""
+
+    def send(self, method: str, path: str, headers: Headers, body: bytes, on_data: Callable[[], None]) -> Exchange:
+        """See `ConnectionPool.send`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerTraits:
+    """What is known of a server. `ttft` is None if a stall detector watches its process instead."""
+
+    fingerprint: str
+    continues: Continues
+    slots: SlotPool = NO_SEATS
+    ttft: TtftLimit | None = None
+    can_chat: bool = True
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """One request that the server has. `stall_s` is the silence after which the request may try another worker."""
+
+    exchange: Exchange
+    began_at: float
+    waiting_since: float = math.inf
+    stall_s: float = math.inf
+    is_stalled: bool = False
+    export_bytes: int | None = None  # set to migrate the request, with a KV cache of at most this size
+
+    def request_export(self, most_bytes: int) -> None:
+        self.export_bytes = most_bytes
+        self.exchange.wake()
+
+
+class Forwarder:
+    """Forwards the requests for one model. `fallback` is used once the server has redirected a request."""
+
+    def __init__(self, spec: ModelSpec, server: Server, sender: Sender, fallback: Sender, watch: ServerWatch, traits: ServerTraits) -> None:
+        self._spec = spec
+        self._server = server
+        self._sender = sender
+        self._fallback = fallback
+        self._watch = watch
+        self._traits = traits
+        self._base_path, self._root_path = (quote(urlsplit(url).path, safe="/%:@") for url in (server.base_url, server.root_url))
+        self._loop = asyncio.get_running_loop()
+        self._calls: set[_Call] = set()
+        self._parked: dict[tuple[str, bytes], _Call] = {}  # stalled requests whose callers are looking for another worker
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a request waits for the server."""
+        return any(call.waiting_since < math.inf for call in self._calls)
+
+    async def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:  # noqa: C901, PLR0912, PLR0915
+        """Yield PrefillDone, the response as HttpChunks, and Finished or Exported. Raises InvalidField, NoCapacity, EngineFailed.
+
+        This is one generator, because each further one would cost time for every token.
+        """
+        http, route, traits = request.http, request.route, self._traits
+        if route.task is Task.GENERATE and route is not COMPLETIONS and not traits.can_chat:
+            raise InvalidField("messages", NO_CHAT_TEMPLATE)
+        can_continue = http.can_continue and _CONTINUED_BY.get(route.path, Continues.BOTH) in traits.continues
+        if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
+            resume = None
+        takes_slot = traits.slots is not NO_SEATS and route.path in _CONTINUED_BY and request.is_one_generation
+        slot = traits.slots.take(request.prompt_start(SLOT_PROMPT_BYTES)) if takes_slot else NO_SEATS
+        relay = ResponseRelay(request.client_model, route.stream)
+        call: _Call | None = None
+        is_stalled = has_output = False
+        try:
+            with self._watch.owing():
+                kv_cache = () if resume is None or resume.state is None else resume.state.take(traits.fingerprint)
+                used_kv_cache = bool(kv_cache) and await slot.put_in(kv_cache)
+                body = request.encode(self._server.model, slot.asked, resume)
+                call = (self._parked.pop((request_id, body), None) if self._parked else None) or self._send(request, request_id, body)
+                self._calls.add(call)
+                parts: list[bytes] = []
+                size, is_stream = 0, None
+                while not (relay.is_over or call.export_bytes is not None):
+                    exchange = call.exchange
+                    if not (exchange.buffered_bytes or exchange.is_complete or exchange.error):
+                        call.waiting_since = self._loop.time()
+                        await exchange.changed()
+                        call.waiting_since = math.inf
+                    if call.is_stalled:
+                        call.is_stalled, is_stalled = False, True
+                        yield Stalled(f"{self._server} accepts requests but does not respond to them")
+                        is_stalled = False
+                    data, is_last = exchange.take(), exchange.is_complete
+                    if exchange.status in _REDIRECTS and self._sender is not self._fallback:
+                        exchange.close()
+                        self._sender = self._fallback
+                        call.exchange = self._send(request, request_id, body).exchange
+                        continue
+                    if is_stream is None and (data.strip() or is_last):
+                        is_stream = _is_event_stream(exchange, data, was_requested=http.is_stream)
+                    if not is_stream:
+                        parts.append(data)
+                        if (size := size + len(data)) > MAX_RESPONSE_BYTES:
+                            raise InvalidField("body", f"has a response of more than {MAX_RESPONSE_BYTES} bytes; send a smaller batch")
+                    else:
+                        counted = relay.events
+                        events = (relay.feed(data) if data else b"") + (relay.feed(b"") if is_last and not relay.broken else b"")
+                        if events and not has_output:
+                            has_output = True
+                            yield self._started(call, request, resume, can_continue=can_continue, used_kv_cache=used_kv_cache)
+                            headers = _public_headers(exchange)
+                            yield HttpChunk(events, relay.events - counted, True, 200, headers, resume is not None, relay.is_plain_text)
+                        elif events:
+                            yield HttpChunk(events, relay.events - counted, True, is_plain_text=relay.is_plain_text)
+                        if not relay.is_plain_text:
+                            call.stall_s = math.inf  # servers hold back parts of a tool call
+                    if is_last or relay.broken or (exchange.error and not exchange.buffered_bytes):
+                        break
+            if call.export_bytes is not None and not (relay.is_over or relay.is_whole):
+                call.exchange.close()
+                exported = await slot.taken_out(len(body) // 4 + relay.events, call.export_bytes)
+                yield Exported(KvCache(traits.fingerprint, exported) if exported else None)
+                return
+            for event in self._ending(request, call.exchange, relay, parts, is_stream=bool(is_stream), has_output=has_output):
+                yield event
+            yield _finished(relay, resume)
+        finally:
+            slot.give_back()
+            if call is not None:
+                self._calls.discard(call)
+                if is_stalled and not has_output:
+                    self._park((request_id, body), call)
+                elif not call.exchange.is_complete:
+                    self._loop.call_later(LAST_BYTES_S, call.exchange.close) if relay.is_over else call.exchange.close()
+
+    def _send(self, request: UpstreamBody, request_id: str, body: bytes) -> _Call:
+        http, ttft = request.http, self._traits.ttft
+        path = self._base_path + http.path[3:] if http.path.startswith("/v1/") else self._root_path + http.path
+        if request.route.model_in is ModelIn.PATH:
+            path = path.replace("{model}", quote(self._server.model, safe=""))
+        headers = (*request.headers, *naming(request_id).items())
+        call = _Call(self._sender.send(http.method, path, headers, body, self._watch.speaks), self._loop.time())
+        if ttft is not None and http.is_stream:  # a response that is not streamed may take any time
+            call.stall_s = ttft.until_first_word_s(len(body), is_suspected=any(not one.exchange.status for one in self._parked.values()))
+        return call
+
+    def _started(
+        self, call: _Call, request: UpstreamBody, resume: Resume | None, *, can_continue: bool, used_kv_cache: bool
+    ) -> PrefillDone:
+        if (ttft := self._traits.ttft) is not None:
+            ttft_s = self._loop.time() - call.began_at
+            ttft.first_word(len(request.http.body), ttft_s)
+            call.stall_s = ttft.between_words_s(ttft_s) if can_continue else math.inf
+        export = call.request_export if can_continue and self._traits.slots.can_be_left else None
+        return PrefillDone(0, "" if resume is None else "the response was continued from its text", used_kv_cache, export, can_continue)
+
+    def _ending(
+        self, request: UpstreamBody, exchange: Exchange, relay: ResponseRelay, parts: list[bytes], *, is_stream: bool, has_output: bool
+    ) -> list[HttpChunk]:
+        """Return the chunks of a response that is not streamed. Raises if the response is incomplete or the server's own fault."""
+        status, headers = exchange.status, _public_headers(exchange)
+        if is_stream and relay.is_whole and (has_output or not exchange.error):
+            return []
+        if relay.broken and not has_output and relay.broken.error is not None:
+            status, headers = status_in_event(relay.broken.error), (("content-type", "application/json"),)
+            parts = [json.dumps({"error": relay.broken.error}).encode()]
+        elif relay.broken:
+            raise EngineFailed(self._spec.name, f"the server reported an error in its stream: {relay.broken}")
+        elif exchange.error:
+            raise self._failure(exchange.error)
+        elif is_stream:
+            raise EngineFailed(self._spec.name, "the server ended the stream before the response was complete")
+        body, content_type = b"".join(parts), header_of(headers, "content-type")
+        parts.clear()
+        if not 200 <= status < 300:
+            status, body = relayed_error(self._spec, status, exchange.headers, body)
+        elif content_type.startswith("text/html"):
+            raise EngineFailed(self._spec.name, f"{self._server} responded with an HTML page; check the path and port in its source")
+        elif not header_of(headers, "inference-header-content-length"):  # that header counts the bytes of the JSON before the tensors
+            body = relay.whole_body(body, "model_name" if request.route.model_in is ModelIn.PATH else "model")
+        first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, headers)
+        return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
+
+    def _failure(self, error: Exception) -> Exception:
+        if isinstance(error, ConnectFailed):
+            why = f"{self._server} cannot be reached: {error}"
+            is_lost = not (self._watch.is_answering or any(call.exchange.status for call in self._calls))
+            if is_lost:
+                self._watch.lose(why)
+            return EngineFailed(self._spec.name, why, is_model_lost=is_lost)
+        return EngineFailed(self._spec.name, f"the request to {self._server} failed: {error}") if type(error) is ResponseFailed else error
+
+    def _park(self, key: tuple[str, bytes], call: _Call) -> None:
+        """Keep a stalled request open, so that a slow server does not start again if no other worker takes the request."""
+        if key in self._parked or len(self._parked) >= self._spec.max_parallel:
+            self._parked.pop(key if key in self._parked else next(iter(self._parked))).exchange.close()
+        self._parked[key] = call
+        call.waiting_since = self._loop.time()
+
+    def check_timeouts(self) -> None:
+        """Fail or flag the requests that have waited too long. Call this about twice a second."""
+        now, timeout_s = self._loop.time(), self._server.timeout_s
+        for call in self._calls:
+            if now - call.waiting_since >= timeout_s:
+                call.exchange.fail(ResponseFailed(f"no response for {timeout_s:g} s (options.timeout_s)"))
+            elif now - max(call.waiting_since, self._watch.word_at) >= call.stall_s:
+                call.is_stalled, call.stall_s = True, call.stall_s * LONGER
+                call.exchange.wake()
+        for key, call in list(self._parked.items()):
+            if now - call.waiting_since >= (PARKED_S if call.exchange.buffered_bytes or call.exchange.error else timeout_s):
+                self._parked.pop(key).exchange.close()
+
+    def abort(self, error: EngineFailed) -> None:
+        """End all requests with this error."""
+        for call in (*self._calls, *self._parked.values()):
+            call.exchange.fail(error)
+            call.exchange.close()
+        self._parked.clear()
+
+
+def _is_event_stream(exchange: Exchange, start: bytes, *, was_requested: bool) -> bool:
+    """Decide by the content type, or by the first bytes: some servers label their events as JSON."""
+    if not 200 <= exchange.status < 300:
+        return False
+    is_labelled = header_of(exchange.headers, "content-type").lower().startswith("text/event-stream")
+    return is_labelled or (was_requested and start.lstrip(b"\xef\xbb\xbf \r\n")[:1] in (b"d", b"e", b":"))
+
+
+def _public_headers(exchange: Exchange) -> Headers:
+    return tuple([one for one in exchange.headers if one[0] not in PRIVATE_RESPONSE_HEADERS and not one[0].startswith("access-control-")])
+
+
+def _finished(relay: ResponseRelay, resume: Resume | None) -> Finished:
+    """Return the last event. After a continuation, the server has counted the earlier output as prompt."""
+    earlier = 0 if resume is None else resume.first_index
+    return Finished(
+        _FINISH_REASONS.get(relay.finish_reason, FinishReason.STOP),
+        max(0, relay.prompt_tokens - earlier),
+        earlier + (relay.events if relay.completion_tokens < 0 else relay.completion_tokens),
+        prompt_token_s({"timings": relay.timings}) if relay.timings else 0.0,
+    )

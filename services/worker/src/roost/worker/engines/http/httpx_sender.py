@@ -1,0 +1,52 @@
+"""Send a forwarded request through httpx. It is slower than `ConnectionPool`, but handles proxies, redirects and passwords in URLs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import httpx
+
+from roost.cluster.errors import message_of
+from roost.relay.messages import Headers
+from roost.worker.engines.http.pool import MAX_BUFFERED_BYTES, ConnectFailed, Exchange, ResponseFailed
+from roost.worker.engines.openai.client import answer_to
+
+
+class HttpxSender:
+    """Has the `send` of `ConnectionPool`, for the host of `url`."""
+
+    def __init__(self, client: httpx.AsyncClient, url: str) -> None:
+        self._client = client
+        self._url = httpx.URL(url)
+
+    def send(self, method: str, path: str, headers: Headers, body: bytes, on_data: Callable[[], None]) -> Exchange:
+        """See `ConnectionPool.send`."""
+        encoded = [(name.encode(), value.encode("latin-1")) for name, value in headers]
+        request = self._client.build_request(method, self._url.copy_with(raw_path=path.encode()), headers=encoded, content=body)
+        exchange = Exchange(on_data)
+        exchange.close = asyncio.create_task(self._run(request, exchange), name="forward through httpx").cancel
+        return exchange
+
+    async def _run(self, request: httpx.Request, exchange: Exchange) -> None:
+        has_room = asyncio.Event()
+        try:
+            async with answer_to(self._client, request) as response:
+                exchange.headers = tuple((name.decode().lower(), value.decode("latin-1")) for name, value in response.headers.raw)
+                exchange.status = response.status_code
+                async for data in response.aiter_raw():
+                    exchange.on_data()
+                    exchange.feed(data)
+                    exchange.wake()
+                    if exchange.buffered_bytes > MAX_BUFFERED_BYTES:
+                        has_room.clear()
+                        exchange.resume_reading = has_room.set
+                        await has_room.wait()
+            exchange.is_complete = True
+            exchange.wake()
+        except (httpx.ConnectError, httpx.ConnectTimeout) as error:
+            exchange.fail(ConnectFailed(message_of(error)))
+        except httpx.HTTPError as error:
+            exchange.fail(ResponseFailed(message_of(error)))
+        finally:
+            exchange.fail(ResponseFailed("the request was aborted"))

@@ -1,0 +1,51 @@
+"""Decide whether a model server's error is the client's to see, or a reason to try another worker. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.relay.messages import Headers
+from roost.worker.engines.openai.sse import error_text
+from roost.worker.engines.openai.wire import refusal, retry_after_s
+
+_RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `refusal` calls invalid
+_TOO_LONG: Final = re.compile(
+    r"context (length|size|window)|(prompt|input|messages?)\b[^.]{0,40} too (long|large)|too many (input )?tokens|maximum model length",
+    re.IGNORECASE,
+)
+
+
+def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -> tuple[int, bytes]:
+    """Return the status and body for the client. Raises NoCapacity if the server is busy, and EngineFailed if it is at fault.
+
+    Two things change. llama.cpp's 500 for a malformed request becomes 400. An error that says in words that the prompt is too long gets
+    the code `context_length_exceeded`, on which agents shorten their conversation.
+    """
+    try:
+        parsed = json.loads(body)
+    except (ValueError, RecursionError):
+        parsed = body[:500].decode("utf-8", "replace").strip()
+    message = error_text(parsed)
+    error = refusal(spec, status, message, retry_after_s(dict(headers)))
+    if not isinstance(error, InvalidField) and status not in _RELAYED:
+        raise error
+    details = parsed.get("error", parsed) if isinstance(parsed, dict) else None
+    if isinstance(details, dict) and not isinstance(details.get("code"), str) and _TOO_LONG.search(message):
+        details["code"] = "context_length_exceeded"
+        if spec.engine == LLAMA_SERVER:
+            details["message"] = f"{message} (limits.context_tokens in models.toml; options.batch_tokens for embeddings)"
+        body = json.dumps(parsed).encode()
+    return 400 if status == 500 else status, body
+
+
+def status_in_event(error: object) -> int:
+    """Return the status of an error that a server sent as the first event of a stream, as TGI does for invalid requests, or else 502."""
+    if isinstance(error, dict):
+        for name in ("http_status_code", "status_code", "status", "code"):
+            if type(error.get(name)) is int and 400 <= error[name] < 600:
+                return int(error[name])
+    return 502

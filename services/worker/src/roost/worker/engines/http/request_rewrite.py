@@ -1,0 +1,118 @@
+"""Make the few changes that a request needs on its way to a model server. Pure.
+
+They are: the server's name for the model, the catalogue's output limits, llama-server's slot, and the text that a continuation starts from.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import DEFAULT_MAX_TOKENS, LLAMA_SERVER, MAX_CONTEXT_TOKENS, ModelSpec
+from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
+from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
+from roost.relay.multipart import find_field
+from roost.relay.routes import CHAT, COMPLETIONS, TOKENIZE, ModelIn, route_for
+from roost.worker.engines.interface import Resume
+
+RESERVED_FIELDS: Final = ("id_slot", "lora")  # they select resources of the server that Roost manages
+_LLAMA_MAX_TOKENS: Final = "n_predict"  # takes precedence over max_tokens in llama.cpp
+_HEADER_NAME: Final = re.compile(r"[a-z0-9!#$%&'*+.^_`|~-]+")
+_HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+
+
+class UpstreamBody:
+    """A request's body, checked against the model's catalogue entry. Raises InvalidField."""
+
+    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec) -> None:
+        self.http = request
+        self.route = route = route_for(spec, request.method, request.path)
+        self.client_model = client_model  # the name by which the client asked, which may be an alias
+        self._fields: Fields = {}
+        self._form_model: slice | None = None
+        self.max_tokens = 0  # 0: not bounded
+        self.headers = _checked_headers(request.headers)
+        if route.model_in is ModelIn.FORM:
+            self._form_model = find_field(request.body, header_of(request.headers, "content-type"), "model")
+            if self._form_model is None:
+                raise InvalidField("model", "is required")
+        elif route.model_in is ModelIn.JSON:
+            self._fields = fields = split_object(request.body)
+            for name in RESERVED_FIELDS:
+                if is_set(fields, name):
+                    raise InvalidField(name, "is set by Roost; leave it out")
+            if route.max_tokens_fields:
+                self._apply_limits(spec)
+            if route is TOKENIZE and spec.engine == LLAMA_SERVER and "content" not in fields:  # it would return no tokens for "prompt"
+                if "prompt" not in fields:
+                    raise InvalidField("prompt", "is required; to count a chat's tokens, use /v1/messages/count_tokens")
+                fields["content"] = fields["prompt"]
+
+    def _apply_limits(self, spec: ModelSpec) -> None:
+        """Enforce `limits.max_tokens` if it is below the context length. A server stops at the end of its context by itself."""
+        names, fields = (*self.route.max_tokens_fields, _LLAMA_MAX_TOKENS), self._fields
+        limit = spec.max_tokens if spec.max_tokens < (spec.context_tokens or MAX_CONTEXT_TOKENS) else 0
+        default = spec.default_max_tokens or limit
+        if self.route is COMPLETIONS and spec.engine == LLAMA_SERVER:
+            default = spec.default_max_tokens or min(DEFAULT_MAX_TOKENS, spec.max_tokens)
+        for name in names:
+            if not is_set(fields, name):
+                continue
+            tokens = value_of(fields, name, int)
+            if limit and (tokens is None or tokens > limit):
+                raise InvalidField(name, f"must be a whole number of at most {limit}, the limit of {spec.name} (limits.max_tokens)")
+            if default and tokens is not None and tokens < 0:  # means "no bound" to llama.cpp and vLLM
+                fields[name], tokens = raw(default), default
+            self.max_tokens = max(self.max_tokens, tokens or 0)
+        if default and not any(is_set(fields, name) for name in names):
+            fields[names[0]], self.max_tokens = raw(default), default
+
+    @property
+    def is_one_generation(self) -> bool:
+        """Whether the request has one prompt and one choice, and so takes one slot of the server."""
+        is_batch = "prompt" in self._fields and bytes(memoryview(self._fields["prompt"])[:1]) == b"["
+        return not is_batch and value_of(self._fields, "n", int) in (None, 1)
+
+    def prompt_start(self, most_bytes: int) -> str:
+        """Return the start of the prompt as JSON text, which is enough to compare prompts."""
+        parts = [memoryview(self._fields[name])[:most_bytes] for name in self.route.prompt_fields if name in self._fields]
+        return b"".join(parts).decode("latin-1")
+
+    def encode(self, model: str, extra: Mapping[str, object], resume: Resume | None) -> bytes:
+        """Return the body for the server, with `extra` fields. With `resume`, return a request to continue its text."""
+        if self._form_model is not None:
+            view = memoryview(self.http.body)
+            return b"".join((view[: self._form_model.start], model.encode(), view[self._form_model.stop :]))
+        if self.route.model_in is ModelIn.PATH:
+            return self.http.body
+        # Go servers match field names in any case and take the last, so no other spelling of "model" may remain.
+        fields = {name: raw(model) if name.lower() == "model" else value for name, value in self._fields.items()}
+        fields["model"] = raw(model)
+        for name, value in extra.items():
+            fields[name] = raw(value)
+        if resume is not None:
+            self._continue(fields, resume.text, resume.first_index)
+        return join_object(fields)
+
+    def _continue(self, fields: Fields, text: str, tokens: int) -> None:
+        if self.route is CHAT:
+            fields["messages"] = raw([*(value_of(fields, "messages", list[Raw]) or ()), {"role": "assistant", "content": text}])
+            fields["continue_final_message"], fields["add_generation_prompt"] = raw(True), raw(False)
+        else:
+            fields["prompt"] = raw(msgspec.json.decode(fields["prompt"], type=str) + text)
+        for name in self.route.max_tokens_fields:
+            if (bound := value_of(fields, name, int) or 0) > 0:
+                fields[name] = raw(max(1, bound - tokens))
+
+
+def _checked_headers(headers: Headers) -> Headers:
+    """Drop credentials and hop-by-hop headers, which a direct gRPC caller may have sent. Raises InvalidField."""
+    for name, value in headers:
+        if not (_HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value)):
+            raise InvalidField("headers", f"{name[:80]!r} must be a lower-case HTTP header name with a printable value")
+    return tuple([header for header in headers if header[0] not in PRIVATE_REQUEST_HEADERS])

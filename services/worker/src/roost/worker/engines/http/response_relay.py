@@ -1,0 +1,235 @@
+"""Relay a model server's response: restore the client's model name, and learn the token counts and whether it is complete. Pure."""
+
+from __future__ import annotations
+
+import codecs
+import json
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+from roost.relay.json_fields import join_object, raw, split_object, value_of
+from roost.relay.routes import StreamFormat
+from roost.relay.sse import DONE
+
+MAX_EVENT_BYTES: Final = 14 * 1024 * 1024  # an event may hold an image, and must fit one gRPC message
+MAX_TOKENS: Final = 2**31 - 1
+_ABORTED: Final = frozenset({"abort", "aborted", "error"})  # finish reasons of a server that gave up
+_LAST_TYPES: Final = frozenset({"message_stop", "response.completed", "response.incomplete"})
+_FAILED_TYPES: Final = frozenset({"error", "response.failed"})
+_TEXT_KEYS: Final = frozenset({"content", "role"})
+_ABSENT: Final = Raw()
+
+
+class StreamBroken(Exception):
+    """The server reported an error in its stream, or sent something that is no event. `error` is the server's error object, if any."""
+
+    def __init__(self, why: str, error: object = None) -> None:
+        super().__init__(why)
+        self.error = error
+
+
+class _Choice(msgspec.Struct, gc=False):
+    index: Any = 0
+    delta: dict[str, Any] | None = None
+    text: Any = None
+    finish_reason: Any = None
+
+
+class _Event(msgspec.Struct, gc=False):
+    """The fields of an event that Roost looks at. All others are skipped unparsed."""
+
+    model: Raw = _ABSENT
+    choices: list[_Choice] | None = None
+    usage: Any = None
+    timings: Any = None
+    error: Any = None
+    type: Any = None
+    object: Any = None
+    message: Raw = _ABSENT  # Anthropic's message_start has the model and usage here
+    response: Raw = _ABSENT  # and the Responses API here
+
+
+_EVENT: Final = msgspec.json.Decoder(_Event)
+
+
+class ResponseRelay:
+    """The state of one response. The token counts are -1 until the server reports them."""
+
+    def __init__(self, model: str, stream_format: StreamFormat) -> None:
+        self._model = raw(model)
+        self._format = stream_format
+        self._partial: list[bytes] = []  # of a line
+        self._head = b""  # the lines of the current event before its data
+        self._data = b""
+        self._pending_bytes = 0
+        self._is_first = True
+        self._open_choices: set[object] = set()
+        self.events = 0  # that carry output
+        self.prompt_tokens = -1
+        self.completion_tokens = -1
+        self.timings: Any = None  # llama.cpp's
+        self.finish_reason = ""
+        self.is_plain_text = True
+        self.is_over = False  # the last event of the format has arrived
+        self.broken: StreamBroken | None = None
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the stream may end here. Some servers send no `[DONE]` after the finish reason."""
+        if self._format is StreamFormat.OPENAI:
+            return bool(self.finish_reason) and not self._open_choices
+        return self.is_over or self._format is StreamFormat.OTHER
+
+    def whole_body(self, body: bytes, model_field: str) -> bytes:
+        """Return a JSON response with the client's model name. Any other body is returned as it is."""
+        try:
+            fields = split_object(body)
+        except InvalidField:
+            return body
+        self._count(value_of(fields, "usage", dict))
+        self.timings = value_of(fields, "timings", dict)
+        if model_field not in fields or fields[model_field] == self._model:
+            return body
+        fields[model_field] = self._model
+        return join_object(fields)
+
+    def feed(self, data: bytes) -> bytes:  # noqa: C901
+        """Return the events that these bytes complete. Check `broken` afterwards. An empty `data` is the end of the stream."""
+        if data and b"\n" not in data and b"\r" not in data:
+            self._partial.append(data)
+            self._hold(len(data))
+            return b""
+        if self._partial:
+            data, self._partial = b"".join([*self._partial, data or b"\n\n"]), []
+        if self._is_first:
+            data, self._is_first = data.removeprefix(codecs.BOM_UTF8), False
+        lines = data.splitlines() or [b""]
+        if data and data[-1] not in b"\r\n":
+            self._partial.append(lines.pop())
+        events = []
+        try:
+            for line in lines:
+                if self.is_over:
+                    break
+                if line.startswith(b"data:"):
+                    self._data = self._data + b" " + line[5:] if self._data else line[5:].strip()
+                    events.append(self._event(may_go_on=True))
+                elif not line:
+                    if self._data:
+                        events.append(self._event(may_go_on=False))
+                elif line.startswith((b"event:", b"id:")):
+                    self._head += line + b"\n"
+                    self._hold(len(line))
+                elif line.startswith(b"error:"):  # llama.cpp's
+                    raise StreamBroken(line[6:506].strip().decode("utf-8", "replace"))  # noqa: TRY301
+        except StreamBroken as error:
+            self.broken = error
+        return b"".join(events)
+
+    def _hold(self, size: int) -> None:
+        self._pending_bytes += size
+        if self._pending_bytes > MAX_EVENT_BYTES:
+            self.broken = StreamBroken(f"an event exceeds {MAX_EVENT_BYTES} bytes")
+
+    def _event(self, *, may_go_on: bool) -> bytes:
+        """Return the current event, or nothing if its data is incomplete. Some servers put no blank line between events."""
+        data = self._data
+        if data == b"[DONE]":
+            self._data, self.is_over = b"", True
+            return DONE if self.is_whole else b""
+        try:
+            event: _Event | None = _EVENT.decode(data)
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            event = _lenient_event(data)
+        if event is None and may_go_on:
+            self._hold(len(data))
+            return b""
+        head, self._head, self._data, self._pending_bytes = self._head, b"", b"", 0
+        if event is not None:
+            self._inspect(event, data)
+            if event.model != self._model or event.message or event.response:
+                data = self._with_model(event, data)
+        elif self._format is not StreamFormat.OTHER and (not head or b"error" in head):
+            raise StreamBroken(f"an event is not a JSON object: {data[:200].decode('utf-8', 'replace')}")
+        return b"%sdata: %s\n\n" % (head, data)
+
+    def _inspect(self, event: _Event, data: bytes) -> None:
+        if event.error or event.object == "error" or (type(event.type) is str and event.type in _FAILED_TYPES):
+            whole = json.loads(data)
+            raise StreamBroken(json.dumps(event.error or whole)[:500], event.error or whole)
+        if event.usage:
+            self._count(event.usage)
+        if event.timings:
+            self.timings = event.timings
+        if self._format is StreamFormat.OPENAI:
+            for choice in event.choices or ():
+                self._inspect_choice(choice)
+        elif type(event.type) is str:
+            self.events += event.type.endswith("delta")
+            self.is_over = event.type in _LAST_TYPES
+
+    def _inspect_choice(self, choice: _Choice) -> None:
+        delta, reason = choice.delta, choice.finish_reason
+        if delta and not delta.keys() <= _TEXT_KEYS and any(value for key, value in delta.items() if key not in _TEXT_KEYS):
+            self.is_plain_text = False
+            self.events += 1
+        elif choice.text or (delta and delta.get("content")):
+            self.events += 1
+        elif not reason:
+            return
+        index = choice.index if type(choice.index) is int else 0
+        if not reason:
+            self._open_choices.add(index)
+        elif str(reason).lower() in _ABORTED:
+            raise StreamBroken(f'the generation ended with finish_reason "{reason}"')
+        else:
+            self._open_choices.discard(index)
+            self.finish_reason = str(reason)
+
+    def _with_model(self, event: _Event, data: bytes) -> bytes:
+        if event.model and data.count(event.model) == 1:
+            return data.replace(event.model, self._model)
+        if not (event.model or event.message or event.response):
+            return data
+        try:
+            fields = split_object(data)
+        except InvalidField:
+            return data
+        if event.model:
+            fields["model"] = self._model
+        for name in ("message", "response") if self._format is not StreamFormat.OPENAI else ():
+            inner = value_of(fields, name, dict[str, Raw]) or {}
+            self._count(value_of(inner, "usage", dict))
+            if "model" in inner:
+                fields[name] = raw({**inner, "model": self._model})
+        return join_object(fields)
+
+    def _count(self, usage: object) -> None:
+        if isinstance(usage, dict):
+            self.prompt_tokens = _tokens(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
+            self.completion_tokens = _tokens(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
+
+
+def _tokens(value: object, otherwise: int) -> int:
+    return value if type(value) is int and 0 <= value <= MAX_TOKENS else otherwise
+
+
+def _lenient_event(data: bytes) -> _Event | None:
+    """Parse what strict JSON forbids and servers send: -Infinity as a logprob, half a surrogate pair, or fields of unusual types."""
+    try:
+        fields = json.loads(data)
+    except (ValueError, RecursionError):
+        return None
+    if not isinstance(fields, dict):
+        return None
+    listed = fields.get("choices")
+    choices = [
+        _Choice(one.get("index"), one["delta"] if isinstance(one.get("delta"), dict) else None, one.get("text"), one.get("finish_reason"))
+        for one in (listed if isinstance(listed, list) else ())
+        if isinstance(one, dict)
+    ]
+    model = Raw(json.dumps(fields["model"]).encode()) if "model" in fields else _ABSENT
+    return _Event(model, choices, fields.get("usage"), fields.get("timings"), fields.get("error"), fields.get("type"), fields.get("object"))
