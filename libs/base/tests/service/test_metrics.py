@@ -24,6 +24,12 @@ def test_the_exposition_holds_what_every_service_has(registry: CollectorRegistry
     assert {"process_resident_memory_bytes", "python_info", "python_gc_collections_total"} <= names
 
 
+def test_config_files_that_are_not_configured_are_exported_as_not_broken(registry: CollectorRegistry) -> None:
+    gc.collect()  # drop the file readers of earlier tests
+    ServiceMetrics("service", registry)
+    assert [registry.get_sample_value("roost_config_file_broken", {"file": kind}) for kind in ("tenants", "tokens")] == [0, 0]
+
+
 def test_two_services_in_one_process_do_not_share_a_registry() -> None:
     for name in ("coordinator", "worker"):
         registry = CollectorRegistry()

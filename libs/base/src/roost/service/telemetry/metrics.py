@@ -127,8 +127,9 @@ class _ConfigFiles(Collector):
         family = GaugeMetricFamily(
             "roost_config_file_broken", "1 while the tokens or tenants file is missing or has an error, else 0.", labels=["file"]
         )
-        for kind, is_broken in sorted(broken_files().items()):
-            family.add_metric([kind], int(is_broken))
+        broken = broken_files()
+        for kind in ("tenants", "tokens"):  # also when not configured, so that the alert's series always exist
+            family.add_metric([kind], int(broken.get(kind, False)))
         yield family
 
 
