@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: Coordinator {{ $labels.instance }} is down.
           description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostNoLiveWorkers
         expr: sum by (instance) (roost_workers{liveness="live"}) == 0
         for: 15s
@@ -18,14 +18,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no live workers."
           description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerDead
         expr: sum by (instance) (roost_workers{liveness="dead"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} worker(s) are dead according to {{ $labels.instance }}."
           description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerUnreachable
         expr: up == 0 and ignoring (service, version) present_over_time(roost_build_info{service="worker"}[1d])
         for: 30s
@@ -33,7 +33,7 @@ groups:
         annotations:
           summary: Worker {{ $labels.instance }} cannot be scraped.
           description: Scrapes have failed for 30 s. The process or its network is down.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostWorkerDisconnected
         expr: roost_decider_connected == 0
         for: 15s
@@ -41,7 +41,7 @@ groups:
         annotations:
           summary: Worker {{ $labels.instance }} is disconnected from its {{ $labels.decider }}.
           description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
 
   - name: roost-requests
     rules:
@@ -52,7 +52,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of Schedule calls are rejected."
           description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostRequestsFailing
         expr: cluster:roost_requests_failed:ratio_rate1m > 0.01
         for: 2m
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of generations fail."
           description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostQueueGrowing
         expr: instance:roost_queue_depth:sum > 10 and deriv(instance:roost_queue_depth:sum[2m]) > 0
         for: 2m
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 5 minutes, and the 1-hour error rate is too high."
           description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostErrorBudgetLeaking
         expr: |
           cluster:roost_errors:ratio_rate30m > 6 * (1 - scalar(cluster:roost_objective:ratio))
@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests failed in the last 30 minutes, and the 6-hour error rate is too high."
           description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
 
   - name: roost-models
     rules:
@@ -106,7 +106,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} failed to load {{ $labels.model }}."
           description: The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostCacheThrashing
         expr: cluster:roost_evictions_per_lookup:ratio_rate5m > 0.5
         for: 5m
@@ -153,7 +153,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} receives invalid worker reports."
           description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostConfigFileBroken
         expr: max by (instance, file) (roost_config_file_broken) > 0
         for: 30s
@@ -161,7 +161,7 @@ groups:
         annotations:
           summary: The {{ $labels.file }} file of {{ $labels.instance }} is missing or has an error.
           description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - alert: RoostLogsLost
         expr: sum by (instance) (increase(roost_log_write_errors_total[5m])) > 0
         labels: {severity: warning}

@@ -9,7 +9,7 @@ groups:
         annotations:
           summary: Sidecar {{ $labels.instance }} cannot be scraped.
           description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
-          runbook_url: docs/operations.md#when-things-die
+          runbook_url: docs/operations.md#when-a-process-fails
       - alert: RoostSidecarsDisagree
         expr: max(roost_gossip_members{status="alive"}) - min(roost_gossip_members{status="alive"}) > 0
         for: 2m
@@ -41,4 +41,4 @@ groups:
         annotations:
           summary: Sidecar {{ $labels.instance }} rejects {{ $value | humanize }} packets per second.
           description: The packets have the wrong key or cluster name, are replayed, or come from a clock more than 30 s off. See docs/gossip.md.
-          runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+          runbook_url: docs/operations.md#when-requests-are-rejected-or-fail

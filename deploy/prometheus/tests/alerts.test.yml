@@ -57,7 +57,7 @@ tests:
             exp_annotations:
               summary: The tokens file of coordinator is missing or has an error.
               description: Only valid lines of a tokens file count; a tenants file keeps its last valid limits. The log names the error.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
 
   - name: a coordinator that is down fires after 15 s, whatever its job is called; unrelated targets do not
     interval: 5s
@@ -74,7 +74,7 @@ tests:
             exp_annotations:
               summary: Coordinator coordinator is down.
               description: Scrapes have failed for 15 s. It cannot schedule new requests; running requests continue.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
 
   - name: one dead worker of three, then none alive
     interval: 5s
@@ -90,7 +90,7 @@ tests:
             exp_annotations:
               summary: 1 worker(s) are dead according to coordinator.
               description: They sent no report within the dead-after time. `roost state` lists them. Dead workers are removed after 1 hour.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
       - {eval_time: 110s, alertname: RoostNoLiveWorkers}
       - eval_time: 150s
         alertname: RoostNoLiveWorkers
@@ -99,7 +99,7 @@ tests:
             exp_annotations:
               summary: coordinator has no live workers.
               description: Every Schedule call is rejected with UNAVAILABLE. Check that workers are running and can reach its gRPC port.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
 
   - name: a worker that is gone, and one that lost its coordinator
     interval: 5s
@@ -116,7 +116,7 @@ tests:
             exp_annotations:
               summary: Worker worker-1 cannot be scraped.
               description: Scrapes have failed for 30 s. The process or its network is down.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
       - eval_time: 60s
         alertname: RoostWorkerDisconnected
         exp_alerts:
@@ -124,7 +124,7 @@ tests:
             exp_annotations:
               summary: Worker worker-2 is disconnected from its coordinator.
               description: Its report stream has been down for 15 s, so it gets no new requests. It normally reconnects within 2 s.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
 
   - name: rejections and failures over their bounds
     interval: 5s
@@ -142,7 +142,7 @@ tests:
             exp_annotations:
               summary: 25% of Schedule calls are rejected.
               description: See roost_refusals_total by reason. NO_WORKERS and NO_CAPACITY are cluster problems; UNKNOWN_MODEL is a client error.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - eval_time: 4m
         alertname: RoostRequestsFailing
         exp_alerts:
@@ -150,7 +150,7 @@ tests:
             exp_annotations:
               summary: 5% of generations fail.
               description: The engine failed or lost its model while generating. The workers' logs name the model and the cause.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
 
   # The alert reads a recorded series, and Prometheus evaluates groups in no fixed order: two evaluations see one sample here.
   - name: a growing queue fires; a long but shrinking one does not
@@ -185,9 +185,9 @@ tests:
             exp_annotations:
               summary: worker-1 failed to load a.
               description: &failed-load The file is missing, corrupt or larger than declared, or the engine rejected it. The worker's log has the engine's error.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
           - exp_labels: {severity: warning, instance: worker-2, model: new}
-            exp_annotations: {summary: worker-2 failed to load new., description: *failed-load, runbook_url: 'docs/operations.md#when-requests-are-refused-or-fail'}
+            exp_annotations: {summary: worker-2 failed to load new., description: *failed-load, runbook_url: 'docs/operations.md#when-requests-are-rejected-or-fail'}
       - {eval_time: 8m, alertname: RoostModelLoadsFailing}
       - {eval_time: 4m, alertname: RoostCacheThrashing}
       - eval_time: 14m
@@ -246,7 +246,7 @@ tests:
             exp_annotations:
               summary: coordinator receives invalid worker reports.
               description: They come from a worker of another version, or another program calling ReportLoad. The coordinator's log names the field.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - eval_time: 90s
         alertname: RoostLogsLost
         exp_alerts:

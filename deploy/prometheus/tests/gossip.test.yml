@@ -42,7 +42,7 @@ tests:
             exp_annotations:
               summary: Sidecar sidecar-2 cannot be scraped.
               description: Scrapes have failed for 30 s. Its worker finishes running requests, and the other sidecars send it no new ones.
-              runbook_url: docs/operations.md#when-things-die
+              runbook_url: docs/operations.md#when-a-process-fails
 
   - name: a network partition fires after 2 minutes and not before
     interval: 5s
@@ -90,4 +90,4 @@ tests:
             exp_annotations:
               summary: Sidecar sidecar-3 rejects 10 packets per second.
               description: The packets have the wrong key or cluster name, are replayed, or come from a clock more than 30 s off. See docs/gossip.md.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail

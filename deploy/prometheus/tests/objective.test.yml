@@ -42,7 +42,7 @@ tests:
             exp_annotations:
               summary: 20% of requests failed in the last 5 minutes, and the 1-hour error rate is too high.
               description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 2 days.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
       - {eval_time: 130m, alertname: RoostErrorBudgetBurning}
 
   - name: a slower leak fires within hours
@@ -59,4 +59,4 @@ tests:
             exp_annotations:
               summary: 10% of requests failed in the last 30 minutes, and the 6-hour error rate is too high.
               description: Requests fail on a worker or find no worker. At this rate the monthly error budget lasts 5 days.
-              runbook_url: docs/operations.md#when-requests-are-refused-or-fail
+              runbook_url: docs/operations.md#when-requests-are-rejected-or-fail
