@@ -115,6 +115,8 @@ class Workspace:
         command = re.sub(r"^(\.venv/bin/)?roost ", f"{sys.executable} -m roost.cli ", command)
         command = command.replace("127.0.0.1:9000", self.cluster.address).replace("10.0.0.1:7846", self.sidecar)
         command = command.replace("OLD_KEY_ID", "$(tail -1 ids)").replace("KEY_ID", "$(head -1 ids)").replace("REQUEST_ID", "mine")
+        # A documented peer must not be whatever listens on this machine's default ports.
+        command = re.sub(r"(--seeds|--sidecar) \S+", lambda found: f"{found[1]} 127.0.0.1:{free_port()}", command)
         return command.replace("10.0.0.1", "127.0.0.1").replace("10.0.0.2", "127.0.0.1")
 
     def environment(self, command: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The house's rooms: which are pure is told by their names, and what each may know is checked over all of them."""
+"""Import rules: a package's name says whether it is pure, pure packages import only each other, and there are no cycles."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PURE = frozenset({"core", "protocol", "placement", "cluster", "flow"})
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = PROJECT["tool"]["importlinter"]["root_packages"]
 FORBIDDEN = next(each for each in PROJECT["tool"]["importlinter"]["contracts"] if each["name"].startswith("Pure code"))
-# What the simulator needs beside the cores: bytes as on the wire, because the gossip's budgets count them.
+# The simulator also needs the wire encoding, because gossip budgets count encoded bytes.
 BESIDE_CORES = {"roost.gossip.wire.codec", "roost.gossip.wire.record_format"}
 
 
@@ -28,7 +28,7 @@ def graph() -> grimp.ImportGraph:
     return grimp.build_graph(*PACKAGES, include_external_packages=True, exclude_type_checking_imports=True, cache_dir=None)
 
 
-def rooms() -> Iterator[str]:
+def pure_packages() -> Iterator[str]:
     """Every package whose name says that it is pure."""
     for folder in sorted(ROOT.glob("*/**/src/roost/**")) + sorted(ROOT.glob("sim/src/roost/**")):
         if folder.is_dir() and folder.name in PURE and (folder / "__init__.py").exists():
@@ -36,23 +36,23 @@ def rooms() -> Iterator[str]:
             yield ".".join(inside[inside.index("roost") :])
 
 
-def test_there_are_the_rooms_that_everybody_knows() -> None:
+def test_the_known_pure_packages_are_found() -> None:
     assert {"roost.cluster", "roost.placement", "roost.flow", "roost.gossip.core", "roost.gossip.protocol", "roost.worker.core"} <= set(
-        rooms()
+        pure_packages()
     )
 
 
-@pytest.mark.parametrize("room", sorted(set(rooms())))
-def test_a_pure_room_is_under_the_contract_of_pure_code(room: str) -> None:
-    """The contract names some rooms, and others by a pattern; a room of such a name anywhere else would be under none."""
+@pytest.mark.parametrize("package", sorted(set(pure_packages())))
+def test_a_pure_package_is_covered_by_the_import_contract(package: str) -> None:
+    """The contract lists packages by name or pattern, so it would miss a pure package at another depth."""
     sources = FORBIDDEN["source_modules"]
-    assert room in sources or f"roost.*.{room.rpartition('.')[2]}" in sources
+    assert package in sources or f"roost.*.{package.rpartition('.')[2]}" in sources
 
 
-@pytest.mark.parametrize("room", sorted(set(rooms())))
-def test_a_pure_room_knows_none_but_pure_rooms(room: str, graph: grimp.ImportGraph) -> None:
-    pure = set(rooms())
-    inside = {room, *graph.find_descendants(room)}
+@pytest.mark.parametrize("package", sorted(set(pure_packages())))
+def test_a_pure_package_imports_only_pure_packages(package: str, graph: grimp.ImportGraph) -> None:
+    pure = set(pure_packages())
+    inside = {package, *graph.find_descendants(package)}
     known = {there for here in inside for there in graph.find_modules_directly_imported_by(here) if there.startswith("roost.")}
     assert not {there for there in known if not any(there == each or there.startswith(f"{each}.") for each in pure)}
     external = {there for here in inside for there in graph.find_modules_directly_imported_by(here) if not there.startswith("roost.")}
@@ -65,28 +65,29 @@ def claims_to_be_pure(module: str) -> bool:
     return path is not None and bool(_CLAIM.search(ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""))
 
 
-def test_whatever_says_that_it_is_pure_does_no_io_itself(graph: grimp.ImportGraph) -> None:
+def test_a_module_documented_as_pure_does_no_io(graph: grimp.ImportGraph) -> None:
     claiming = [module for module in sorted(graph.modules) if module.startswith("roost.") and claims_to_be_pure(module)]
     assert len(claiming) > 10
     impure = {module: graph.find_modules_directly_imported_by(module) & set(FORBIDDEN["forbidden_modules"]) for module in claiming}
     assert {module: found for module, found in impure.items() if found} == {}
 
 
-def test_no_modules_import_each_other_in_a_circle(graph: grimp.ImportGraph) -> None:
+def test_there_is_no_import_cycle_even_under_type_checking() -> None:
+    graph = grimp.build_graph(*PACKAGES, exclude_type_checking_imports=False, cache_dir=None)
     ours = [module for module in graph.modules if module.startswith("roost.")]
     sorter = TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in ours})
     try:
         sorter.prepare()
     except CycleError as error:
-        raise AssertionError(f"a circle: {error.args[1]}") from error
+        raise AssertionError(f"import cycle: {error.args[1]}") from error
 
 
-def test_the_simulator_drives_cores_and_nothing_else(graph: grimp.ImportGraph) -> None:
-    pure = tuple(f"{room}." for room in rooms())
-    strange = {
+def test_the_simulator_imports_only_pure_packages(graph: grimp.ImportGraph) -> None:
+    pure = tuple(f"{package}." for package in pure_packages())
+    impure = {
         (here, there)
         for here in graph.find_descendants("roost.sim")
         for there in graph.find_modules_directly_imported_by(here)
         if there.startswith("roost.") and not there.startswith(("roost.sim", *pure)) and there not in BESIDE_CORES
     }
-    assert not strange
+    assert not impure

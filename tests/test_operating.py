@@ -132,5 +132,5 @@ def test_an_unload_when_free_waits_for_the_request_that_runs(cluster: LocalClust
         out, _ = unloading.communicate(timeout=HANGS_S)
     assert "in use" in at_once.stderr
     assert (in_vain.returncode != 0, has_ended) == (True, False)
-    assert (unloading.returncode, "put out" in out) == (0, True)
+    assert (unloading.returncode, "unloaded" in out) == (0, True)
     cluster.await_state(lambda state: "slow-to-write" not in holds(state), deadline_s=HANGS_S)

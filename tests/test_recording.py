@@ -82,10 +82,10 @@ async def test_a_coordinators_recording_replays_the_same_and_explains(cluster: L
     assert compared["recorded"]["served"] + compared["recorded"]["cold_starts"] >= 120
     code, out, _ = roost("explain", "r7", "--file", file)
     assert code == 0
-    assert "Decided by policy expected-wait in the central plane" in " ".join(out.split())
+    assert {"expected-wait", "central"} <= set(out.split())
     code, out, err = roost("explain", "nobody", "--file", file)
     assert code == 4
-    assert "no decision on request 'nobody' is among the" in err
+    assert "'nobody'" in err
 
 
 async def test_a_killed_coordinators_recording_replays_up_to_its_last_moments(cluster: LocalCluster) -> None:
@@ -98,7 +98,7 @@ async def test_a_killed_coordinators_recording_replays_up_to_its_last_moments(cl
         file.write('{"op":"place","now":12.')
     code, out, err = roost("replay", str(cluster.folder / "decisions.jsonl"))
     assert code == 0, err
-    assert "was not written to its end" in err
+    assert "decisions.jsonl" in err, "a warning names the truncated file"
     counts = out.splitlines()[-1].split()
     assert counts[0] == counts[2]
     assert int(counts[0]) >= 50

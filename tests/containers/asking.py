@@ -22,20 +22,20 @@ MODEL = "smollm2-135m"
 MODELS = (MODEL, f"{MODEL}-q4_k_m", f"{MODEL}-q4_0", f"{MODEL}-q6_k")
 BOARDS = ("overview", "cache", "queues", "control")
 MAY_BE_EMPTY = {
-    "What fires": "nothing should",
+    "Firing alerts": "nothing should",
     "Drops by reason": "nothing need be dropped",
 }  # in every cluster, whatever happens there
 MAY_BE_EMPTY_WITHOUT_COORDINATOR = {
     **MAY_BE_EMPTY,
     "Commands to workers": "nobody need be told anything",
     "Regret of the gossip plane": "a coordinator asks sidecars for it",
-    "Sidecars asked for a second opinion": "a coordinator asks them",
-    "Moves by result": "no worker need drain",
-    "Pauses of moves": "no worker need drain",
+    "Decisions compared with a sidecar": "a coordinator asks them",
+    "Migrations by result": "no worker need drain",
+    "Migration pause": "no worker need drain",
     "Resumes by exactness": "no worker need be lost",
-    "First token through the gateway": "clients may ask by themselves",
-    "Requests through the gateway": "clients may ask by themselves",
-    "Answers that another worker went on with": "clients may ask by themselves",
+    "Gateway TTFT": "clients may ask by themselves",
+    "Gateway requests": "clients may ask by themselves",
+    "Gateway stream failovers": "clients may ask by themselves",
 }
 
 

@@ -117,7 +117,7 @@ def expression_of(board: str, title: str) -> str:
 def shows_each_once(observed: Observed) -> None:
     assert observed.value(expression_of("control", "Members by state")) == MEMBERS
     assert observed.value(expression_of("overview", "Live workers")) == MEMBERS
-    assert observed.value(expression_of("control", "Sidecars that disagree")) == 0
+    assert observed.value(expression_of("control", "Membership disagreement")) == 0
 
 
 def after(seconds: float) -> Callable[[], bool | None]:

@@ -162,7 +162,7 @@ def test_with_a_move_a_death_and_load_every_panel_and_every_rule_has_data_and_no
 
     def tells_of_moves() -> bool | None:
         all_have_data()
-        return "Pauses of moves" not in missing.values() or None
+        return "Migration pause" not in missing.values() or None
 
     eventually(moves, deadline_s=HANGS_S, what="a text that moves")
     eventually(tells_of_moves, deadline_s=HANGS_S, what="the pause of the move")  # before its worker is killed, and its counts with it
