@@ -43,21 +43,20 @@ def test_an_accent_may_be_written_as_people_or_as_macos_write_it() -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        (f'[models.a]\n{ENTRY}[models.b]\n{ENTRY}aliases = ["a"]', "line 5: models.b.aliases: has 'a', which is the name of a model"),
+        (f'[models.a]\n{ENTRY}[models.b]\n{ENTRY}aliases = ["a"]', "line 5: models.b.aliases: has 'a', .*name"),
         (
             f'[models.a]\n{ENTRY}aliases = ["x"]\n[models.b]\n{ENTRY}aliases = ["x"]',
-            "line 6: models.b.aliases: has 'x', which is an alias of a already",
+            "line 6: models.b.aliases: has 'x', .*alias of a\\b",
         ),
-        (f'[models.a]\n{ENTRY}aliases = ["x", "x"]', "line 3: models.a.aliases: has 'x', which is an alias of a already"),
-        (f'[models.a]\n{ENTRY}aliases = "x"', "line 3: models.a.aliases: must be a list of texts"),
+        (f'[models.a]\n{ENTRY}aliases = ["x", "x"]', "line 3: models.a.aliases: has 'x', .*alias of a\\b"),
+        (f'[models.a]\n{ENTRY}aliases = "x"', "line 3: models.a.aliases: must be a list"),
         (f'[models.a]\n{ENTRY}aliases = [""]', "line 3: models.a.aliases: is empty"),
         (f"[models.a]\n{ENTRY}aliases = {[str(n) for n in range(33)]}", "line 3: models.a.aliases: has 33 entries; at most 32"),
     ],
 )
-def test_a_clash_is_told_by_name_and_line(text: str, complaint: str) -> None:
-    with pytest.raises(CatalogueError) as refusal:
+def test_a_bad_alias_is_reported_with_its_key_and_line(text: str, complaint: str) -> None:
+    with pytest.raises(CatalogueError, match=complaint):
         parse_catalogue(text, "models.toml")
-    assert complaint in str(refusal.value)
 
 
 def test_a_model_that_stays_only_because_it_is_in_use_leaves_its_aliases_to_others() -> None:

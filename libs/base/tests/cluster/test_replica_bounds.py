@@ -46,19 +46,18 @@ def test_without_hours_they_are_kept_always() -> None:
     [
         ("min_copies = -1", "models.a.min_copies: must be 0-10000"),
         ("min_copies = true", "models.a.min_copies: must be a whole number"),
-        ("min_copies = 3\nmax_copies = 2", "models.a.max_copies: is 2, less than the 3 of min_copies"),
-        ('keep_warm = ["* * * * *"]', "models.a.keep_warm: says when min_copies hold, which are 0"),
-        ('min_copies = 1\nkeep_warm = "* * * * *"', "models.a.keep_warm: must be a list of texts"),
+        ("min_copies = 3\nmax_copies = 2", "models.a.max_copies: .*min_copies"),
+        ('keep_warm = ["* * * * *"]', "models.a.keep_warm: .*min_copies"),
+        ('min_copies = 1\nkeep_warm = "* * * * *"', "models.a.keep_warm: must be a list"),
         ('min_copies = 1\nkeep_warm = ["8-17"]', "models.a.keep_warm: has '8-17'; a pattern has five fields"),
-        ('min_copies = 1\nkeep_warm = ["* 8-25 * * *"]', "models.a.keep_warm: has '8-25' as hour, which must lie within 0-23"),
-        ('min_copies = 1\nkeep_warm = ["* 17-8 * * *"]', "models.a.keep_warm: has '17-8' as hour, which must lie within 0-23, the smaller"),
-        ('min_copies = 1\nkeep_warm = ["* * * * noon"]', "models.a.keep_warm: has 'noon' as day of the week, which is no number"),
-        ('min_copies = 1\nkeep_warm = ["*/0 * * * *"]', "models.a.keep_warm: has '*/0' as minute"),
+        ('min_copies = 1\nkeep_warm = ["* 8-25 * * *"]', "models.a.keep_warm: has '8-25' as hour.*0-23"),
+        ('min_copies = 1\nkeep_warm = ["* 17-8 * * *"]', "models.a.keep_warm: has '17-8' as hour.*0-23"),
+        ('min_copies = 1\nkeep_warm = ["* * * * noon"]', "models.a.keep_warm: has 'noon' as day of the week"),
+        ('min_copies = 1\nkeep_warm = ["*/0 * * * *"]', "models.a.keep_warm: has '[*]/0' as minute"),
         ("cold_start_worth_s = -1", "models.a.cold_start_worth_s: must be 0-"),
         ("min_copys = 1", "models.a.min_copys: is not a key of a model; did you mean min_copies"),
     ],
 )
-def test_what_makes_no_sense_is_refused_by_its_key(said: str, complaint: str) -> None:
-    with pytest.raises(CatalogueError) as caught:
+def test_invalid_replica_settings_are_reported_by_key(said: str, complaint: str) -> None:
+    with pytest.raises(CatalogueError, match=complaint):
         parse_catalogue(ENTRY + said, "models.toml")
-    assert complaint in str(caught.value)

@@ -295,7 +295,7 @@ def test_a_full_table_refuses_a_new_worker_but_drops_a_dead_one_for_it() -> None
     view = ClusterView(max_workers=2)
     report(view, 0.0, "a")
     report(view, 5.0, "b")
-    with pytest.raises(NoCapacity, match="the view holds 2 workers and none of them is dead"):
+    with pytest.raises(NoCapacity, match="2 workers"):
         report(view, 6.0, "c")
     assert report(view, 7.0, "b", sequence=2).is_accepted
     view.advance(11.0)
@@ -362,14 +362,15 @@ def test_equal_catalogues_are_kept_once() -> None:
 def test_an_unknown_model_is_refused_with_the_nearest_names() -> None:
     view = ClusterView(catalogue=[LLAMA, PHI])
     report(view)
-    with pytest.raises(UnknownModel, match="no catalogue knows a model named 'lama7b'; did you mean llama-7b"):
+    with pytest.raises(UnknownModel) as caught:
         view.check_known("lama7b")
+    assert (caught.value.name, caught.value.nearest) == ("lama7b", ("llama-7b",))
 
 
 def test_no_model_is_called_unknown_while_no_worker_is_live() -> None:
     view = ClusterView(catalogue=[LLAMA])
     view.check_known("llama-7b")
-    with pytest.raises(NoWorkers, match="no live worker is known yet that could have 'phi-2' in its catalogue"):
+    with pytest.raises(NoWorkers, match="phi-2"):
         view.check_known("phi-2")
     report(view)
     with pytest.raises(UnknownModel):

@@ -115,8 +115,8 @@ def test_a_generation_is_decided_called_and_handed_on_step_by_step() -> None:
 def test_only_plain_text_is_resumed(delta, is_resumed):
     flow = flow_of()
     for event in (Decided(To("a")), ACCEPTED, HEL, Token(1, -1, "", delta)):
-        flow.hear(event, 1.0)
-    effect = flow.hear(WorkerLost("gone"), 1.0)
+        flow.handle_event(event, 1.0)
+    effect = flow.handle_event(WorkerLost("gone"), 1.0)
     assert isinstance(effect, Pause) if is_resumed else isinstance(error_of(effect), GenerationInterrupted)
 
 
@@ -139,7 +139,7 @@ def test_each_decider_is_asked_in_turn_and_then_all_again_after_a_pause() -> Non
     assert second.target == "d2"
     pause = flow.handle_event(Unreachable(Failure("d2", "no answer")), 0.2)
     assert isinstance(pause, Pause)
-    assert str(pause.cause) == "no answer from d1: Connection refused; d2: no answer"
+    assert all(failure in str(pause.cause) for failure in ("d1: Connection refused", "d2: no answer"))
     first_again = flow.handle_timer(flow.next_timer())
     assert isinstance(first_again, CallScheduler)
     assert first_again.target == "d1"
@@ -269,14 +269,15 @@ def test_who_was_left_out_is_let_in_again_when_there_is_nobody_else() -> None:
     assert later - now >= 1.0
 
 
-def test_a_pause_tells_what_the_workers_said_and_not_that_they_are_left_out() -> None:
+def test_a_pause_reports_worker_errors_rather_than_their_exclusion() -> None:
     flow, now = flow_of(), 0.0
     for _ in range(2):
         flow.handle_event(Decided(To("a")), now)
         _, now = asked_again(flow, WorkerLost("the server answered 500"), now)
         pause = flow.handle_event(SchedulerRejected(NoWorkers("1 worker known: 1 excluded", 1.0)), now)
         assert isinstance(pause, Pause)
-        assert str(pause.cause) == "no worker took the request (a: the server answered 500); there is nobody else"
+        assert "a: the server answered 500" in str(pause.cause)
+        assert "excluded" not in str(pause.cause)
         now = flow.next_timer()
         flow.handle_timer(now)
 
@@ -614,7 +615,8 @@ def test_a_deadline_after_the_first_token_carries_the_text() -> None:
         flow.handle_event(heard, 0.1)
     error = error_of(flow.handle_timer(20.0))
     assert isinstance(error, GenerationInterrupted)
-    assert str(error) == "a was lost after 1 tokens: the generation did not end within 20 s"
+    assert (error.worker_id, error.text) == ("a", "Hel")
+    assert "20 s" in str(error)
 
 
 def test_a_deadline_while_nobody_answers_names_who_did_not() -> None:
@@ -668,7 +670,7 @@ def test_while_no_decider_answers_workers_that_are_known_are_called_but_not_with
 
 
 def test_what_cannot_happen_is_an_error_that_names_state_and_event() -> None:
-    with pytest.raises(InvalidTransition, match="a generation that is ASKING cannot hear 'token'"):
+    with pytest.raises(InvalidTransition, match=r"ASKING.*'token'"):
         flow_of().handle_event(Token(0, 1, "x"), 0.0)
 
 

@@ -27,21 +27,21 @@ class To:
 def calling(timeout_s=600.0, **terms):
     flow = Flow(FlowConfig(timeout_s, **terms), SchedulerPool(("d1",)), random.Random(1), 0.0)
     flow.begin()
-    flow.hear(Decided(To("a")), 0.0)
+    flow.handle_event(Decided(To("a")), 0.0)
     return flow
 
 
 def after_pause(flow, heard):
     now = flow.next_timer()
     flow.handle_timer(now)
-    return flow.hear(heard, now), now
+    return flow.handle_event(heard, now), now
 
 
 @pytest.mark.parametrize(("gap_s", "limit_s"), [(1.25, SILENCE_S), (2.5, 5.0), (20.0, MAX_SCALE * SILENCE_S)])
 def test_the_limit_grows_with_the_gaps_that_a_worker_came_back_from(gap_s, limit_s):
     flow = calling()
-    flow.hear(ACCEPTED, 0.0)
-    flow.hear(Token(0, 1, "x"), gap_s)
+    flow.handle_event(ACCEPTED, 0.0)
+    flow.handle_event(Token(0, 1, "x"), gap_s)
     assert flow.next_timer() == gap_s + limit_s
 
 
@@ -65,21 +65,21 @@ def test_a_request_without_a_further_attempt_cannot_fail_over():
     assert not calling(max_attempts=1).can_fail_over
     for resume in ResumePolicy:
         flow = calling(max_attempts=1, resume=resume)
-        flow.hear(Token(0, 1, "x"), 0.0)
+        flow.handle_event(Token(0, 1, "x"), 0.0)
         assert flow.can_fail_over == (resume is not ResumePolicy.NEVER)
 
 
 def test_a_heartbeat_before_acceptance_restarts_the_limit_and_is_not_passed_on():
     flow = calling()
-    assert flow.hear(Progress(Phase.UNKNOWN), 1.0) == Continue()
+    assert flow.handle_event(Progress(Phase.UNKNOWN), 1.0) == Continue()
     assert flow.next_timer() == 1.0 + SILENCE_S
 
 
 @pytest.mark.parametrize("rejecting", ["a", "b"])
 def test_an_invalid_request_stays_invalid_after_a_worker_was_lost(rejecting):
     flow = calling()
-    flow.hear(WorkerLost("timed out"), 0.0)
+    flow.handle_event(WorkerLost("timed out"), 0.0)
     _, now = after_pause(flow, Decided(To(rejecting)))
-    flow.hear(WorkerRejected(TOO_LONG, failure_kind_of(TOO_LONG)), now)
+    flow.handle_event(WorkerRejected(TOO_LONG, failure_kind_of(TOO_LONG)), now)
     effect, _ = after_pause(flow, SchedulerRejected(NoWorkers("all excluded")))
     assert effect == Fail(TOO_LONG)

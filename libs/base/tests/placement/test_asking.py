@@ -12,6 +12,7 @@ import pytest
 from placement_cases import UNEQUAL, Case, idle_workers, timings, worker
 
 import roost.placement.state.candidate as room
+from roost.cluster.errors import DeadlineImpossible
 from roost.placement.placer import Placer
 from roost.placement.policies.policy import Choice, QueueState
 from roost.placement.registry import policy_names
@@ -69,13 +70,13 @@ def test_on_a_sidecar_round_robin_gives_each_worker_exactly_its_turn() -> None:
     assert Counter(turns) == dict.fromkeys(turns[:4], 6)
 
 
-def test_a_request_that_is_refused_takes_nobodys_turn() -> None:
+def test_a_rejected_request_does_not_advance_round_robin() -> None:
     measured = timings(llama_7b=(2.0, 0.0))
     workers = [worker(name, "llama-7b", queue_depth=50 * (name == "b"), busy_slots=1, timings=measured) for name in "abc"]
     case = Case("round-robin", workers)
     while case.decide().worker_id != "a":
         pass
-    with pytest.raises(Exception, match="may wait"):
+    with pytest.raises(DeadlineImpossible):
         case.decide(deadline_s=0.001)
     assert case.decide().worker_id == "b"
 

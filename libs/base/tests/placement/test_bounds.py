@@ -81,9 +81,9 @@ def test_a_forecast_tells_what_the_catalogue_wants_also_of_models_that_nobody_as
     assert (forecast.min_copies, forecast.max_copies) == (1, 2)
 
 
-def test_of_sidecars_one_has_it_loaded() -> None:
+def test_only_one_sidecar_loads_a_missing_replica() -> None:
     names = ("w1", "w2", "w3")
-    began = [begun(decider(*map(room, names), least=1, is_view_shared=True, beside=name), 1.0) for name in names]
+    began = [begun(decider(*map(room, names), least=1, is_view_shared=True, local_worker=name), 1.0) for name in names]
     assert sorted(map(len, began)) == [0, 0, 1]
 
 

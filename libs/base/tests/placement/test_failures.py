@@ -126,7 +126,7 @@ def test_after_the_backoff_it_is_tried_with_one_request_at_a_time(policy: str) -
     assert tried.count("bad") <= 1
     case = Case(policy, [worker("bad", failing=failing(1))])
     assert case.decide(now=1.01).worker_id == "bad"
-    with pytest.raises(NoWorkers, match=r"1 passed over because llama-7b fails there; bad is being tried now: 1 load in a row failed"):
+    with pytest.raises(NoWorkers, match=r"llama-7b.* bad .*no such file"):
         case.decide(now=1.02)
 
 
@@ -179,22 +179,21 @@ def test_who_may_wait_waits_for_the_one_whose_backoff_ends_first() -> None:
     assert (answered.ticket, answered.result.worker_id) == (ticket, "sooner")
 
 
-def test_who_may_not_wait_is_told_why_and_when_to_ask_again() -> None:
+def test_a_request_that_may_not_queue_gets_the_cause_and_a_retry_time() -> None:
     decider = alone(4)
-    with pytest.raises(
-        NoWorkers,
-        match="1 worker known: 1 passed over because llama-7b fails there; only is tried again in",
-    ) as refused:
+    with pytest.raises(NoWorkers, match=r"llama-7b.* only .*no such file") as refused:
         decider.schedule(PlacementRequest("r", MODEL), 0.0)
     assert 8.0 * (1.0 - JITTER) <= refused.value.retry_after_s <= 8.0
     (record,) = decider.records.of("r")  # type: ignore[union-attr]
-    assert [(each.node_id, each.why) for each in record.skipped] == [("only", "4 loads in a row failed (no such file)")]
+    (skipped,) = record.skipped
+    assert skipped.node_id == "only"
+    assert all(value in skipped.why for value in ("4 ", "no such file"))
 
 
 @pytest.mark.parametrize(("loads", "deadline_s"), [(4, 2.0), (10, 0.0)])
 def test_a_backoff_that_ends_after_the_deadline_or_the_longest_wait_is_not_waited_for(loads: int, deadline_s: float) -> None:
     decider = alone(loads)
-    with pytest.raises(NoWorkers, match="only is tried again in"):
+    with pytest.raises(NoWorkers, match=r"only .*no such file"):
         decider.schedule(PlacementRequest("r", MODEL, may_queue=True, deadline_s=deadline_s), 0.0)
     assert decider.next_timer() is None
 

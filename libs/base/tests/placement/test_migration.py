@@ -50,7 +50,7 @@ def test_streams_move_where_their_model_is_ready_and_the_absent_one_is_loaded() 
     assert decision.action is Action.MIGRATE
     assert (decision.worker_id, decision.moves) == ("w1", (Move("popular", 1, "w2"),))  # the one with fewer to move
     assert decision.estimated_wait_s == pytest.approx(LOAD_S + PAUSE_S)
-    assert "moving 1 stream of popular to w2 frees w1, which loads it in about 1.3 s" in decision.reason
+    assert all(value in decision.reason for value in ("popular", "w2", "w1", "1.3 s"))
 
 
 @pytest.mark.parametrize(

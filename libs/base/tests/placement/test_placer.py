@@ -104,8 +104,9 @@ def test_no_workers_says_how_many_there_are_and_why_none_will_do() -> None:
 
 def test_a_model_too_large_for_every_worker_is_refused_with_both_numbers() -> None:
     case = case_of(worker("a", memory_capacity_bytes=8 * GB), worker("b", memory_capacity_bytes=12 * GB), worker("c", catalogue=()))
-    with pytest.raises(ModelTooLarge, match="llama-7b takes 13000000000 bytes and the memory budget is 12000000000 bytes"):
+    with pytest.raises(ModelTooLarge) as caught:
         case.decide()
+    assert (caught.value.name, caught.value.size_bytes, caught.value.budget_bytes) == ("llama-7b", 13 * GB, 12 * GB)
     assert case.decide("phi-2").action is Action.COLD_START
 
 

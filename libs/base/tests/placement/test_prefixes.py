@@ -75,7 +75,7 @@ def test_it_waits_no_longer_than_reading_anew_takes(service_s: float, goes_back:
 def test_where_nothing_is_kept_it_goes_anywhere_and_nothing_is_remembered() -> None:
     cluster = Cluster(token_s=0.0)
     assert len({cluster.ask().worker_id for _ in range(40)}) == 4
-    assert len(cluster.decider.placer._policy._readers._prefixes) == 0  # type: ignore[attr-defined]
+    assert len(cluster.decider.placer._policy._prefix_affinity._prefixes) == 0  # type: ignore[attr-defined]
 
 
 def test_a_model_that_was_loaded_anew_has_read_nothing() -> None:

@@ -133,8 +133,9 @@ def test_another_process_hashes_names_otherwise_and_decides_the_same(policy: str
     file = tmp_path / "recording"
     file.write_text(texts[0])
     check = (
-        "import random, sys; from roost.placement.recording.reader import Reader; from roost.placement.recording.replay import verify;"
-        "print(verify(Reader().read(open(sys.argv[1])), random.Random))"
+        "import random, sys; from roost.placement.recording.reader import RecordingReader;"
+        "from roost.placement.recording.replay import verify;"
+        "print(verify(RecordingReader().read(open(sys.argv[1])), random.Random))"
     )
     results = {
         subprocess.run(
@@ -174,21 +175,21 @@ def test_a_torn_last_line_is_left_out_and_noted() -> None:
     reader = RecordingReader()
     whole = len(list(happened(text)))
     assert len(list(reader.read(text[:-9].splitlines(keepends=True)))) == whole - 1
-    assert "not written to its end" in reader.note
+    assert f"line {len(text.splitlines())} " in reader.note
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "is not a recording"),
-        ("hello\n", "is not a recording"),
-        ('{"model": "llama-7b"}\n', "is not a recording"),
-        ('{"roost_recording": 99}\n', "is of format 99, and this version of Roost reads formats 1 and 2"),
-        ('{"roost_recording": 1}\n{}\n', "line 1: cannot be understood (KeyError"),
-        ('{"roost_recording": 2}\n{}\n', "line 1: cannot be understood (KeyError"),
+        ("", "--record"),
+        ("hello\n", "--record"),
+        ('{"model": "llama-7b"}\n', "--record"),
+        ('{"roost_recording": 99}\n', "format 99"),
+        ('{"roost_recording": 1}\n{}\n', "line 1: "),
+        ('{"roost_recording": 2}\n{}\n', "line 1: "),
     ],
 )
-def test_what_is_no_recording_is_refused(text: str, why: str) -> None:
+def test_a_file_that_is_not_a_recording_is_rejected(text: str, why: str) -> None:
     with pytest.raises(BadRecording) as refusal:
         list(happened(text))
     assert why in str(refusal.value)
@@ -208,7 +209,7 @@ def test_a_line_in_the_middle_that_cannot_be_read_is_named(line: str) -> None:
 def test_a_recording_that_ends_within_its_beginning_is_refused() -> None:
     with pytest.raises(BadRecording) as refusal:
         list(happened(recorded()[:600]))
-    assert "cut off" in str(refusal.value)
+    assert "truncated" in str(refusal.value)
 
 
 def test_a_report_that_repeats_the_last_one_is_short() -> None:

@@ -80,13 +80,14 @@ def test_a_worker_without_a_stream_is_not_chosen() -> None:
 
 
 def test_too_few_workers_are_an_error_that_counts_them() -> None:
-    with pytest.raises(NoWorkers, match=r"wanted on 3 worker\(s\): 1 of 2 available worker\(s\) have it ready and 1 more can load it"):
+    with pytest.raises(NoWorkers, match=r"\b3\b.*\b1 of 2\b.*\b1\b"):
         targets([worker("a", READY), worker("b")], LoadRequest("sim-a", 3))
 
 
 def test_a_model_that_fits_nowhere_is_an_error_with_both_numbers() -> None:
-    with pytest.raises(ModelTooLarge, match="takes 100 bytes and the memory budget is 60 bytes"):
+    with pytest.raises(ModelTooLarge) as caught:
         targets([worker("a", capacity=50), worker("b", capacity=60)], LoadRequest("sim-a"))
+    assert (caught.value.size_bytes, caught.value.budget_bytes) == (100, 60)
 
 
 def test_unknown_names_are_refused_with_the_nearest() -> None:

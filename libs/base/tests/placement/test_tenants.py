@@ -147,8 +147,9 @@ def test_a_tenant_has_as_many_waiting_as_it_may_and_no_more() -> None:
     room, few = Room(), Tenant("shop", 1.0, max_queued=2)
     room.ask(few)
     room.ask(few, "phi-2")
-    with pytest.raises(TenantLimit, match=r"tenant shop may have 2 requests that wait for a worker, .* have its waiting raised"):
+    with pytest.raises(TenantLimit, match="2 requests") as caught:
         room.ask(few)
+    assert (caught.value.tenant, caught.value.limit) == ("shop", "waiting")
     room.bound(2)
     room.ask(few)
 

@@ -187,7 +187,7 @@ class Decider:
         waited_s = self._longest_wait_s(request)
         if request.tenant is not None and is_servable:
             return NoCapacity(f"queued for {waited_s:.3g} s behind other requests for {request.model}", RETRY_S)
-        return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s ")
+        return NoWorkers(f"no worker could take {request.model} within {waited_s:.3g} s of waiting")
 
     def _make_rerouter(self) -> Rerouter | None:
         config = self.config
