@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import socket
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 
 import pytest
@@ -20,6 +21,8 @@ async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[StandInCluste
 
 
 @pytest.fixture
-def dead_address() -> str:
-    """An address where nobody listens."""
-    return "127.0.0.1:1"
+def dead_address() -> Iterator[str]:
+    """Reserve a port without listening on it, so that connections are refused."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"

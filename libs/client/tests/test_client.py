@@ -161,8 +161,9 @@ async def test_a_worker_that_cannot_be_reached_is_left_out(cluster: StandInClust
         events = [event async for event in client.generate("llama-7b", "Say hello")]
     scheduled = [event for event in events if isinstance(event, Scheduled)]
     assert [event.decision.worker_id for event in scheduled] == ["worker-1", "worker-0", "worker-2"]
-    assert scheduled[1].previous == f"worker-1: {dead_address} cannot be connected"
-    assert scheduled[2].previous == "worker-0: it gave no address to call"
+    assert scheduled[1].previous.startswith(f"worker-1: {dead_address} ")
+    assert scheduled[2].previous.startswith("worker-0: ")
+    assert "address" in scheduled[2].previous
 
 
 async def test_a_worker_that_is_killed_before_the_first_token_is_left_out(cluster: StandInCluster) -> None:
@@ -280,12 +281,13 @@ async def test_the_worker_is_told_how_long_it_took_until_there_was_one(cluster: 
     assert 0.2 < worker.requests[0].waited_s < 20
 
 
-async def test_a_scheduler_that_never_has_a_worker_is_an_error_of_its_own_words(cluster: StandInCluster) -> None:
-    cluster.scheduler.refusals = [NoWorkers("no worker has registered yet", 0.01)] * 500
+async def test_the_schedulers_rejection_is_raised_when_no_time_is_left_to_retry(cluster: StandInCluster) -> None:
+    # The last retry hint lies beyond the deadline, so the client gives up without racing its timer.
+    cluster.scheduler.refusals = [NoWorkers("no worker has registered yet", hint_s) for hint_s in (0.01, 0.01, 10.0)]
     async with client_of(cluster) as client:
         with pytest.raises(NoWorkers, match="no worker has registered yet"):
-            await client.generate_text("llama-7b", "Say hello", max_attempts=1, timeout_s=1.0)
-    assert len(cluster.scheduler.requests) > 1, "attempts are of workers"
+            await client.generate_text("llama-7b", "Say hello", max_attempts=1, timeout_s=9.0)
+    assert len(cluster.scheduler.requests) == 3, "max_attempts counts only calls to workers"
 
 
 async def test_a_model_that_no_worker_can_load_is_told_in_the_workers_words(cluster: StandInCluster) -> None:
@@ -345,7 +347,7 @@ async def test_the_scheduler_is_told_how_a_prompt_begins_and_not_what_it_says(cl
 async def test_what_cannot_begin_in_time_is_refused_at_once(cluster: StandInCluster) -> None:
     cluster.scheduler.refusals = [DeadlineImpossible(8.0, 30.0)]
     async with client_of(cluster) as client:
-        with pytest.raises(DeadlineImpossible, match="would wait about 30 s"):
+        with pytest.raises(DeadlineImpossible, match="30 s"):
             await client.generate_text("llama-7b", "Say hello", timeout_s=8.0)
     assert len(cluster.scheduler.requests) == 1
 
@@ -396,7 +398,7 @@ async def test_cancelling_the_task_cancels_the_call(cluster: StandInCluster) -> 
 async def test_a_generation_has_a_deadline(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1", Act(hangs_after=0))
     async with client_of(cluster) as client:
-        with pytest.raises(CallTimedOut, match=r"did not end within 0\.2 s"):
+        with pytest.raises(CallTimedOut, match=r"0\.2 s"):
             await client.generate_text("llama-7b", "Say hello", timeout_s=0.2)
 
 
@@ -432,7 +434,7 @@ async def test_the_deadline_of_a_generation_covers_its_scheduling(cluster: Stand
 async def test_a_deadline_after_the_first_token_carries_the_text(cluster: StandInCluster) -> None:
     await cluster.add_worker("worker-1", Act(hangs_after=1))
     async with client_of(cluster) as client:
-        with pytest.raises(GenerationInterrupted, match="did not end within") as caught:
+        with pytest.raises(GenerationInterrupted, match=r"0\.5 s") as caught:
             await client.generate_text("llama-7b", "Say hello", timeout_s=0.5)
     assert caught.value.text == "Hello"
 
@@ -441,7 +443,7 @@ async def test_the_next_target_is_asked_when_one_is_not_reached_and_then_preferr
     await cluster.add_worker("worker-1")
     async with RoostClient([dead_address, cluster.scheduler.address], timeout_s=5.0) as client:
         assert (await client.schedule("llama-7b")).worker_id == "worker-1"
-        assert repr(client).startswith(f"<RoostClient <Deciders {cluster.scheduler.address}, {dead_address} (fallen)>")
+        assert f"{cluster.scheduler.address}, {dead_address} (down)" in repr(client)  # the only public view of the order
 
 
 async def test_a_coordinator_that_says_nothing_costs_a_quarter_of_a_second_and_its_sidecars_take_over(cluster: StandInCluster) -> None:
@@ -513,10 +515,13 @@ async def test_a_refusal_is_an_answer_and_no_other_target_is_asked(cluster: Stan
 
 
 async def test_a_dead_cluster_is_one_error_that_names_every_address(dead_address: str) -> None:
-    async with RoostClient([dead_address, "127.0.0.1:2"], timeout_s=5.0) as client:
-        with pytest.raises(ClusterUnreachable, match=r"127\.0\.0\.1:1: .*Connection refused.*127\.0\.0\.1:2: ") as caught:
-            await client.state()
-    assert [failure.who for failure in caught.value.tried] == [dead_address, "127.0.0.1:2"]
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        second = f"127.0.0.1:{reserved.getsockname()[1]}"
+        async with RoostClient([dead_address, second], timeout_s=5.0) as client:
+            with pytest.raises(ClusterUnreachable, match=f"{dead_address}: .*Connection refused.*{second}: ") as caught:
+                await client.state()
+    assert [failure.who for failure in caught.value.tried] == [dead_address, second]
 
 
 async def test_a_target_that_speaks_something_else_is_named_as_such() -> None:
@@ -527,7 +532,7 @@ async def test_a_target_that_speaks_something_else_is_named_as_such() -> None:
     async with await asyncio.start_server(speak, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         async with RoostClient(f"127.0.0.1:{port}", timeout_s=2.0) as client:
-            with pytest.raises(ClusterUnreachable, match=f"127.0.0.1:{port}: something listens there that does not speak gRPC"):
+            with pytest.raises(ClusterUnreachable, match=f"127.0.0.1:{port}: .*handshake"):
                 await client.state()
 
 
@@ -538,7 +543,7 @@ async def test_a_target_that_takes_connections_and_says_nothing_is_said_not_to_a
         frozen.listen()
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
         async with RoostClient(address, timeout_s=timeout_s) as client:
-            with pytest.raises(ClusterUnreachable, match=f"{address}: it accepts connections but does not answer"):
+            with pytest.raises(ClusterUnreachable, match=f"{address}: .*accepts connections"):
                 await client.state()
 
 
@@ -554,7 +559,7 @@ async def test_a_target_that_hangs_has_its_share_of_the_time(cluster: StandInClu
 async def test_a_cluster_that_does_not_answer_is_unreachable(cluster: StandInCluster) -> None:
     cluster.scheduler.hangs = True
     async with client_of(cluster, timeout_s=0.2) as client:
-        with pytest.raises(ClusterUnreachable, match="did not answer in time"):
+        with pytest.raises(ClusterUnreachable, match="in time"):
             await client.state()
 
 

@@ -167,7 +167,7 @@ async def test_a_request_is_explained_by_keyboard_alone(tmp_path: Path) -> None:
     async with scene() as played, open_page(console_of(played.cluster)) as page:
         await page.get_by_role("button", name="Pause").press("Enter")
         await page.get_by_role("button", name=re.compile("chat-")).first.press("Enter")
-        await page.get_by_role("dialog").get_by_text("The worker has not told yet").wait_for()
+        await page.get_by_role("dialog").get_by_text("not reported").wait_for()
         await keep(page, "console-explained", tmp_path)
         assert await complaints(page) == []
         await page.keyboard.press("Escape")
@@ -208,10 +208,10 @@ async def test_who_has_a_token_is_let_in_and_a_page_finds_its_process_again(tmp_
         with served(shell, terms) as port:
             page = await opened.enter_async_context(open_page(f"http://127.0.0.1:{port}/console/", is_refused=True))
             await page.get_by_label("Token").fill(token)
-            await page.get_by_role("button", name="Show").press("Enter")
+            await page.get_by_role("button", name="Sign in").press("Enter")
             await page.get_by_role("rowheader", name="worker-7").wait_for()
-            assert await page.get_by_text("Only operators see").is_visible()
-        await page.get_by_role("status").get_by_text("looking for it").wait_for()
+            assert await page.locator("#untold").get_by_text("operators").is_visible()
+        await page.get_by_role("status").get_by_text("reconnecting").wait_for()
         with served(shell, terms, port):
             await page.get_by_role("status").get_by_text("live").wait_for()
 

@@ -25,7 +25,7 @@ def test_one_that_is_alone_leads_always_and_without_a_term() -> None:
 def test_a_leader_stops_by_its_own_clock_when_nobody_confirms_it() -> None:
     clock = Clock()
     leadership = Leadership(clock, is_alone=False)
-    with pytest.raises(NotLeading, match="none does at this moment"):
+    with pytest.raises(NotLeading, match="no leader"):
         leadership.check()
     leadership.lead(7, clock.now + 1.8)
     assert leadership.check() == 7
@@ -39,5 +39,5 @@ def test_one_that_follows_names_the_leader() -> None:
     leadership = Leadership(Clock(), is_alone=False)
     leadership.lead(7, 1e9)
     leadership.follow("gpu-0:9000")
-    with pytest.raises(NotLeading, match="gpu-0:9000 does"):
+    with pytest.raises(NotLeading, match="gpu-0:9000"):
         leadership.check()

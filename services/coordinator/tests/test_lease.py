@@ -127,8 +127,8 @@ async def test_an_account_without_the_right_is_told_which_one_it_needs(clock: Cl
     assert not stranger.leadership.is_leading
 
 
-def test_what_is_no_pod_is_told_so(tmp_path: Path) -> None:
-    with pytest.raises(CannotStart, match="for pods with a service account"):
+def test_the_api_server_is_found_only_inside_a_pod(tmp_path: Path) -> None:
+    with pytest.raises(CannotStart, match="--kubernetes-lease"):
         server_of_pod({}, account_in(tmp_path))
     found = server_of_pod({"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "6443"}, account_in(tmp_path))
     assert found.leases == "https://[fd00::1]:6443/apis/coordination.k8s.io/v1/namespaces/roost/leases"
@@ -139,10 +139,10 @@ async def test_a_term_outlasts_slow_api_calls(api: ApiServerStandIn, clock: Cloc
     leading: list[bool] = []
 
     class SlowServer(ApiServer):
-        def ask(self, method: str, url: str, body: Any = None) -> Any:
+        def call(self, method: str, url: str, body: Any = None) -> Any:
             clock.now += call_s
             leading.append(slow.leadership.is_leading)
-            return super().ask(method, url, body)
+            return super().call(method, url, body)
 
     slow = Candidate("one", clock, SlowServer(f"http://127.0.0.1:{api.server_port}", account_in(tmp_path)))
     assert await slow.turn()
@@ -150,7 +150,7 @@ async def test_a_term_outlasts_slow_api_calls(api: ApiServerStandIn, clock: Cloc
     leading.clear()
     for _ in range(5):
         await slow.turn()
-    assert all(leading)
+    assert set(leading) == {True}
     assert slow.leadership.check() == term
 
 

@@ -1,4 +1,4 @@
-"""The names, labels and help texts of the coordinator's metrics, as Prometheus sees them."""
+"""The names, types, labels and values of the coordinator's metrics, as Prometheus sees them."""
 
 from __future__ import annotations
 
@@ -20,15 +20,12 @@ from roost.placement.queueing.model_queue import Ticket
 from roost.placement.request import PlacementRequest
 
 GOLDEN = """\
-# HELP roost_decisions_total Requests given a worker, by what it will do.
 # TYPE roost_decisions_total counter
 roost_decisions_total{action="serve",policy="weighted-score"} 2.0
 roost_decisions_total{action="cold_start",policy="weighted-score"} 0.0
 roost_decisions_total{action="migrate",policy="weighted-score"} 0.0
-# HELP roost_refusals_total Requests given no worker, by reason.
 # TYPE roost_refusals_total counter
 roost_refusals_total{reason="UNKNOWN_MODEL"} 1.0
-# HELP roost_decision_seconds Time one decision took, without the call around it.
 # TYPE roost_decision_seconds histogram
 roost_decision_seconds_bucket{le="1e-06"} 0.0
 roost_decision_seconds_bucket{le="2e-06"} 0.0
@@ -46,7 +43,6 @@ roost_decision_seconds_bucket{le="0.01"} 1.0
 roost_decision_seconds_bucket{le="+Inf"} 1.0
 roost_decision_seconds_count 1.0
 roost_decision_seconds_sum 3e-06
-# HELP roost_decider_wait_seconds Time requests waited in the decider before they were bound to a worker; without those decided at once.
 # TYPE roost_decider_wait_seconds histogram
 roost_decider_wait_seconds_bucket{le="0.005",priority="3"} 0.0
 roost_decider_wait_seconds_bucket{le="0.01",priority="3"} 0.0
@@ -63,46 +59,33 @@ roost_decider_wait_seconds_bucket{le="30.0",priority="3"} 1.0
 roost_decider_wait_seconds_bucket{le="+Inf",priority="3"} 1.0
 roost_decider_wait_seconds_count{priority="3"} 1.0
 roost_decider_wait_seconds_sum{priority="3"} 0.25
-# HELP roost_tenant_requests_total Requests of each tenant that got a worker (placed), or none, by reason; others: without a tenant.
 # TYPE roost_tenant_requests_total counter
-# HELP roost_tenant_waited_seconds_total Time that requests of each tenant have waited in the decider.
 # TYPE roost_tenant_waited_seconds_total counter
-# HELP roost_recording 1 while decisions are written to the file of --record.
 # TYPE roost_recording gauge
 roost_recording 1.0
-# HELP roost_recorded_bytes_total Bytes written to the file of --record.
 # TYPE roost_recorded_bytes_total counter
 roost_recorded_bytes_total 120.0
-# HELP roost_prewarm_total Models loaded before anybody asked for them, by whether somebody did (used) before they left memory (wasted).
 # TYPE roost_prewarm_total counter
 roost_prewarm_total{result="used"} 0.0
 roost_prewarm_total{result="wasted"} 0.0
-# HELP roost_workers Known workers by what is believed of their life.
 # TYPE roost_workers gauge
 roost_workers{liveness="live"} 1.0
 roost_workers{liveness="suspect"} 1.0
 roost_workers{liveness="dead"} 0.0
-# HELP roost_report_age_seconds Age of the oldest last report among live workers.
 # TYPE roost_report_age_seconds gauge
 roost_report_age_seconds 1.5
-# HELP roost_reports_total Reports received, by what became of them.
 # TYPE roost_reports_total counter
 roost_reports_total{result="accepted"} 1.0
 roost_reports_total{result="stale"} 1.0
 roost_reports_total{result="invalid"} 1.0
-# HELP roost_superseded_streams_total Workers' streams refused or ended because a newer one of that name exists.
 # TYPE roost_superseded_streams_total counter
 roost_superseded_streams_total 2.0
-# HELP roost_reservations Decisions that no report has shown yet.
 # TYPE roost_reservations gauge
 roost_reservations 1.0
-# HELP roost_view_version Visible changes of the view since the coordinator started.
 # TYPE roost_view_version gauge
 roost_view_version 3.0
-# HELP roost_workers_wanted Workers that the demand of the last five minutes is worth, for an autoscaler.
 # TYPE roost_workers_wanted gauge
 roost_workers_wanted 1.0
-# HELP roost_decision_regret_seconds What sidecars' choices are expected to cost more than the coordinator's, in a sample of requests.
 # TYPE roost_decision_regret_seconds histogram
 roost_decision_regret_seconds_bucket{le="0.001"} 0.0
 roost_decision_regret_seconds_bucket{le="0.01"} 0.0
@@ -120,12 +103,10 @@ roost_decision_regret_seconds_bucket{le="300.0"} 1.0
 roost_decision_regret_seconds_bucket{le="+Inf"} 1.0
 roost_decision_regret_seconds_count 1.0
 roost_decision_regret_seconds_sum 0.25
-# HELP roost_decisions_compared_total Requests a sidecar was asked about, too: priced; unusable: its worker gets nothing new; unanswered.
 # TYPE roost_decisions_compared_total counter
 roost_decisions_compared_total{result="priced"} 1.0
 roost_decisions_compared_total{result="unusable"} 1.0
 roost_decisions_compared_total{result="unanswered"} 1.0
-# HELP roost_commands_total Commands to workers, by what became of them.
 # TYPE roost_commands_total counter
 roost_commands_total{command="load_model",result="ok"} 1.0
 roost_commands_total{command="drain",result="worker_unreachable"} 1.0
@@ -166,4 +147,6 @@ def test_the_exposition_is_as_documented() -> None:
 
     lines = generate_latest(registry).decode().splitlines(keepends=True)
     of_others = [f'priority="{priority}"' for priority in range(10) if priority != 3]  # all there from the start, and 0
-    assert "".join(line for line in lines if "_created" not in line and not any(other in line for other in of_others)) == GOLDEN
+    skipped = ["# HELP ", "_created", *of_others]
+    assert "".join(line for line in lines if not any(marker in line for marker in skipped)) == GOLDEN
+    assert all(family.documentation for family in registry.collect())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 import urllib.request
 from collections import Counter
 from pathlib import Path
@@ -120,14 +121,15 @@ async def test_without_a_name_the_last_requests_are_told_of() -> None:
         assert [record.request.request_id for record in records] == names[-RECENT_COUNT:]
 
 
-async def test_a_worker_on_which_a_model_fails_is_passed_over_and_everybody_is_told_why() -> None:
-    why = "1 load in a row failed (no such file)"
+async def test_a_worker_on_which_a_model_fails_is_skipped_and_the_reason_is_reported() -> None:
     async with running_cluster(policy="affinity") as cluster, cluster.worker("bad") as bad, cluster.worker("good") as good:
         await good.report(queue_depth=9)
         await bad.report(failing=[state_pb2.FailingModel(name="sim-a", failed_loads=1, why="no such file")])
         state = await cluster.await_state(lambda state: any(model.passed_over for model in state.models))
         (failing,) = [model for model in state.models if model.passed_over]
-        assert (failing.model.name, failing.passed_over[0].worker_id, failing.passed_over[0].why) == ("sim-a", "bad", why)
+        assert (failing.model.name, failing.passed_over[0].worker_id) == ("sim-a", "bad")
+        why = failing.passed_over[0].why
+        assert re.search(r"\b1 .*load.*no such file", why)
         assert 0 < failing.passed_over[0].retry_in_s <= 1
         assert (await cluster.schedule("sim-a", request_id="mine")).worker_id == "good"
         [record] = (await cluster.scheduler.ExplainDecision(scheduler_pb2.ExplainDecisionRequest(request_id="mine"), timeout=5)).records
@@ -137,7 +139,7 @@ async def test_a_worker_on_which_a_model_fails_is_passed_over_and_everybody_is_t
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await cluster.schedule("sim-a", excluded_workers=["good"], allow_queueing=True)
         assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert "9 loads in a row failed (no such file)" in str(refused.value.details())
+        assert re.search(r"\b9 .*loads.*no such file", str(refused.value.details()))
 
 
 async def test_a_decision_carries_all_that_a_client_needs() -> None:
@@ -322,7 +324,7 @@ async def test_a_withdrawal_that_names_no_question_is_refused_and_one_that_comes
         call = cluster.scheduler.ScheduleStream(timeout=DEADLINE_S)
         await call.write(scheduler_pb2.ScheduleStreamRequest(number=7, withdrawn=True))
         await call.write(scheduler_pb2.ScheduleStreamRequest(withdrawn=True))
-        assert "is 0 beside withdrawn" in (await answer(call)).refusal.message
+        assert (await answer(call)).refusal.message.startswith("number: ")
 
 
 async def test_askers_are_told_of_the_sidecars_that_workers_tell_of() -> None:

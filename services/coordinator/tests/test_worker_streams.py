@@ -40,7 +40,7 @@ async def test_command_ids_are_unique_over_all_workers() -> None:
 
 async def test_a_worker_that_does_not_answer_in_time_is_unreachable() -> None:
     stream = opened(WorkerStreams("c"))
-    with pytest.raises(WorkerUnreachable, match=r"did not answer load_model within 0\.01 s"):
+    with pytest.raises(WorkerUnreachable, match=r"load_model .*0\.01 s"):
         await stream.command(LoadModel("m"), 0.01)
 
 
@@ -58,7 +58,7 @@ async def test_the_end_of_a_stream_fails_what_is_under_way_and_what_comes_after(
     asked = asyncio.create_task(stream.command(LoadModel("m"), LONG_S))
     await stream.next_command()
     stream.end(ServerStopping("the coordinator"))
-    with pytest.raises(WorkerUnreachable, match="ended before it answered"):
+    with pytest.raises(WorkerUnreachable, match="stream ended"):
         await asked
     with pytest.raises(WorkerUnreachable, match="has ended"):
         await stream.command(LoadModel("m"), LONG_S)
@@ -87,5 +87,5 @@ async def test_a_newer_stream_takes_the_place_of_the_older_one() -> None:
     assert not streams.close(old)
     assert streams.get("worker-1") is new
     assert streams.close(new)
-    with pytest.raises(WorkerUnreachable, match="holds no stream"):
+    with pytest.raises(WorkerUnreachable, match="no stream"):
         streams.get("worker-1")

@@ -393,8 +393,10 @@ async def test_a_body_that_says_that_it_is_too_long_is_not_waited_for(running: R
 async def test_a_head_without_end_is_not_read(running: RunningGateway) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", running.http_port)
     writer.write(b"GET /health HTTP/1.1\r\nx-endless: " + b"a" * MAX_HEAD_BYTES)
-    assert b"headers have more than 65536 bytes" in await reader.read()
+    response = await reader.read()
     writer.close()
+    assert response.startswith(b"HTTP/1.1 400 ")
+    assert b"%d" % MAX_HEAD_BYTES in response
 
 
 async def test_requests_take_no_more_memory_than_they_may(cluster: StandInCluster) -> None:

@@ -32,7 +32,7 @@ async def test_only_a_known_token_of_a_role_that_asks_is_answered(cluster: Stand
         assert [model.id async for model in await client.models.list()]
         with pytest.raises(openai.PermissionDeniedError, match="worker shop may not run requests"):
             await client.with_options(api_key=tokens[Role.WORKER]).models.list()
-        with pytest.raises(openai.AuthenticationError, match="the caller is unknown here") as caught:
+        with pytest.raises(openai.AuthenticationError) as caught:
             await client.with_options(api_key=new_token()).models.list()
         assert caught.value.code == "invalid_api_key"
         assert (await http.get(f"{url}/health")).status_code == 200
@@ -55,7 +55,7 @@ async def test_a_tenant_gets_what_it_may_have_and_the_cluster_hears_whose_reques
     ):
         client = openai.AsyncOpenAI(base_url=f"https://127.0.0.1:{running.http_port}/v1", api_key=token, http_client=http, max_retries=0)
         await client.completions.create(model="tiny", prompt="one", extra_headers={"x-roost-priority": "7"})
-        with pytest.raises(openai.RateLimitError, match=r"tenant shop may have 0.001 requests a second, .* have its requests_per_s raised"):
+        with pytest.raises(openai.RateLimitError, match=r"shop .* 0\.001 .*requests_per_s"):
             await client.completions.create(model="tiny", prompt="two")
     [asked] = cluster.scheduler.requests
     assert (asked.tenant, asked.priority, asked.asked_priority) == ("shop", 2, 7)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, cast
 
@@ -17,6 +18,14 @@ if TYPE_CHECKING:
     from roost.v1.scheduler_pb2_grpc import SchedulerAsyncStub  # exists for type checkers only
 
 Serve = Callable[[SchedulerServicer], AbstractAsyncContextManager[tuple["SchedulerAsyncStub", RpcServer]]]
+
+
+@pytest.fixture
+def dead_address() -> Iterator[str]:
+    """Reserve a port without listening on it, so that connections are refused."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
 @pytest.fixture

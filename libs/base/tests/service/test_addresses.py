@@ -47,7 +47,7 @@ def test_a_host_is_read_with_and_without_brackets(written: str, host: str) -> No
 
 @pytest.mark.parametrize("written", ["w1:9000", "http://w1", "w1/", "a b", "a,b", "[::1]:9000", "[w1]x", "me@w1", "1:2"])
 def test_more_than_a_host_is_refused(written: str) -> None:
-    with pytest.raises(ValueError, match="alone"):
+    with pytest.raises(ValueError, match=r"host|port"):
         plain_host(written)
 
 
@@ -58,6 +58,7 @@ def test_what_only_looks_like_an_address_is_refused(address: str) -> None:
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:8001", "[::]:8001", "0:8001"])
-def test_nobody_is_told_an_address_that_nobody_can_dial(address: str) -> None:
-    with pytest.raises(InvalidField, match="nobody can dial"):
+def test_a_wildcard_address_cannot_be_advertised(address: str) -> None:
+    with pytest.raises(InvalidField, match="wildcard") as caught:
         check_address(address)
+    assert caught.value.field == "address"

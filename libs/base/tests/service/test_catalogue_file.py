@@ -75,7 +75,7 @@ def test_what_is_far_too_long_for_a_catalogue_is_not_read_to_its_end(tmp_path: P
         path.symlink_to("/dev/zero")
     else:
         path.write_bytes(content)
-    with pytest.raises(CannotStart, match="is no catalogue"):
+    with pytest.raises(CannotStart, match=str(MAX_CATALOGUE_BYTES)):
         read_catalogue(path, "X")
 
 
@@ -117,7 +117,7 @@ def test_a_file_that_is_still_being_written_is_left_alone(tmp_path: Path) -> Non
     assert not file.has_changed()
 
 
-@pytest.mark.parametrize(("written", "why"), [("[models.a\n", "line 1"), ("", "is empty, as a full disk leaves a file")])
+@pytest.mark.parametrize(("written", "why"), [("[models.a\n", "line 1"), ("", "empty")])
 def test_a_mistake_in_a_changed_file_changes_nothing(tmp_path: Path, written: str, why: str) -> None:
     path = tmp_path / "models.toml"
     path.write_text(entry("a"))

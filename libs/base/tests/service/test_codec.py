@@ -94,10 +94,10 @@ REQUESTS = st.builds(
     may_queue=st.booleans(),
     prefix=st.lists(UINT64, max_size=MAX_BLOCKS).map(tuple),
     tenant=st.none(),
-    asked_priority=st.just(0),
+    requested_priority=st.just(0),
 )
 FOR_A_TENANT = st.builds(
-    lambda request, name, asked: replace(request, tenant=Tenant(name), asked_priority=asked),
+    lambda request, name, asked: replace(request, tenant=Tenant(name), requested_priority=asked),
     REQUESTS,
     st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True),
     st.integers(0, 9),

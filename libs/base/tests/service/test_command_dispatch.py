@@ -34,65 +34,65 @@ class Workers:
 
 
 @contextlib.asynccontextmanager
-async def making(errands: CommandDispatcher, workers: Workers) -> AsyncIterator[None]:
+async def dispatching(dispatcher: CommandDispatcher, workers: Workers) -> AsyncIterator[None]:
     async with asyncio.timeout(DEADLINE_S):
-        task = asyncio.create_task(errands.run(workers))
+        task = asyncio.create_task(dispatcher.run(workers))
         yield
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
 
 
-async def settled(errands: CommandDispatcher) -> None:
-    while repr(errands) != "<Errands 0 under way>":  # noqa: ASYNC110 - nothing announces it, for nobody else wants to know
+async def await_results(logs: Sequence[Mapping[str, object]], count: int) -> None:
+    while sum(log["event"] in {"load_ended", "load_refused"} for log in logs) < count:  # noqa: ASYNC110 - only the log reports results
         await asyncio.sleep(0)
 
 
-def told(logs: Sequence[Mapping[str, object]]) -> list[object]:
+def sent_flags(logs: Sequence[Mapping[str, object]]) -> list[object]:
     return [log["is_sent"] for log in logs if log["event"] == "load_wanted"]
 
 
 async def test_a_copy_is_sent_to_its_worker_and_what_came_of_it_is_logged() -> None:
-    errands, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
+    dispatcher, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
-        async with making(errands, workers):
-            errands.submit(LoadEffect("worker-1", "m"))
+        async with dispatching(dispatcher, workers):
+            dispatcher.submit(LoadEffect("worker-1", "m"))
             worker_id, action, timeout_s = await workers.asked.get()
             assert (worker_id, action.kind, timeout_s) == ("worker-1", "load_model", 7.0)
             workers.answers.put_nowait(CommandResult("c", elapsed_s=0.5))
-            await settled(errands)
+            await await_results(logs, 1)
     assert [log["event"] for log in logs] == ["load_wanted", "load_ended"]
     assert {(log["worker_id"], log["model"]) for log in logs} == {("worker-1", "m")}
 
 
 async def test_a_load_that_is_under_way_is_not_asked_for_twice_and_one_that_failed_may_be_again() -> None:
-    errands, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
+    dispatcher, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
-        async with making(errands, workers):
+        async with dispatching(dispatcher, workers):
             for worker_id in ("worker-1", "worker-1", "worker-2"):
-                errands.submit(LoadEffect(worker_id, "m"))
+                dispatcher.submit(LoadEffect(worker_id, "m"))
             workers.answers.put_nowait(WorkerUnreachable("worker-1", "it is gone"))
             workers.answers.put_nowait(CommandResult("c", code=8, message="no room"))
-            await settled(errands)
-            errands.submit(LoadEffect("worker-1", "m"))
-    assert told(logs) == [True, False, True, True]
+            await await_results(logs, 2)
+            dispatcher.submit(LoadEffect("worker-1", "m"))
+    assert sent_flags(logs) == [True, False, True, True]
     assert [log["event"] for log in logs].count("load_refused") == 2
 
 
 async def test_room_that_another_decider_took_first_is_no_warning() -> None:
-    errands, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
+    dispatcher, workers = CommandDispatcher(timeout_s=7.0, log=get_logger()), Workers()
     with capture_logs() as logs:
-        async with making(errands, workers):
-            errands.submit(LoadEffect("worker-1", "m", victims=Victims(evicts_no_other=True)))
+        async with dispatching(dispatcher, workers):
+            dispatcher.submit(LoadEffect("worker-1", "m", victims=Victims(evicts_no_other=True)))
             assert (await workers.asked.get())[1] == LoadModel("m", victims=Victims(evicts_no_other=True))
             workers.answers.put_nowait(CommandResult("c", code=8, message="it was taken", reason=NoCapacity.reason))
-            await settled(errands)
+            await await_results(logs, 1)
     assert [(log["event"], log["log_level"]) for log in logs] == [("load_wanted", "info"), ("load_refused", "info")]
 
 
 async def test_loads_on_their_way_are_bounded() -> None:
-    errands = CommandDispatcher(timeout_s=7.0, log=get_logger())
+    dispatcher = CommandDispatcher(timeout_s=7.0, log=get_logger())
     with capture_logs() as logs:
         for number in range(MAX_PENDING_COMMANDS + 5):
-            errands.submit(LoadEffect("worker-1", f"m{number}"))
-    assert told(logs).count(True) == MAX_PENDING_COMMANDS
+            dispatcher.submit(LoadEffect("worker-1", f"m{number}"))
+    assert sent_flags(logs).count(True) == MAX_PENDING_COMMANDS

@@ -125,8 +125,8 @@ def test_other_statuses_become_remote_errors() -> None:
     assert isinstance(from_rpc_error(grpc.aio.AioRpcError(grpc.StatusCode.NOT_FOUND, grpc.aio.Metadata(), garbled, "?")), RemoteError)
 
 
-def test_a_call_that_is_not_served_there_is_told_in_words() -> None:
-    assert "does not serve this call: a worker, " in str(RemoteError(grpc.StatusCode.UNIMPLEMENTED, "Method not found!"))
+def test_an_unimplemented_call_suggests_that_the_server_is_a_worker() -> None:
+    assert "worker" in str(RemoteError(grpc.StatusCode.UNIMPLEMENTED, "Method not found!"))
 
 
 def test_a_known_reason_with_unreadable_attributes_becomes_a_remote_error() -> None:

@@ -58,14 +58,14 @@ def test_one_service_of_a_server_can_be_asked_for(server: tuple[str, HealthServi
     assert check_health(target, service="roost.v1.Nothing", deadline_s=DEADLINE_S).status == "NOT_FOUND"
 
 
-def test_the_quick_question_says_yes_to_nothing_but_serving(server: tuple[str, HealthServicer]) -> None:
+def test_the_quick_question_says_yes_to_nothing_but_serving(server: tuple[str, HealthServicer], dead_address: str) -> None:
     target, health = server
     health.set("", SERVING)
     health.set("roost.v1.Worker", NOT_SERVING)
     assert is_serving(target, "", 30.0)
     assert not is_serving(target, "roost.v1.Worker", 30.0)
     assert not is_serving(target, "roost.v1.Nothing", 30.0)
-    assert not is_serving("127.0.0.1:1", "", 30.0)
+    assert not is_serving(dead_address, "", 30.0)
 
 
 @NEEDS_OPENSSL
@@ -90,15 +90,17 @@ def test_a_server_that_wants_certificates_is_asked_with_those_that_the_environme
         server.stop(None).wait()
 
 
-def test_nobody_there_is_not_healthy(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["127.0.0.1:1"]) == 1
+def test_nobody_there_is_not_healthy(capsys: pytest.CaptureFixture[str], dead_address: str) -> None:
+    assert main([dead_address]) == 1
     assert "UNAVAILABLE" in capsys.readouterr().out
 
 
-def test_the_proxy_of_the_environment_is_not_asked(server: tuple[str, HealthServicer], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_proxy_of_the_environment_is_not_asked(
+    server: tuple[str, HealthServicer], monkeypatch: pytest.MonkeyPatch, dead_address: str
+) -> None:
     target, health = server
     health.set("", SERVING)
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
+    monkeypatch.setenv("http_proxy", f"http://{dead_address}")
     monkeypatch.setenv("no_proxy", "")
     assert check_health(target, deadline_s=DEADLINE_S).is_serving
 

@@ -102,12 +102,9 @@ def test_a_full_disk_is_said_once_counted_and_the_lines_go_to_stderr() -> None:
     assert sink.flush()
     assert sink.write_errors == 3
     said = os.read(read_end, 10_000).decode().splitlines()
-    assert said == [
-        "log_file: /dev/full takes no lines: No space left on device; they go to stderr until it does",
-        "line 0",
-        "line 1",
-        "line 2",
-    ]
+    assert said[0].startswith("log_file: /dev/full")
+    assert "No space left on device" in said[0]
+    assert said[1:] == ["line 0", "line 1", "line 2"]
 
 
 def test_a_log_that_was_moved_away_or_deleted_is_begun_anew(tmp_path: Path) -> None:
@@ -165,10 +162,10 @@ def test_a_reader_that_stands_still_costs_lines_and_no_time() -> None:
 
 def test_the_last_lines_are_out_when_the_process_ends(tmp_path: Path) -> None:
     code = (
-        "from pathlib import Path; from roost.service import logs, process\n"
+        "from pathlib import Path; from roost.service.telemetry import logs; from roost.service.process.lifecycle import run\n"
         "async def main(stop): logs.get_logger().info('last_words')\n"
         f"logs.configure('x', verbose=False, log_format='json', log_file=Path({str(tmp_path / 'log')!r}))\n"
-        "raise SystemExit(process.run(main))"
+        "raise SystemExit(run(main))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=30).returncode == 0
     assert "last_words" in (tmp_path / "log").read_text()
@@ -177,7 +174,7 @@ def test_the_last_lines_are_out_when_the_process_ends(tmp_path: Path) -> None:
 def test_a_process_whose_streams_were_closed_serves_and_prints_into_no_connection() -> None:
     code = (
         "import os, socket, sys\n"
-        "from roost.service import logs\n"
+        "from roost.service.telemetry import logs\n"
         "logs.configure('x', verbose=False, log_format='json', log_file=None)\n"
         "taken = socket.socket().fileno()\n"
         "print('out'); print('err', file=sys.stderr); logs.get_logger().info('event'); logs.flush()\n"

@@ -179,9 +179,9 @@ async def test_a_connection_that_breaks_ends_its_calls_and_the_channel_knows(run
 
 
 @pytest.mark.parametrize("front", ["native"])
-async def test_no_call_fails_when_a_server_parts_with_connections_under_load(run: Run) -> None:
+async def test_no_call_fails_when_a_server_closes_connections_gracefully_under_load(run: Run) -> None:
     async with run() as (channel, server):
-        door, parted = server._listener, set[object]()
+        listener, parted = server._listener, set[object]()
 
         async def caller() -> None:
             while len(parted) < 20:
@@ -192,8 +192,8 @@ async def test_no_call_fails_when_a_server_parts_with_connections_under_load(run
                 tasks.create_task(caller())
             while len(parted) < 20:
                 await answers(await begin(channel, "ModelInfer"))
-                for connection in door.connections - parted:
-                    connection.leave()
+                for connection in listener.connections - parted:
+                    connection.drain()
                     parted.add(connection)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 PROGRAM = """
 import asyncio
-from roost.service import logs
+from roost.service.telemetry import logs
 from roost.service.process.lifecycle import freeze_after_start, reloading, run
 from roost.service.process.startup import PortTaken
 
@@ -123,12 +123,12 @@ def test_what_large_requests_took_goes_back_to_the_machine() -> None:
     program = """
 import re
 from pathlib import Path
-from roost.service.process.lifecycle import give_back_large_blocks
+from roost.service.process.lifecycle import set_mmap_threshold
 
 def resident_mb():
     return int(re.search(r"VmRSS:\\s+(\\d+)", Path("/proc/self/status").read_text())[1]) / 1000
 
-give_back_large_blocks()
+set_mmap_threshold()
 first = bytes(30_000_000)
 del first
 before, kept, large = resident_mb(), [], []

@@ -24,7 +24,10 @@ async def test_no_more_than_so_many_are_received_at_once_and_the_first_to_wait_i
     gate.release()
     gate.release()
     assert await entered(*waits) == [True] * 4
-    assert repr(gate) == "<ReceptionGate 1/2 being received, 0 waiting>"
+    more = [asyncio.create_task(gate.acquire()) for _ in range(2)]
+    assert await entered(*more) == [True, False]
+    gate.release()
+    await more[1]
 
 
 async def test_large_ones_are_received_two_at_a_time_until_small_ones_come() -> None:
@@ -65,8 +68,11 @@ async def test_who_gives_up_as_its_turn_comes_hands_it_on() -> None:
     assert await entered(second) == [True]
 
 
-async def test_leaving_without_having_entered_changes_nothing() -> None:
+async def test_a_release_without_an_acquire_adds_no_slot() -> None:
     gate = ReceiveLimiter(max_concurrency=1, timeout_s=60)
     gate.release()
     await gate.acquire()
-    assert repr(gate) == "<ReceptionGate 1/1 being received, 0 waiting>"
+    second = asyncio.create_task(gate.acquire())
+    assert await entered(second) == [False]
+    gate.release()
+    await second

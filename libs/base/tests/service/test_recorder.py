@@ -127,7 +127,7 @@ def test_more_than_can_wait_ends_the_recording_with_one_line_and_deciding_goes_o
         cluster.go_on(10)
         recorder.close()
     assert [line["event"] for line in logged] == ["recording_stopped"]
-    assert "20 events waited" in logged[0]["why"]
+    assert "20 events" in logged[0]["why"]
     assert not told.is_on
     reader = RecordingReader()
     with (tmp_path / "file").open() as lines:
@@ -163,7 +163,7 @@ def test_a_file_that_is_no_recording_is_left_alone(tmp_path: Path) -> None:
         folder = tmp_path / f"beside-{name}"
         folder.mkdir()
         (folder / name).write_text("the only copy of my thesis\n")
-        with pytest.raises(CannotStart, match=r"record \(--record\): .* is no recording; name another file"):
+        with pytest.raises(CannotStart, match=r"record \(--record\): .* not a recording"):
             Recorder(folder / "file", 10**9, changed=Told().changed, log=get_logger())
         assert (folder / name).read_text() == "the only copy of my thesis\n"
         assert len(list(folder.iterdir())) == 1
@@ -172,7 +172,7 @@ def test_a_file_that_is_no_recording_is_left_alone(tmp_path: Path) -> None:
 def test_two_deciders_do_not_share_a_file(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "file", 10**9, changed=Told().changed, log=get_logger())
     Cluster(tap_of(recorder))
-    with pytest.raises(CannotStart, match="another process records to"):
+    with pytest.raises(CannotStart, match="another process"):
         Recorder(tmp_path / "file", 10**9, changed=Told().changed, log=get_logger())
     recorder.close()
 

@@ -106,7 +106,7 @@ def test_what_follows_no_report_is_told_in_full() -> None:
         ({"epoch": 4}, "base_sequence"),
         ({"node_id": "other"}, "base_sequence"),
         ({"loaded_models": ["a"]}, "loaded_models: must be empty"),
-        ({"removed_models": ["a", "a"]}, "removed_models: names one twice"),
+        ({"removed_models": ["a", "a"]}, "removed_models: .*duplicate"),
         ({"removed_models": ["a"], "models": [messages_pb2.ModelStatus(name="a", phase=messages_pb2.MODEL_PHASE_READY)]}, "removed_models"),
         ({"removed_timings": [""]}, "removed_timings"),
         ({"removed_models": ["m"] * 10_001}, "removed_models: has 10001 entries"),

@@ -54,7 +54,7 @@ def test_only_gateways_and_operators_may_say_for_whom_they_call(tmp_path: Path, 
         if role in (Role.GATEWAY, Role.OPERATOR):
             assert known.admit(claiming("shop")).tenant == Tenant("shop", 2.5, 7)
         else:
-            with pytest.raises(NotAllowed, match=f"{role.value} ada may not speak for tenant shop"):
+            with pytest.raises(NotAllowed, match=f"{role.value} ada .* shop"):
                 known.admit(claiming("shop"))
 
 
@@ -63,7 +63,7 @@ def test_a_tenant_may_ask_as_often_as_its_rate_and_a_seconds_worth_at_once(tmp_p
     known = tenants(tmp_path, "[shop]\nrequests_per_s = 4", clock)
     for _ in range(4):
         known.check_rate("shop")
-    with pytest.raises(TenantLimit, match="tenant shop may have 4 requests a second") as refused:
+    with pytest.raises(TenantLimit, match=r"shop .* 4 .*requests_per_s") as refused:
         known.check_rate("shop")
     assert refused.value.retry_after_s == pytest.approx(0.25)
     known.check_rate("another")
@@ -106,17 +106,17 @@ def test_a_file_that_becomes_empty_keeps_the_limits(tmp_path, emptied):
     for text, at_once in ((emptied, 2), ("[others]", 0)):
         (tmp_path / "tenants.toml").write_text(text)
         clock.now += RELOAD_INTERVAL_S
-        assert known.terms("shop").at_once == at_once
+        assert known.limits("shop").at_once == at_once
 
 
 def test_a_file_may_be_empty_at_the_start(tmp_path):
-    assert tenants(tmp_path, "").terms("shop") == TenantLimits()
+    assert tenants(tmp_path, "").limits("shop") == TenantLimits()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
 def test_other_encodings_and_spellings_give_the_same_limits(tmp_path, encoding):
     (tmp_path / "tenants.toml").write_bytes('["café.com"]\r\nWeight = "2.5"\r\nat-once = 8.0\r\n'.encode(encoding))
-    assert Tenants(tmp_path / "tenants.toml").terms("café.com") == TenantLimits(weight=2.5, at_once=8)
+    assert Tenants(tmp_path / "tenants.toml").limits("café.com") == TenantLimits(weight=2.5, at_once=8)
 
 
 @pytest.mark.parametrize(

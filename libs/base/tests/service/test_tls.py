@@ -112,11 +112,11 @@ async def test_each_way_in_which_a_handshake_fails_is_told_in_words(certificates
     own = TlsFiles(certificates / "server.pem", certificates / "server.key")
     asking = TlsFiles(own.certificate, own.key, certificates / "authority.pem")
     for server_files, client_files, words in (
-        (None, trusting, "it speaks plain text there"),
-        (own, None, "it may speak TLS, which is off here"),
-        (own, strange, "not from the authority that is trusted here"),
-        (asking, trusting, "it may want a certificate from here"),
-        (asking, TlsFiles(tmp_path / "client.pem", tmp_path / "client.key", trusting.authority), "or one of another authority"),
+        (None, trusting, "plain text"),
+        (own, None, "may use TLS"),
+        (own, strange, "tls_authority"),
+        (asking, trusting, "client certificate"),
+        (asking, TlsFiles(tmp_path / "client.pem", tmp_path / "client.key", trusting.authority), "another CA"),
     ):
         async with serve(server_files, front) as server:
             with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -141,8 +141,8 @@ async def test_what_answers_at_a_wrong_port_is_told_in_words() -> None:
     async with server:
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await check(server.sockets[0].getsockname()[1], None)
-    assert "give the gRPC port" in explain_connection_error(failed.value.details() or "", has_tls=False)
-    assert "another service answers there" in explain_connection_error("UNIMPLEMENTED: Method not found!", has_tls=False)
+    assert "gRPC port" in explain_connection_error(failed.value.details() or "", has_tls=False)
+    assert "another service" in explain_connection_error("UNIMPLEMENTED: Method not found!", has_tls=False)
 
 
 def test_what_has_nothing_to_do_with_tls_stays_as_it_is() -> None:

@@ -29,8 +29,8 @@ def test_nothing_is_exported_where_nobody_says_where_to(monkeypatch: pytest.Monk
         assert spans.begin("request", "") is None
 
 
-def test_a_collector_that_is_away_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
+def test_a_collector_that_is_away_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch, dead_address: str) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{dead_address}")
     with export_spans("test") as spans:
         assert spans.is_sampled(HEADER)
         assert not spans.is_sampled(f"{HEADER[:-2]}00")

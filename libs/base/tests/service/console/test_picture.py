@@ -70,7 +70,7 @@ def test_of_many_models_those_are_shown_that_most_is_asked_of() -> None:
     assert "z-busy" in str(drawn["models"])
 
 
-def test_what_happened_between_two_looks_is_told() -> None:
+def test_changes_between_two_snapshots_become_events() -> None:
     loading = ModelStatus("b", ModelPhase.LOADING)
     before = look(worker("w-1", ready("a"), loading), worker("w-2"), worker("w-3"), worker("w-4"), worker("w-5"))
     after = look(
@@ -80,14 +80,17 @@ def test_what_happened_between_two_looks_is_told() -> None:
         worker("w-4", loading, epoch=2),
         worker("w-6"),
     )
-    assert [(each.text, each.is_bad) for each in diff_snapshots(before, after)] == [
-        ("b is ready on w-1", False),
-        ("a left w-1", False),
-        ("w-2 is dead", True),
-        ("w-3 drains: its requests go on elsewhere", False),
-        ("w-4 was started anew", False),
-        ("w-4 loads b", False),
-        ("w-6 joined", False),
-        ("w-5 is forgotten", False),
+    expected = [
+        ({"w-1", "b", "ready"}, False),
+        ({"w-1", "a", "unloaded"}, False),
+        ({"w-2", "dead"}, True),
+        ({"w-3", "draining"}, False),
+        ({"w-4", "restarted"}, False),
+        ({"w-4", "b", "loading"}, False),
+        ({"w-6", "joined"}, False),
+        ({"w-5", "removed"}, False),
     ]
+    for event, (words, is_bad) in zip(diff_snapshots(before, after), expected, strict=True):
+        assert words <= set(event.text.replace(":", "").split())
+        assert event.is_bad == is_bad
     assert list(diff_snapshots(after, after)) == []
