@@ -93,7 +93,8 @@ LISTINGS: Final = ("complete", "incomplete")  # whether a server's model list in
 
 FLASH_ATTENTION: Final = ("auto", "on", "off")
 CACHE_TYPES: Final = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0", "iq4_nl")  # llama.cpp's KV cache types
-POOLINGS: Final = ("cls", "last", "mean")  # how token vectors are combined into an embedding
+RANK: Final = "rank"
+POOLINGS: Final = ("cls", "last", "mean", RANK)  # how token vectors are combined: into an embedding, or into a reranker's score
 
 OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
     LLAMA_SERVER: {
@@ -206,7 +207,7 @@ class ModelSpec:
     @property
     def has_embeddings(self) -> bool:
         """Whether the model may serve embeddings. Always True for a remote model, whose server decides."""
-        return self.engine == OPENAI or "pooling" in self.options
+        return self.engine == OPENAI or (self.engine == LLAMA_SERVER and self.options.get("pooling") != RANK)
 
     @property
     def extra_routes(self) -> list[str]:

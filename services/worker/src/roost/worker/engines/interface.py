@@ -24,8 +24,8 @@ NO_CHAT_TEMPLATE: Final = (
 )
 
 NO_EMBEDDINGS: Final = (
-    "cannot be embedded by this model: use an embedding model on an OpenAI-compatible server, or run the file on llama-server with "
-    "options.pooling in models.toml"
+    "cannot be embedded by this model: use an embedding model on an OpenAI-compatible server, or a GGUF file that is not a reranker on "
+    "the llama-server engine"
 )
 
 

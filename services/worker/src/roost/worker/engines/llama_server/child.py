@@ -15,8 +15,9 @@ from typing import Final
 import xllamacpp
 
 from roost.cluster.fingerprints import PROCESSOR
+from roost.cluster.model_spec import RANK
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
-from roost.worker.engines.gguf.header import Header, chat_template_of, read_shape
+from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, kv_cache_bytes
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
@@ -24,10 +25,22 @@ from roost.worker.engines.process.frames import Message, get_int, get_str
 HOST = "127.0.0.1"
 # On a CPU, larger batches barely speed up prefill, and each batch delays the other requests.
 CPU_BATCH_TOKENS: Final = 64
+ALL_SAMPLING_FIELDS: Final = 2**31 - 1  # bit mask of the sampling defaults that the file's `general.sampling.*` keys must not replace
+_FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, llama_pooling_type
+
+
+def with_pooling(command: Message, header: Header) -> Message:
+    """Fill in `pooling` from the file. It stays empty for a chat model, which embeds by its last token. Raises ValueError."""
+    if command["pooling"]:
+        return command
+    pooling = _FILE_POOLINGS.get(header.get_int("pooling_type"), "")
+    if pooling == RANK:  # its scores would be returned as embeddings
+        raise ValueError(f'the file is a reranker; set options.pooling = "{RANK}"')
+    return {**command, "pooling": pooling or ("" if header.get_int("attention.causal", 1) else "last")}
 
 
 def with_cpu_batch_size(command: Message) -> Message:
-    """Reduce the batch size for CPU inference, unless it was set explicitly or the model embeds (an input must fit in one batch)."""
+    """Reduce the batch size for CPU inference, unless it was set explicitly or this is an embedding model (an input must fit in one batch)."""
     is_fitting = command["is_batch_chosen"] or command["pooling"] or (command["n_gpu_layers"] and has_gpu())
     return command if is_fitting else {**command, "batch_tokens": max(CPU_BATCH_TOKENS, get_int(command, "parallel"))}
 
@@ -49,9 +62,13 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.swa_full = True  # otherwise every chat turn repeats the prefill of the whole conversation
     parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # these would use memory outside the budget
-    if pooling := get_str(command, "pooling"):
-        parameters.embedding = parameters.kv_unified = True  # otherwise batched inputs are split and only a part is embedded
-        parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{pooling.upper()}")
+    pooling = get_str(command, "pooling")
+    parameters.embedding = True  # the server computes embeddings only for the batches that need them
+    parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{(pooling or 'last').upper()}")
+    parameters.kv_unified = bool(pooling)  # otherwise batched inputs are split, which only last-token pooling tolerates
+    sampling = parameters.sampling  # OpenAI's defaults; llama.cpp's own drop unlikely tokens
+    sampling.temp, sampling.top_p, sampling.top_k, sampling.min_p = 1.0, 1.0, 0, 0.0
+    sampling.user_sampling_config = ALL_SAMPLING_FIELDS
     parameters.warmup = False
     parameters.use_jinja, parameters.chat_template = True, get_str(command, "chat_template")
     return parameters
@@ -100,10 +117,10 @@ def main() -> int:
     """Load the model named in the first frame, then serve until stdin closes."""
     pipe = Pipe()
     with contextlib.suppress(EOFError, BrokenPipeError):
-        command = with_cpu_batch_size(pipe.first())
+        command = pipe.first()
         try:
-            path = Path(get_str(command, "path"))
-            shape, chats = read_shape(path), bool(get_str(command, "chat_template") or chat_template_of(path))
+            shape = read_header(Path(get_str(command, "path")))
+            command = with_cpu_batch_size(with_pooling(command, shape))
             server = xllamacpp.Server(parameters_of(command))
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
@@ -111,7 +128,7 @@ def main() -> int:
         known: Message = {
             "vocabulary": shape.vocabulary,
             "token_bytes": token_bytes(shape, command),
-            "chats": chats,
+            "chats": bool(command["chat_template"] or shape.metadata.get(CHAT_TEMPLATE)),
             "fingerprint": fingerprint_of(command),
         }
         pipe.send({"is": "ready", "address": server.listening_address, **known})

@@ -96,7 +96,7 @@ class LlamaServerModel:
                 yield event
 
     async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
-        """Compute embeddings. The server rejects the request unless `options.pooling` is set."""
+        """Compute embeddings."""
         async with aclosing(self._relay(lambda upstream: upstream.embed(embedding, request_id))) as events:
             async for event in events:
                 yield event
