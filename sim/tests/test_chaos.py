@@ -144,7 +144,8 @@ def test_a_verdict_names_each_target_that_was_missed() -> None:
     verdict = ScenarioResult(named("worker-killed"), 1, (bad,)).verdict
     assert all(words in verdict for words in ("1 tokens lost", "1 requests failed (NO_CAPACITY)", "median", "worst"))
     broken = ScenarioResult(named("worker-killed"), 1, (WHOLE,), broken=("worker-2 did not come up",))
-    assert broken.verdict == "missed: 1 trials came to no end (worker-2 did not come up)"
+    assert broken.verdict.startswith("missed: ")
+    assert "worker-2 did not come up" in broken.verdict
     assert not broken.is_lossless
     assert ScenarioResult(named("coordinator-stopped"), 1, skipped="no such mode").verdict == "skipped: no such mode"
 

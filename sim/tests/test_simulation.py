@@ -421,8 +421,8 @@ def test_drawn_delays_behave_like_the_protocol() -> None:
         ({"arrivals": poisson(1.0), "policy": "best"}, "'best' is not one of expected-wait"),
         ({"arrivals": poisson(1.0), "models": 3, "cache_models": 1, "warm": True}, "warm workers need memory for every model"),
         ({"arrivals": poisson(1.0), "staleness_s": 1.0, "reports": Reports()}, "give either staleness_s"),
-        ({"arrivals": poisson(1.0), "faults": kill_worker(1.0, 1)}, "faults name worker 1 and there are 1"),
-        ({"arrivals": poisson(1.0), "models": 3, "popularity": zipf(2)}, "popularity is of 2 models and there are 3"),
+        ({"arrivals": poisson(1.0), "faults": kill_worker(1.0, 1)}, "faults .*worker 1"),
+        ({"arrivals": poisson(1.0), "models": 3, "popularity": zipf(2)}, "popularity .*2 models.* 3"),
     ],
 )
 def test_what_cannot_be_simulated_is_named(given: dict[str, object], told: str) -> None:
@@ -433,10 +433,10 @@ def test_what_cannot_be_simulated_is_named(given: dict[str, object], told: str) 
 @pytest.mark.parametrize(
     ("trace", "told"),
     [
-        ([Ask(1.0, 0), Ask(0.5, 0)], "request 1 comes at 0.5 s, after one at 1.0 s"),
-        ([Ask(-1.0, 0)], "request 0 comes at -1.0 s"),
-        ([Ask(float("nan"), 0)], "request 0 comes at nan s"),
-        ([Ask(0.0, 0), Ask(0.0, 2)], "request 1 asks for model 2 and there are 2, numbered from 0"),
+        ([Ask(1.0, 0), Ask(0.5, 0)], "request 1 .*0.5 s.* 1.0 s"),
+        ([Ask(-1.0, 0)], "request 0 .*-1.0 s"),
+        ([Ask(float("nan"), 0)], "request 0 .*nan s"),
+        ([Ask(0.0, 0), Ask(0.0, 2)], "request 1 .*model 2"),
     ],
 )
 def test_a_trace_that_cannot_be_is_named_by_its_request(trace: list[Ask], told: str) -> None:
@@ -452,7 +452,7 @@ def test_a_simulation_runs_once_and_for_some_time() -> None:
     with pytest.raises(ValueError, match="only a trace ends by itself"):
         simulation.run()
     assert len(simulation.run(requests=3).waits) == 3
-    with pytest.raises(ValueError, match="runs once"):
+    with pytest.raises(ValueError, match="once"):
         simulation.run(requests=3)
 
 

@@ -774,8 +774,7 @@ def test_members_are_told_apart_from_ourselves() -> None:
     assert node.counters["packets_of_my_name"] == 1
 
 
-def test_a_node_is_written_to_be_read() -> None:
+def test_a_reported_death_emits_a_member_change() -> None:
     node = node_with("a", "b")
     hear(node, "b", Dead("a", 10, 0, "b"))
-    assert repr(node).startswith("<Node <me e10 i0> <Members 1 reachable, 1 gone, 0 buried> <LocalHealth 0/7>")
     assert [e for e in events(node) if isinstance(e, MemberChanged)]

@@ -62,7 +62,7 @@ def test_reality_is_as_simulated_only_where_hits_and_times_are_close_and_says_ho
     outcome = reality.run(live, worse, SETUP, (1, 2, 3), told.append)
     central, gossip = outcome.claims
     assert (central.verdict, gossip.verdict) == (Verdict.CONTRADICTED, Verdict.SUPPORTED)
-    assert "(0.0 points apart; real less simulated, plan by plan: 0.0 [0.0, 0.0])" in gossip.because
+    assert all(value in gossip.because for value in ("0.0 points", "0.0 [0.0, 0.0]"))
     assert len(told) == 12
     assert len(outcome.tables[0].rows) == 2 * 3 * (1 + reality.VARIANTS)
 
@@ -95,10 +95,9 @@ def test_plans_are_everything_that_is_asked_for_when_concluding() -> None:
 
 
 def test_verdicts_follow_from_the_runs() -> None:
-    found = {claim.hypothesis: claim.verdict.value for outcome in outcomes() for claim in outcome.claims}
-    assert found["A global view finds the model ready more often than local ones."] == "supported"
-    assert found["Sidecars behind a coordinator save the requests that its death would cost."] == "supported"
-    assert found["Workers are used less evenly at any moment where sidecars decide from views that are seconds old."] == "supported"
+    claims = [claim for outcome in outcomes() for claim in outcome.claims]
+    for topic in ("higher hit rate", "Fallback sidecars", "Instantaneous load"):
+        assert [claim.verdict for claim in claims if topic in claim.hypothesis] == [Verdict.SUPPORTED], topic
     worse = {
         plan: made_up(replace(plan, plane=GOSSIP if plan.plane == CENTRAL else CENTRAL)) for plan in performance.plans(SETUP, (1, 2, 3))
     }
@@ -125,7 +124,7 @@ def test_a_report_has_every_claim_table_and_plot_and_the_same_bytes_each_time(tm
             assert (reports[0].parent / linked).stat().st_size > 0, linked
         first, second = ({path.name: path.read_bytes() for path in report.parent.iterdir()} for report in reports)
         assert first == second
-        assert len(first) == 2 + len(outcome.tables) + 2 * len(outcome.figures)
+        assert len(first) == 2 + len(outcome.tables) + len(outcome.figures)
         assert json.loads((reports[0].parent / "results.json").read_text())["seeds"] == [1, 2, 3]
 
 

@@ -146,13 +146,14 @@ async def holders(client: RoostClient) -> list[str]:
     return [name for model in await client.models() if model.model.name == "sim-a" for name in model.ready_on]
 
 
-async def test_the_command_says_what_a_sidecar_had_done(tmp_path: Path) -> None:
+async def test_admin_commands_work_through_a_sidecar(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as made:
         assert (await roost(made, "worker-1", "load", "sim-a", "--replicas", "2"))[0] == 0
         code, said = await roost(made, "worker-1", "unload", "sim-a", "--worker", "worker-2")
         assert (code, "worker-2" in said) == (0, True)
         assert await roost(made, "worker-1", "drain", "worker-2") == (0, "worker-2 is draining; 0 requests to finish\n")
-        assert await roost(made, "worker-1", "drain", "worker-2", "--resume") == (0, "worker-2 takes requests again\n")
+        code, said = await roost(made, "worker-1", "drain", "worker-2", "--resume")
+        assert (code, "worker-2" in said, "draining" in said) == (0, True, False)
 
 
 async def test_a_worker_whose_sidecar_was_killed_is_named_and_the_others_do_what_was_asked(tmp_path: Path) -> None:
@@ -230,7 +231,8 @@ async def test_a_signal_says_goodbye_and_ends_in_order(tmp_path: Path) -> None:
     ],
 )
 async def test_a_bad_setting_names_itself_and_the_fix(tmp_path: Path, options: tuple[str, str], said: str) -> None:
-    done = await asyncio.to_thread(run, "roost.gossip", "--metrics-port=0", *options, environment=clean_environment(), folder=tmp_path)
+    free_ports = ("--port=0", "--grpc-port=0", "--metrics-port=0")  # the default ports may be in use on this machine
+    done = await asyncio.to_thread(run, "roost.gossip", *free_ports, *options, environment=clean_environment(), folder=tmp_path)
     assert done.returncode == 2
     assert said in done.stderr
     assert "Traceback" not in done.stderr

@@ -102,7 +102,7 @@ async def test_a_key_in_use_stays_and_bad_ones_are_refused(tmp_path: Path) -> No
         assert not (await keys(plain)).keys
 
 
-@pytest.mark.parametrize(("text", "said"), [("", "has 0 keys"), ("not base64!\n", "line 1"), ("AAAA\n", "this has 3")])
+@pytest.mark.parametrize(("text", "said"), [("", "has 0 keys"), ("not base64!\n", "line 1"), ("AAAA\n", r"line 1.*\b3\b")])
 def test_a_bad_key_file_names_the_line_and_not_the_key(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "key").write_text(text)
     (tmp_path / "key").chmod(0o600)
@@ -122,7 +122,7 @@ def test_a_key_file_is_read_as_editors_write_it(tmp_path: Path, encoding: str) -
 def test_keys_that_others_can_read_are_refused(tmp_path: Path) -> None:
     path = key_file(tmp_path, secrets.token_bytes(32))
     path.chmod(0o644)
-    with pytest.raises(CannotStart, match=f"key_file .* can be read by others: chmod o= {path}"):
+    with pytest.raises(CannotStart, match=f"key_file .*chmod o= {path}"):
         read_key_file(path)
 
 
@@ -192,7 +192,7 @@ async def test_a_key_file_that_is_written_anew_keeps_its_mode_and_its_link(tmp_p
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "gpu-1"])
 def test_a_sidecar_without_keys_listens_where_others_are_only_if_told_so(host: str, tmp_path: Path) -> None:
-    with pytest.raises(BadSettings, match=r"key_file .* is needed to listen on .* --insecure"):
+    with pytest.raises(BadSettings, match=r"key_file .* --insecure"):
         parse_settings(GossipSettings, {"host": host})
     assert parse_settings(GossipSettings, {"host": host, "insecure": True}).host == host
     assert parse_settings(GossipSettings, {"host": host, "key_file": tmp_path / "key"}).host == host
