@@ -28,7 +28,7 @@ def release() -> ModuleType:
 
 def test_a_dated_changelog_a_clean_tree_and_an_unused_tag_pass(release: ModuleType) -> None:
     candidate = release.Candidate("1.2.0", CUT, (), frozenset({"v1.1.0"}))
-    assert list(release.faults(candidate)) == []
+    assert list(release.problems(candidate)) == []
     assert candidate.tag == "v1.2.0"
 
 
@@ -46,4 +46,4 @@ def test_a_dated_changelog_a_clean_tree_and_an_unused_tag_pass(release: ModuleTy
 )
 def test_an_unready_release_is_rejected(release: ModuleType, change: dict[str, Any]) -> None:
     good = release.Candidate("1.2.0", CUT, (), frozenset())
-    assert list(release.faults(replace(good, **change)))
+    assert list(release.problems(replace(good, **change)))

@@ -9,7 +9,9 @@ from roost.flow.worker_failures import FailureKind
 from roost.placement.request import MAX_EXCLUDED
 from roost.placement.rng import Rng
 
-__all__ = ["Attempts", "Backoff", "FailureKind"]
+__all__ = ["Attempts", "Backoff", "Setback"]
+
+Setback = FailureKind  # the name that old programs import
 
 warnings.warn("roost.client.attempts is deprecated; RoostClient retries by itself", DeprecationWarning, stacklevel=2)
 
