@@ -54,7 +54,8 @@ def build_app(subcommand: str = "") -> typer.Typer:
 def add_subcommands(app: typer.Typer, verb: str) -> None:
     """Register the named subcommand's module, or all modules if the name is unknown. Report and skip any that fail to import."""
     installed = importlib.metadata.entry_points(group=SUBCOMMAND_GROUP)
-    modules = {each.value: each for each in installed.select(name=verb) or sorted(installed, key=lambda each: each.value)}
+    in_help_order = sorted(installed, key=lambda each: (each.name != "generate", each.value))  # `generate` leads its panel
+    modules = {each.value: each for each in installed.select(name=verb) or in_help_order}
     for value, entry_point in modules.items():
         try:
             register = entry_point.load()

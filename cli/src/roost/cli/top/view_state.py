@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from roost.cli.top.rows import TopRow
 
-HELP = "w workers · m models · s sort · r reverse · / filter · Space pause · ↑ ↓ Enter details"
+HELP = "w workers · m models · s r sort · / filter · Space pause · ↑ ↓ Enter details"  # must fit 80 columns
 UP, DOWN, ENTER, ESCAPE, BACKSPACE = "\x1b[A", "\x1b[B", "\r", "\x1b", "\x7f"
 _KEY_ALIASES = {"\n": ENTER, "\x08": BACKSPACE, "k": UP, "j": DOWN, "\x1bOA": UP, "\x1bOB": DOWN, "\x03": "q", "p": " ", "h": "?"}
 MAX_FILTER = 60

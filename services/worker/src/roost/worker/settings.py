@@ -168,7 +168,7 @@ class WorkerSettings(ServiceSettings):
         try:
             check_address(_advertised(advertise, 1) if advertise else "")  # schedulers would reject every report with a bad address
         except InvalidField as error:
-            raise ValueError(f"must be HOST:PORT or HOSTwith a port of 1-65535: {error.problem}") from error
+            raise ValueError(f"must be HOST:PORT or HOST, with a port of 1-65535: {error.problem}") from error
         return advertise
 
     @field_validator("http_address", "peer_address")
