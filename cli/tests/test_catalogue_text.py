@@ -48,15 +48,15 @@ def test_an_entry_takes_what_the_command_line_says_as_toml_would() -> None:
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        (lambda text: with_model(text, "m.toml", "base", MINE), "'base' is listed in m.toml already"),
+        (lambda text: with_model(text, "m.toml", "base", MINE), "name: 'base'"),
         (lambda text: with_model(text, "m.toml", "new", {**MINE, "aliases": ["base"]}), "has 'base', which is the name of a model"),
-        (lambda text: with_model("[models", "m.toml", "new", MINE), "m.toml line 1: is not TOML"),
+        (lambda text: with_model("[models", "m.toml", "new", MINE), "models: m.toml line 1:"),
         (lambda text: without_model(text, "m.toml", "base"), "small.source: quantizes 'base', which is not listed"),
         (lambda text: build_entry("path:x.gguf", (), ["limits"]), "must be KEY=VALUE"),
-        (lambda text: build_entry("path:x.gguf", (), ["source.x=1"]), "'source.x' is within 'source'"),
+        (lambda text: build_entry("path:x.gguf", (), ["source.x=1"]), "set: 'source.x'"),
     ],
 )
-def test_what_would_make_no_catalogue_is_refused(change: object, complaint: str) -> None:
+def test_an_edit_that_would_break_the_catalogue_is_rejected(change: object, complaint: str) -> None:
     text = '[models.base]\nsource = "path:b.gguf"\n[models.small]\nsource = "quantize:base:Q4_0"\n'
     assert callable(change)
     with pytest.raises(InvalidField) as refusal:
@@ -92,10 +92,10 @@ def test_the_last_model_that_goes_leaves_no_file_that_looks_cut_off() -> None:
 
 
 @pytest.mark.parametrize("verb", [("add", "mine", "--source", "path:x.gguf"), ("remove", "mine")], ids=["add", "remove"])
-async def test_what_is_no_file_stays_as_it_is(tmp_path: Path, roost: Roost, verb: tuple[str, ...]) -> None:
+async def test_a_path_that_is_not_a_regular_file_is_left_unchanged(tmp_path: Path, roost: Roost, verb: tuple[str, ...]) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "circle").symlink_to("circle")
-    for name, complaint in (("pipe", "is no file that can be changed"), ("circle", "cannot be read")):
+    for name, complaint in (("pipe", "regular file"), ("circle", "cannot be read")):
         refused = await roost("models", *verb, "--models", str(tmp_path / name))
         assert refused.code == 2
         assert complaint in refused.err

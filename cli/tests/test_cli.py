@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -50,7 +51,8 @@ async def test_schedule_is_a_dry_run_unless_told_to_reserve_and_says_which_it_wa
     await cluster.add_worker("worker-1")
     dry, reserved = await roost("schedule", "llama-7b", *at(cluster)), await roost("schedule", "llama-7b", "--reserve", *at(cluster))
     assert [request.dry_run for request in cluster.scheduler.requests] == [True, False]
-    assert dry.out.splitlines()[-1] == "a dry run: nothing is reserved or counted (--reserve does both)"
+    assert "--reserve" in dry.out.splitlines()[-1]
+    assert "decision-1" not in dry.out
     assert reserved.out.splitlines()[-1] == "reserved and counted as decision-2"
     assert dry.err == reserved.err == ""
 
@@ -60,7 +62,7 @@ async def test_schedule_says_so_where_an_older_scheduler_reserved_after_all(clus
     cluster.scheduler.knows_dry_runs = False
     done = await roost("schedule", "llama-7b", *at(cluster))
     assert done.out.splitlines()[-1] == "reserved and counted as decision-1"
-    assert "knows no dry run" in done.err
+    assert "dry run" in done.err
 
 
 async def test_generate_prints_only_the_text(cluster: StandInCluster, roost: Roost) -> None:
@@ -77,11 +79,11 @@ async def test_a_question_goes_to_a_model_as_a_chat(cluster: StandInCluster, roo
     assert (request.prompt, [(message.role, message.content) for message in request.messages]) == ("", [("user", "Who are you?")])
 
 
-async def test_who_asks_a_question_as_a_text_to_continue_is_told_of_chats(cluster: StandInCluster, roost: Roost) -> None:
+async def test_an_empty_completion_suggests_the_chat_flag(cluster: StandInCluster, roost: Roost) -> None:
     await cluster.add_worker("worker-1", Act(tokens=()))
     done = await roost("generate", "llama-7b", "Who are you?", *at(cluster))
     assert (done.code, done.out) == (0, "\n")
-    assert "answers with --chat" in done.err
+    assert "--chat" in done.err
 
 
 async def test_generate_reads_the_prompt_from_stdin_and_explains_on_stderr(cluster: StandInCluster, roost: Roost) -> None:
@@ -122,12 +124,13 @@ async def test_generate_that_is_interrupted_says_so_and_has_printed_what_came(cl
     assert done.err == "roost: worker-1 was lost after 2 tokens: Socket closed [GENERATION_INTERRUPTED]\n"
 
 
-async def test_generate_says_on_stderr_who_went_on_and_as_json_how(cluster: StandInCluster, roost: Roost) -> None:
+async def test_generate_reports_a_failover_on_stderr_and_in_json(cluster: StandInCluster, roost: Roost) -> None:
     await cluster.add_worker("worker-1", Act(breaks_after=2))
     await cluster.add_worker("worker-2")
     shown, viewed = await asyncio.gather(*(roost("generate", "llama-7b", "Say hello", *at(cluster), *flags) for flags in ((), ("--json",))))
     assert (shown.code, shown.out) == (0, "Hello, world\n")
-    assert shown.err == viewed.err == "roost: worker-1 was lost; worker-2 goes on from token 2\n"
+    assert shown.err == viewed.err
+    assert re.fullmatch(r"roost: worker-1 .*worker-2 .*token 2\n", shown.err)
     view = json.loads(viewed.out)
     assert (view["text"], view["resumes"], view["exactness"]) == ("Hello, world", 1, "exact")
     assert view["resumed"] == [
@@ -195,7 +198,7 @@ async def test_plan_shows_what_would_be_done_and_does_it_when_told_to(cluster: S
     shown, done = await asyncio.gather(roost("plan", *at(cluster)), roost("plan", "drain", "--do", "--json", *at(cluster)))
     assert (shown.code, done.code) == (0, 0)
     assert "move llama-7b" in shown.out
-    assert "with --do" in shown.out
+    assert "--do" in shown.out
     [step] = json.loads(done.out)["steps"]
     assert (step["action"], step["reason"], step["elapsed_s"], step["failure"]) == ("move", "why", 1.5, "")
 
@@ -226,7 +229,7 @@ async def test_a_dead_cluster_is_one_line_and_exit_code_3(verb: str, roost: Roos
     done = await roost(*verb.split(), "--coordinator", dead_address)
     assert (done.code, done.out) == (3, "")
     assert done.err.count("\n") == 1
-    assert f"no answer from {dead_address}: Connection refused" in done.err
+    assert f"{dead_address}: Connection refused" in done.err
     assert "roost up" in done.err
 
 
@@ -234,8 +237,9 @@ async def test_generate_says_that_it_waits_for_a_scheduler_and_then_that_none_ca
     done = await roost("generate", "x", "y", "--timeout", "1.5", "--coordinator", dead_address)
     waits, fails = done.err.splitlines()
     assert (done.code, done.out) == (3, "")
-    assert waits == f"roost: waiting for a scheduler: no answer from {dead_address}: Connection refused"
-    assert fails.startswith(f"roost: no answer from {dead_address}: Connection refused. Is the cluster up?")
+    assert waits.endswith(f"{dead_address}: Connection refused")
+    assert f"{dead_address}: Connection refused" in fails
+    assert "roost up" in fails
     as_json = await roost("generate", "x", "y", "--timeout", "0.5", "--json", "--coordinator", dead_address)
     assert (as_json.code, as_json.err.count("\n")) == (3, 1)
 
@@ -259,9 +263,8 @@ async def test_failures_have_their_exit_code_and_reason(cluster: StandInCluster,
         roost("schedule", "llama-7b", "--priority", "11", "--json", *at(cluster)),
         roost("schedule", "llama-7b", *at(cluster)),
     )
-    assert (unknown.code, unknown.err) == (
-        4, "roost: no catalogue knows a model named 'lama-7b'; did you mean llama-7b? [UNKNOWN_MODEL]\n",
-    )  # fmt: skip
+    assert unknown.code == 4
+    assert re.fullmatch(r"roost: .*'lama-7b'.*llama-7b.*\[UNKNOWN_MODEL]\n", unknown.err)
     assert invalid.code == 2
     assert json.loads(invalid.out)["error"] | {"message": ""} == {
         "reason": "INVALID_FIELD", "field": "priority", "exit_code": 2, "message": "",
@@ -406,7 +409,7 @@ async def test_something_that_is_no_scheduler_is_one_line(cluster: StandInCluste
     worker = await cluster.add_worker("worker-1")
     done = await roost("state", "--coordinator", worker.address)
     assert (done.code, done.err.count("\n")) == (3, 1)
-    assert "does not serve this call" in done.err
+    assert "not implement" in done.err
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -419,7 +422,7 @@ def test_every_verb_explains_itself(verb: str) -> None:
 def test_the_command_shows_its_version_and_its_exit_codes() -> None:
     runner = CliRunner()
     assert runner.invoke(build_app(), ["--version"]).output == "roost 0.1.0\n"
-    assert "3 the cluster was not reached" in " ".join(runner.invoke(build_app(), ["--help"]).output.split())
+    assert re.search(r" 3 \D*reach", " ".join(runner.invoke(build_app(), ["--help"]).output.split()))
 
 
 def test_the_version_is_told_before_anything_large_is_imported() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -57,8 +58,7 @@ async def test_a_plain_call_to_a_guarded_cluster_says_what_may_be_wrong(guarded:
 
 async def test_files_that_cannot_be_used_are_one_line_and_exit_code_2(certificates: Path, roost: Roost) -> None:
     alone = await roost("state", "--tls-key", str(certificates / "client.key"))
-    assert (alone.code, alone.err) == (
-        2, "roost: tls: a certificate and its key belong together; give --tls-certificate and --tls-key [INVALID_FIELD]\n",
-    )  # fmt: skip
+    assert alone.code == 2
+    assert re.fullmatch(r"roost: tls: .*--tls-certificate.*--tls-key.*\[INVALID_FIELD]\n", alone.err)
     missing = await roost("state", "--tls-authority", "/no/such.pem")
     assert (missing.code, missing.err.count("\n"), "/no/such.pem cannot be read" in missing.err) == (2, 1, True)

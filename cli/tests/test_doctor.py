@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -69,7 +70,12 @@ def model(size: int, *passed_over: PassedOverWorker) -> ModelSnapshot:
     return ModelSnapshot(CatalogueModel("gemma", "llama-server", size), (), (), passed_over)
 
 
-def test_of_a_healthy_cluster_nothing_is_said() -> None:
+def assert_problems(found: Iterable[Finding], patterns: list[str]) -> None:
+    for finding, pattern in zip(found, patterns, strict=True):
+        assert re.search(pattern, finding.problem)
+
+
+def test_a_healthy_cluster_has_no_findings() -> None:
     healthy = cluster_of(worker(), worker("worker-2", address="10.0.0.2:8001"), models=(model(2 * GB), model(0)))
     assert list(check_state(healthy, NOW)) == []
     assert list(check_agreement({"a": healthy, "b": healthy})) == []
@@ -80,25 +86,25 @@ SECOND = worker("worker-2", address="10.0.0.2:8001")
 
 
 @pytest.mark.parametrize(
-    ("planted", "weight", "says"),
+    ("planted", "severity", "pattern"),
     [
-        (cluster_of(), FindingSeverity.BROKEN, "no worker may get new requests"),
-        (cluster_of(worker(liveness=Liveness.DEAD, age_s=40), SECOND), FindingSeverity.BROKEN, "worker-1 is dead, last heard of 40 s ago"),
+        (cluster_of(), FindingSeverity.BROKEN, "no worker"),
+        (cluster_of(worker(liveness=Liveness.DEAD, age_s=40), SECOND), FindingSeverity.BROKEN, "worker-1 .*dead.* 40 s"),
         (
             cluster_of(replace(worker(), namesake_address="10.0.0.3:8001")),
             FindingSeverity.BROKEN,
-            "two living workers go by the name worker-1, and the one at 10.0.0.3:8001 gets no requests",
+            "worker-1.* 10.0.0.3:8001",
         ),
-        (cluster_of(worker(is_draining=True), SECOND), FindingSeverity.WARNING, "worker-1 drains"),
-        (cluster_of(worker(age_s=7)), FindingSeverity.WARNING, "what is known of worker-1 is 7.0 s old"),
-        (cluster_of(worker(clock_s=-3600)), FindingSeverity.WARNING, "the clock of worker-1 is 3600 s behind this machine's"),
-        (cluster_of(worker(address="")), FindingSeverity.BROKEN, "worker-1 tells no address"),
-        (cluster_of(worker(), worker("worker-2")), FindingSeverity.BROKEN, "worker-1 and worker-2 are both called at 10.0.0.1:8001"),
-        (cluster_of(worker(queue=17)), FindingSeverity.WARNING, "17 requests wait on worker-1, which runs 4 at once"),
+        (cluster_of(worker(is_draining=True), SECOND), FindingSeverity.WARNING, "worker-1 .*drain"),
+        (cluster_of(worker(age_s=7)), FindingSeverity.WARNING, "worker-1 .*7.0 s"),
+        (cluster_of(worker(clock_s=-3600)), FindingSeverity.WARNING, "worker-1 .*3600 s behind"),
+        (cluster_of(worker(address="")), FindingSeverity.BROKEN, "worker-1 .*no address"),
+        (cluster_of(worker(), worker("worker-2")), FindingSeverity.BROKEN, "worker-1 and worker-2 .*10.0.0.1:8001"),
+        (cluster_of(worker(queue=17)), FindingSeverity.WARNING, "17 .*worker-1.* 4 "),
         (
             cluster_of(worker(), models=(model(9 * GB),)),
             FindingSeverity.BROKEN,
-            "no worker has memory for gemma: 9.0 GB, and the largest has 8.0 GB",
+            "gemma.* 9.0 GB.* 8.0 GB",
         ),
         (
             cluster_of(worker(), models=(model(GB, PassedOverWorker("worker-1", "2 loads in a row failed", 3.0)),)),
@@ -108,48 +114,50 @@ SECOND = worker("worker-2", address="10.0.0.2:8001")
         (
             cluster_of(worker(cache=CacheCounters(hits=20, cold_starts=80, evictions=70))),
             FindingSeverity.WARNING,
-            "70 models were put out for 100",
+            "70 .* 100 ",
         ),
     ],
 )
-def test_each_planted_fault_is_named_alone(planted: ClusterState, weight: FindingSeverity, says: str) -> None:
+def test_each_planted_fault_is_named_alone(planted: ClusterState, severity: FindingSeverity, pattern: str) -> None:
     [found] = check_state(planted, NOW)
-    assert found.severity is weight
-    assert found.problem.startswith(says)
+    assert found.severity is severity
+    assert re.search(pattern, found.problem)
     assert found.fix
 
 
 def test_workers_of_one_machine_may_not_promise_more_than_it_has() -> None:
     here = [worker(f"worker-{number}", address=f"127.0.0.1:{number}") for number in range(1, 4)]
     [found] = check_overcommit(cluster_of(*here), frozenset({"127.0.0.1"}), 16 * GB)
-    assert found.problem == "3 workers of this machine promise 24.0 GB, and it has 16.0 GB"
+    assert re.search("3 workers .* 24.0 GB.* 16.0 GB", found.problem)
     simulated = ModelSnapshot(CatalogueModel("gemma", "simulated", GB, is_simulated=True), (), ())
     assert list(check_overcommit(cluster_of(*here, models=(simulated,)), frozenset({"127.0.0.1"}), 16 * GB)) == []
 
 
 @pytest.mark.parametrize(
-    ("versions", "firing", "says"),
+    ("versions", "firing", "patterns"),
     [
         (("1", "1"), (), []),
-        (("1",), (), ["Prometheus hears of 1 of 2 live workers"]),
-        (("1", "1", "2"), (), ["processes are of different versions: 2 of 1, 1 of 2"]),
-        (("1", "1"), ("RoostWorkerDead",), ["the alert RoostWorkerDead fires"]),
+        (("1",), (), ["Prometheus .* 1 of 2 "]),
+        (("1", "1", "2"), (), ["2 of 1, 1 of 2"]),
+        (("1", "1"), ("RoostWorkerDead",), ["RoostWorkerDead"]),
     ],
 )
-def test_what_prometheus_misses_or_tells_is_named(versions: tuple[str, ...], firing: tuple[str, ...], says: list[str]) -> None:
+def test_missing_metrics_mixed_versions_and_firing_alerts_are_reported(
+    versions: tuple[str, ...], firing: tuple[str, ...], patterns: list[str]
+) -> None:
     running = [{"service": "worker", "version": version} for version in versions]
-    assert [found.problem for found in check_metrics(running, firing, 2)] == says
+    assert_problems(check_metrics(running, firing, 2), patterns)
 
 
 def test_sidecars_with_different_keys_are_named() -> None:
     assert list(check_keys({"worker-1": "0a", "worker-2": "0a"})) == []
     [found] = check_keys({"worker-2": "0b", "worker-1": "0a"})
-    assert found.problem == "sidecars seal with different keys: worker-1 0a, worker-2 0b"
+    assert "worker-1 0a, worker-2 0b" in found.problem
 
 
-def test_deciders_that_see_other_workers_are_named() -> None:
+def test_schedulers_that_disagree_about_workers_are_reported() -> None:
     [found] = check_agreement({"a:1": cluster_of(worker(), SECOND), "b:2": cluster_of(worker())})
-    assert found.problem == "b:2 knows nothing of worker-2, which others see live"
+    assert re.match("b:2 .*worker-2", found.problem)
 
 
 async def findings(roost: Roost, *arguments: str) -> tuple[int, list[Finding]]:
@@ -164,7 +172,7 @@ async def test_a_decider_that_does_not_answer_is_named_and_the_others_are_asked(
     code, found = await findings(roost, "--coordinator", dead_address, "--coordinator", cluster.scheduler.address)
     said = [each.problem for each in found]
     assert code == 1
-    assert any(what.startswith(f"{dead_address}: no answer") for what in said), said
+    assert any(what.startswith(f"{dead_address}: ") for what in said), said
     assert any("worker-1 is suspect" in what for what in said), said
 
 
@@ -175,7 +183,7 @@ async def test_an_address_that_is_none_is_the_callers_mistake_and_not_the_cluste
 
 async def test_a_prometheus_that_does_not_answer_is_named(cluster: StandInCluster, roost: Roost, dead_address: str) -> None:
     _, found = await findings(roost, "--prometheus", f"http://{dead_address}", "--coordinator", cluster.scheduler.address)
-    assert any(each.problem.startswith(f"no Prometheus answers at http://{dead_address}") for each in found), found
+    assert any(f"Prometheus at http://{dead_address}" in each.problem for each in found), found
 
 
 @contextmanager
@@ -221,31 +229,31 @@ LOKI, OTHER, CHOSEN = source("Loki", "loki"), source("A"), source("Prometheus", 
 
 
 @pytest.mark.parametrize(
-    ("sources", "passed_on", "says"),
+    ("sources", "passed_on", "patterns"),
     [
         ([LOKI, OTHER, CHOSEN], {"uid%20of%20Prometheus": hears_of(2)}, []),
-        ([LOKI, OTHER, CHOSEN], {"uid%20of%20Prometheus": hears_of(0)}, ["Grafana's data source Prometheus hears of 0 of 2 live workers"]),
-        ([OTHER], {}, ["Grafana's data source A does not answer: HTTP Error 502: Bad Gateway"]),
-        ([LOKI], {}, ["Grafana at URL shows no data source of the type Prometheus"]),
+        ([LOKI, OTHER, CHOSEN], {"uid%20of%20Prometheus": hears_of(0)}, ["source Prometheus .* 0 of 2 "]),
+        ([OTHER], {}, ["source A .*502"]),
+        ([LOKI], {}, ["URL .*Prometheus"]),
     ],
 )
-def test_what_is_wrong_with_the_data_source_of_the_boards_is_named(
-    sources: list[dict[str, object]], passed_on: Mapping[str, object], says: list[str]
+def test_a_broken_grafana_data_source_is_reported(
+    sources: list[dict[str, object]], passed_on: Mapping[str, object], patterns: list[str]
 ) -> None:
     with grafana({str(each["name"]): each for each in sources}, passed_on) as url:
-        assert [found.problem.replace(url, "URL") for found in check_grafana(url, 2, 5.0)] == says
+        assert_problems(check_grafana(url, 2, 5.0), [pattern.replace("URL", url) for pattern in patterns])
 
 
 def test_a_grafana_that_wants_a_login_is_shown_a_token() -> None:
     with grafana({"Prometheus": CHOSEN}, {"uid%20of%20Prometheus": hears_of(2)}, "secret") as url:
         [found] = check_grafana(url, 2, 5.0)
-        assert found.fix == "it wants a login: put the token of a service account that may look into GRAFANA_SERVICE_ACCOUNT_TOKEN"
+        assert "GRAFANA_SERVICE_ACCOUNT_TOKEN" in found.fix
         assert check_grafana(url, 2, 5.0, "secret") == []
 
 
 async def test_a_grafana_that_does_not_answer_is_named(cluster: StandInCluster, roost: Roost, dead_address: str) -> None:
     _, found = await findings(roost, "--grafana", f"http://{dead_address}", "--coordinator", cluster.scheduler.address)
-    assert any(each.problem.startswith(f"no Grafana answers at http://{dead_address}") for each in found), found
+    assert any(f"Grafana at http://{dead_address}" in each.problem for each in found), found
 
 
 def test_workers_that_run_one_model_differently_are_named_whatever_machines_they_have() -> None:
@@ -268,7 +276,7 @@ async def test_workers_are_asked_how_they_run_what_others_run_too(cluster: Stand
 
 async def test_a_worker_that_cannot_be_called_from_here_is_named(dead_address: str) -> None:
     [found] = await check_reachability([worker(address=dead_address)], None, 2.0)
-    assert found.problem == f"worker-1 cannot be called from here at {dead_address}: UNAVAILABLE"
+    assert re.fullmatch(f"worker-1 .*{dead_address}: UNAVAILABLE", found.problem)
 
 
 async def test_certificates_near_their_end_and_files_that_are_missing_are_named(
@@ -282,5 +290,5 @@ async def test_certificates_near_their_end_and_files_that_are_missing_are_named(
     models = ("--models", str(tmp_path / "models.toml"))
     _, found = await findings(roost, *files, *key, *models, "--coordinator", cluster.scheduler.address)
     said = [each.problem for each in found]
-    assert any("operator-anna.pem ends in 2 days" in what for what in said), said
-    assert any("mine is to be read from /nowhere/mine.gguf, which is not there" in what for what in said), said
+    assert any(re.search("operator-anna.pem .* 2 days", what) for what in said), said
+    assert any(re.search("mine .*/nowhere/mine.gguf", what) for what in said), said

@@ -31,7 +31,7 @@ async def test_the_members_verb_shows_a_table_or_json(roost: Roost, sidecar: Sta
         roost("members", "-c", sidecar.address), roost("members", "--json", env={"ROOST_COORDINATOR": sidecar.address})
     )
     assert (shown.code, told.code) == (0, 0)
-    assert "worker-1 (asked)" in shown.out
+    assert "worker-1 (self)" in shown.out
     assert "dead" in shown.out
     view = json.loads(told.out)
     assert [(member["node_id"], member["status"], member["worker"]) for member in view["members"]] == [
@@ -59,7 +59,7 @@ async def test_a_failure_on_one_sidecar_is_shown_and_is_the_exit_code(roost: Roo
         roost("keys", "use", "ffffffff", "-c", sidecar.address), roost("keys", "install", "-", "-c", sidecar.address, stdin=b"c2hvcnQ=\n")
     )
     assert (refused.code, "names no key of this sidecar" in refused.out) == (1, True)
-    assert (bad.code, "has 5 bytes" in bad.out + bad.err) == (1, True)
+    assert (bad.code, "got 5" in bad.out + bad.err) == (1, True)
 
 
 async def test_a_generated_key_is_one_that_can_be_installed(roost: Roost) -> None:

@@ -62,7 +62,7 @@ def test_clients_can_wait_for_their_answers() -> None:
         (["--policy", "best"], "policy: 'best' is not one of"),
         (["--mode", "anarchy"], "plane must be one of"),
         (["--trace", "nowhere.csv"], "--trace: nowhere.csv cannot be read: No such file"),
-        (["--mapping", "stripe"], "say which with --trace"),
+        (["--mapping", "stripe"], "--trace"),
         (["--kill-worker", "soon"], "--kill-worker: must be SECONDS:WORKER"),
         (["--kill-worker", "1:9"], "--kill-worker: worker must be 0-3"),
         (["--rate", "0"], "--rate: must be more than 0"),

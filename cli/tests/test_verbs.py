@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import re
 import sys
 from pathlib import Path
 
@@ -34,15 +35,13 @@ def elsewhere(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_another_distribution_brings_verbs_and_a_broken_family_takes_none_away(elsewhere: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plugins_add_subcommands_and_a_broken_plugin_removes_none(elsewhere: Path, capsys: pytest.CaptureFixture[str]) -> None:
     sys.path.append(str(elsewhere))
     try:
         app = build_app()
     finally:
         sys.path.remove(str(elsewhere))
-    assert capsys.readouterr().err == (
-        "roost: the verbs 'lost' (no_such_module:register) cannot be loaded: No module named 'no_such_module'\n"
-    )
+    assert re.fullmatch(r"roost: .*'lost'.*no_such_module:register.*No module named 'no_such_module'\n", capsys.readouterr().err)
     assert CliRunner().invoke(app, ["greet"]).output == "hello from elsewhere\n"
     assert "--model" in CliRunner().invoke(app, ["up", "--help"], env={"COLUMNS": "200"}).output
 

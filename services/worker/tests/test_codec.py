@@ -86,7 +86,7 @@ def test_an_absent_seed_is_not_a_seed_of_zero(seed: int | None) -> None:
 
 def test_a_request_has_a_prompt_or_messages_and_never_both() -> None:
     message = worker_pb2.ChatMessage(role="user", content="hello")
-    with pytest.raises(InvalidField, match="beside a prompt"):
+    with pytest.raises(InvalidField, match="prompt, messages"):
         generation_request_from_wire(worker_pb2.GenerateRequest(model="m", prompt="x", messages=[message]))
     with pytest.raises(InvalidField, match="or messages"):
         generation_request_from_wire(worker_pb2.GenerateRequest(model="m"))

@@ -202,7 +202,7 @@ async def test_a_draining_worker_hands_over_what_has_not_ended_after_its_grace_a
         assert core.slots.unfinished == 3
         await here.pass_time(0.1)
         for place in (0, 2):  # running, and waiting for a slot
-            with pytest.raises(HandedOver, match="worker-1 hands the generation over"):
+            with pytest.raises(HandedOver, match="worker-1"):
                 await begun[place][0]
         here.here.engine.let_tokens()
         await begun[1][0]
@@ -261,12 +261,12 @@ async def test_a_draining_worker_finishes_a_tool_call_instead_of_handing_it_over
         engine.hold_tokens()
         task, reader = here.begin(max_tokens=3, generation_id=G)
         engine.let_one_token()
-        await reader.until(lambda: "token" in reader.parsers)
+        await reader.until(lambda: "token" in reader.kinds)
         here.here.runtime.core.drain(resume=False, until=0.0)
         await here.pass_time(0.1)
         engine.let_tokens()
         await task
-        assert reader.parsers[-1] == "completion"
+        assert reader.kinds[-1] == "completion"
 
 
 async def test_a_worker_that_takes_requests_again_hands_nothing_over() -> None:
@@ -332,9 +332,11 @@ async def test_an_older_run_that_does_not_end_refuses_the_newer_one_with_a_time_
         request = GenerationRequest(model="a", prompt="x", generation_id=G)
         older = asyncio.create_task(here.deliveries.deliver(request, never_ends))
         await here.here.until(lambda: here.here.runtime.core.slots.unfinished > 0)
-        with pytest.raises(NoCapacity, match="older run has not ended"):
-            await here.begin(generation_id=G, attempt=1)[0]
-        stuck.set()
+        try:
+            with pytest.raises(NoCapacity, match="previous attempt"):
+                await here.begin(generation_id=G, attempt=1)[0]
+        finally:
+            stuck.set()  # the task ignores cancellation, so a failure would hang the test run
         await older
 
 

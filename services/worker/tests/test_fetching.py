@@ -93,7 +93,7 @@ def test_a_part_that_begins_elsewhere_than_was_asked_is_not_put_at_the_end(hub: 
 def test_a_file_that_fills_the_disk_is_not_left_there(hub: StubHub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").symlink_to("/dev/full")
     assert main(f"{hub.address}/models/tiny.gguf", tmp_path) == 1
-    assert "filled the disk" in capsys.readouterr().err
+    assert "is full" in capsys.readouterr().err
     assert not (tmp_path / "file").is_symlink()
 
 
@@ -105,13 +105,13 @@ def test_a_server_that_is_busy_or_starts_anew_is_asked_again(hub: StubHub, conte
 @pytest.mark.slow
 def test_what_is_not_what_its_source_says_is_refused(hub: StubHub, tmp_path: Path) -> None:
     hub.false_digest = "0" * 64
-    with pytest.raises(ModelLoadFailed, match="its source says 0000"):
+    with pytest.raises(ModelLoadFailed, match=r"sha256 .*source .*0000"):
         store(hub, tmp_path).prepare(fetched(SOURCE), ignore)
 
 
 @pytest.mark.slow
 def test_what_is_not_what_the_catalogue_says_is_refused(hub: StubHub, content: bytes, tmp_path: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match="the catalogue says"):
+    with pytest.raises(ModelLoadFailed, match=r"sha256 .*catalogue"):
         store(hub, tmp_path).prepare(fetched(SOURCE, sha256="0" * 64), ignore)
     assert store(hub, tmp_path).prepare(fetched(SOURCE, sha256=hashlib.sha256(content).hexdigest()), ignore).is_file()
 

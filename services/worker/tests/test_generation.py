@@ -66,7 +66,7 @@ def test_a_bad_stop_is_refused_by_its_place(stop: str) -> None:
 
 
 def test_several_answers_of_one_call_are_refused_which_nobody_could_tell_apart() -> None:
-    with pytest.raises(InvalidField, match="several answers"):
+    with pytest.raises(InvalidField, match="n must be 1"):
         Chat((ChatMessage("user", "Hi"),), '{"n": 2}')
     assert Chat((ChatMessage("user", "Hi"),), '{"n": 1}')
 
@@ -129,14 +129,14 @@ def test_a_generation_goes_on_after_what_was_told() -> None:
 
 
 def test_what_must_not_be_resumed_is_not() -> None:
-    with pytest.raises(InvalidField, match="resume_policy: is NEVER although there is something to continue"):
+    with pytest.raises(InvalidField, match=r"resume_policy: .*NEVER"):
         GenerationRequest(model="m", prompt="hello", generated=Generated(ids=(5,)), resume_policy=ResumePolicy.NEVER)
 
 
 def test_no_more_can_have_been_told_than_may_be_generated() -> None:
     whole = GenerationRequest(model="m", prompt="hello", generated=Generated(ids=(5,) * 7))
     assert whole.sampling_for(SPEC).max_tokens == 7
-    with pytest.raises(InvalidField, match=r"generated\.tokens: are 8, more than the 7 of max_tokens"):
+    with pytest.raises(InvalidField, match=r"generated\.tokens: .*max_tokens.*7.*8"):
         GenerationRequest(model="m", prompt="hello", generated=Generated(ids=(5,) * 8)).sampling_for(SPEC)
 
 

@@ -78,7 +78,7 @@ async def test_a_refused_request_is_freed_at_once(models: Path) -> None:
         gc.disable()
         try:
             call = stub.Generate(worker_pb2.GenerateRequest(model="none", prompt="x" * 10**6), timeout=DEADLINE_S)
-            with pytest.raises(grpc.aio.AioRpcError, match="no catalogue"):
+            with pytest.raises(grpc.aio.AioRpcError, match="'none'"):
                 await call.read()
             await asyncio.sleep(0)
             held = sum(isinstance(each, worker_pb2.GenerateRequest) for each in gc.get_objects())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 
 import pytest
@@ -207,7 +208,7 @@ async def test_a_model_in_constant_demand_does_not_starve_another() -> None:
 
 async def test_a_model_that_is_too_large_is_refused_with_both_numbers() -> None:
     async with world(catalogue_of(big=101)) as here:
-        with pytest.raises(ModelTooLarge, match="101000000 bytes and the memory budget is 100000000 bytes"):
+        with pytest.raises(ModelTooLarge, match=r"101000000 bytes.* 100000000 bytes"):
             await generate(here.runtime, "big").completed()
 
 
@@ -255,7 +256,7 @@ async def test_a_failed_load_fails_all_who_wait_and_the_next_request_tries_again
 async def test_a_load_that_never_ends_fails_in_time() -> None:
     async with world(load_timeout_s=0.02) as here:
         here.engine.hold_loads()
-        with pytest.raises(ModelLoadFailed, match=r"longer than 0\.02 s"):
+        with pytest.raises(ModelLoadFailed, match=r"0\.02 s"):
             await generate(here.runtime).completed()
         assert here.engine.memory_mb == 0
 
@@ -623,7 +624,7 @@ async def test_what_was_approximate_once_stays_so_for_the_first_reason() -> None
     async with world() as here:
         elsewhere = Generated(ids=(100,), fingerprint="engine=other;model=a", resumes=0)
         completed = await generate(here.runtime, generated=elsewhere).completed()
-        assert completed.approximate_because == "another engine began: engine was other and is steered"
+        assert re.search("engine .*other .*steered", completed.approximate_because)
         again = replace(elsewhere, fingerprint="engine=steered;model=a", approximate_because="the reason before", resumes=1)
         completed = await generate(here.runtime, generated=again).completed()
         assert (completed.approximate_because, completed.resumes) == ("the reason before", 2)

@@ -12,6 +12,6 @@ def test_a_coordinator_that_was_followed_by_another_commands_nothing() -> None:
     last = LastTerm()
     for term in (0, 5, 5, 9, 0):  # 0: one that is alone has no terms
         last.check(term)
-    with pytest.raises(StaleCoordinator, match="of term 5, and a coordinator of term 9"):
+    with pytest.raises(StaleCoordinator, match=r"term 5.*term 9"):
         last.check(5)
     last.check(9)

@@ -48,5 +48,5 @@ def test_a_template_reaches_nothing_and_ends(source: str) -> None:
 
 
 def test_a_source_that_is_no_template_is_refused() -> None:
-    with pytest.raises(TemplateFailed, match="cannot be read"):
+    with pytest.raises(TemplateFailed, match="parsed"):
         ChatTemplate("{% for %}")

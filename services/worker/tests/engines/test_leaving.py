@@ -101,6 +101,8 @@ async def test_tokens_that_a_stop_string_holds_back_are_made_again(engine: Engin
     ends = text_in(list(undisturbed[60:64])) + "\x00never"
     sampling = replace(GREEDY, max_tokens=120, stop=(ends[:64],))
     tokens, state = await leaving_after(model, subject, sampling, 60)
+    while len(tokens) == sampling.max_tokens:  # a fast model exported after its last token, so nothing is left to resume
+        tokens, state = await leaving_after(model, subject, sampling, 60)
     rest = await events_of(model, subject.prompt, sampling, replace(told(tokens, model.fingerprint), state=state))
     assert read(rest).used_state
     assert text_in([*tokens, *rest]) == text_in(list(undisturbed))

@@ -92,10 +92,10 @@ async def test_a_killed_server_is_told_and_ends_what_runs(model: LlamaServerMode
 async def test_a_server_that_stands_still_while_it_owes_an_answer_is_lost(model: LlamaServerModel) -> None:
     os.kill(model.pid, signal.SIGSTOP)
     lost = asyncio.create_task(model.wait_lost())
-    with pytest.raises(EngineFailed, match="did nothing for 1 s") as failure:
+    with pytest.raises(EngineFailed, match="for 1 s") as failure:
         await events_of(model, "the cat", LONG)
     assert failure.value.is_model_lost
-    assert "did nothing" in await lost
+    assert "for 1 s" in await lost
 
 
 async def test_tokens_that_are_no_whole_character_are_counted_and_have_no_id(model: LlamaServerModel) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -119,10 +120,10 @@ async def test_a_child_that_stands_still_while_it_owes_an_answer_is_lost(tiny_mo
     model = await engine.load(llamacpp_spec(tiny_model))
     lost = asyncio.create_task(model.wait_lost())
     os.kill(model.pid, signal.SIGSTOP)
-    with pytest.raises(EngineFailed, match="did nothing for 1 s") as failure:
+    with pytest.raises(EngineFailed, match="for 1 s") as failure:
         await events_of(model, "the cat", Sampling(max_tokens=200))
     assert failure.value.is_model_lost
-    assert "did nothing for 1 s" in await lost
+    assert "for 1 s" in await lost
     pid = model.pid
     await model.close()
     assert not is_alive(pid)
@@ -136,7 +137,7 @@ async def test_a_child_that_stands_still_while_it_loads_fails_the_load(tiny_mode
         await asyncio.to_thread(os.sched_yield)
     for pid in children() - before:
         os.kill(int(pid), signal.SIGSTOP)
-    with pytest.raises(ModelLoadFailed, match=r"did nothing for 0\.5 s"):
+    with pytest.raises(ModelLoadFailed, match=r"for 0\.5 s"):
         await loading
     assert children() == before
 
@@ -193,7 +194,7 @@ async def test_a_file_that_was_cut_is_told_before_anything_is_loaded(
     whole = tiny_model.read_bytes()  # noqa: ASYNC240 - half a megabyte
     cut.write_bytes(whole[: int(len(whole) * kept)])
     before = children()
-    with pytest.raises(ModelLoadFailed, match=r"cut\.gguf: it .* not whole"):
+    with pytest.raises(ModelLoadFailed, match=r"cut\.gguf: .*truncated"):
         await engine.check(llamacpp_spec(cut))
     assert children() == before
 
@@ -215,7 +216,7 @@ async def test_garbage_behind_the_right_first_letters_is_refused(engine: LlamaCp
 
 
 async def test_a_context_longer_than_the_model_was_trained_for_is_refused(engine: LlamaCppEngine, tiny_model: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match=r"is 4096 and .* was trained for 512"):
+    with pytest.raises(ModelLoadFailed, match=r"context_tokens .*4096 .* 512"):
         await engine.load(llamacpp_spec(tiny_model, context_tokens=4096))
 
 
@@ -260,7 +261,7 @@ async def test_a_resume_that_does_not_fit_the_context_is_refused_and_one_that_fi
     ids = tuple(token.id for token in tokens_in(list(tokens)))
     full = Resume(len(ids), ids, "", model.fingerprint)
     assert await events_of(model, "the cat", Sampling(max_tokens=1000), full) == [first, Finished(FinishReason.LENGTH)]
-    with pytest.raises(InvalidField, match="the context holds 64, both") as refusal:
+    with pytest.raises(InvalidField, match="context holds 64 ") as refusal:
         await events_of(model, "the cat", Sampling(max_tokens=1000), Resume(len(ids) + 1, (*ids, ids[0]), "", model.fingerprint))
     assert refusal.value.field == "generated.ids"
 
@@ -280,7 +281,7 @@ async def test_another_width_of_batches_is_another_fingerprint(engine: LlamaCppE
     resume = Resume(5, tuple(token.id for token in tokens[:5]), "", narrow.fingerprint, ResumePolicy.EXACT)
     first, *_ = await events_of(wide, "the cat", Sampling(max_tokens=20), resume)
     assert isinstance(first, PrefillDone)
-    assert first == PrefillDone(first.prompt_tokens, "another engine began: batch was 16 and is 64")
+    assert re.search("batch .*16 .*64", first.approximate_because)
 
 
 async def test_a_text_with_half_a_surrogate_pair_cannot_be_resumed(engine: LlamaCppEngine, tiny_model: Path) -> None:

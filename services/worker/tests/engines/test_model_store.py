@@ -73,7 +73,7 @@ def test_a_relative_path_is_looked_for_in_the_models_folder(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("content", "words"), [(None, "is missing"), (b"", "it is empty"), (b"GGUF", "not whole"), (b"PK\x03\x04", "begins with b'PK")]
+    ("content", "words"), [(None, "is missing"), (b"", "empty"), (b"GGUF", "truncated"), (b"PK\x03\x04", "begins with b'PK")]
 )
 def test_a_file_that_is_no_gguf_is_refused(tmp_path: Path, content: bytes | None, words: str) -> None:
     path = tmp_path / "x.gguf"
@@ -92,7 +92,7 @@ def test_a_download_that_took_its_length_first_and_never_filled_it_is_not_whole(
             os.posix_fallocate(file.fileno(), 0, 3 * SMALLEST_HOLE_BYTES)
         file.write(GGUF)
         file.truncate(3 * SMALLEST_HOLE_BYTES)
-    with pytest.raises(ModelLoadFailed, match="nothing was written from byte"):
+    with pytest.raises(ModelLoadFailed, match="incomplete"):
         ModelStore(Catalogue(), tmp_path).check_blocking(brought(path))
 
 
@@ -153,7 +153,7 @@ def test_a_file_with_another_sha256_is_refused(tmp_path: Path) -> None:
     store = ModelStore(Catalogue(), tmp_path)
     assert store.prepare(brought(path, DIGEST), ignore) == path
     path.write_bytes(GGUF + b"!")
-    with pytest.raises(ModelLoadFailed, match="the catalogue says"):
+    with pytest.raises(ModelLoadFailed, match=r"sha256 .*catalogue"):
         store.prepare(brought(path, DIGEST), ignore)
 
 
@@ -222,7 +222,7 @@ def test_a_package_that_is_not_installed_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("package")
 def test_a_disk_without_room_is_told_with_both_numbers(tmp_path: Path) -> None:
-    with pytest.raises(ModelLoadFailed, match=r"must be free in .* and .* are"):
+    with pytest.raises(ModelLoadFailed, match=r"\d+ PB .* [\d.]+ [kMGT]B"):
         ModelStore(Catalogue(), tmp_path / "models", packages=ALLOWED).prepare(packaged("tiny-test-weights", size_bytes=2**60), ignore)
 
 

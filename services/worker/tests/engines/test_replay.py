@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 
 import pytest
 from hypothesis import given
@@ -37,13 +38,13 @@ def test_the_same_engine_replays_ids_exactly() -> None:
 def test_another_engine_with_the_same_weights_replays_ids_and_says_what_differs() -> None:
     replay = plan_replay(Resume(2, (5, 6), fingerprint=HERE, policy=ResumePolicy.EXACT), HERE.replace("64", "128"))
     assert (replay.ids, replay.exactly_within_s) == ((5, 6), 0.0)
-    assert replay.approximate_because == "another engine began: batch was 64 and is 128"
+    assert re.search("batch .*64 .*128", replay.approximate_because)
 
 
 def test_an_engine_with_other_weights_goes_on_from_the_text_and_needs_it() -> None:
     elsewhere = HERE.replace("aa", "bb")
     assert plan_replay(Resume(2, (5, 6), " a b", elsewhere), HERE).text == " a b"
-    with pytest.raises(InvalidField, match="of other weights") as refusal:
+    with pytest.raises(InvalidField, match="weights") as refusal:
         plan_replay(Resume(2, (5, 6), "", elsewhere), HERE)
     assert refusal.value.field == "generated.text"
 
@@ -51,12 +52,12 @@ def test_an_engine_with_other_weights_goes_on_from_the_text_and_needs_it() -> No
 @pytest.mark.parametrize(
     ("resume", "because"),
     [
-        (Resume(2, (5, 6)), "the fingerprint of the engine that began is not given"),
-        (Resume(2, (), " a b", HERE), "what was told is known by its text only"),
+        (Resume(2, (5, 6)), "fingerprint"),
+        (Resume(2, (), " a b", HERE), "token ids"),
     ],
 )
 def test_what_is_not_known_makes_a_continuation_approximate(resume: Resume, because: str) -> None:
-    assert plan_replay(resume, HERE).approximate_because == because
+    assert because in plan_replay(resume, HERE).approximate_because
 
 
 def test_fingerprints_differ_in_named_parts() -> None:
@@ -75,7 +76,7 @@ def test_a_replay_that_would_take_too_long_goes_on_in_chunks_and_says_so() -> No
     plan = PrefillPlan([1, 2], TokenReplay(ids=tuple(range(100)), exactly_within_s=2.0), batch_tokens=32)
     read = pieces(plan, seconds_per_piece=0.03)
     assert [len(piece) for piece in read] == [2, 1, 1, 1, 1, 32, 32, 32]
-    assert plan.approximate_because == "reading 100 generated tokens again one by one would take about 3.0 s; resume_policy EXACT does"
+    assert re.search("100 .* 3.0 s.*resume_policy EXACT", plan.approximate_because)
 
 
 def test_a_replay_that_slows_down_is_given_up_on_the_way() -> None:

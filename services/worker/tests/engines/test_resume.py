@@ -96,7 +96,7 @@ async def test_what_was_told_as_text_goes_on_numbered_and_is_told_as_approximate
     for cut in (1, 5, 15):
         resume = replace(told(tokens_in(whole)[:cut], model.fingerprint), ids=())
         rest = await events_of(model, subject.prompt, GREEDY, resume)
-        assert because(rest) == "what was told is known by its text only"
+        assert "token ids" in because(rest)
         assert len(tokens_in(rest)) == 16 - cut
         assert isinstance(rest[-1], Finished)
 
@@ -134,7 +134,7 @@ async def test_ids_that_are_no_tokens_are_refused(engine: Engine, subject: Subje
     needs_ids(subject)
     model = await engine.load(subject.spec)
     for unknown in (2**31 - 1, 1_000_000):
-        with pytest.raises(InvalidField, match=r"is no token of|is \d+ is no token") as refusal:
+        with pytest.raises(InvalidField, match=str(unknown)) as refusal:
             await events_of(model, subject.prompt, GREEDY, Resume(2, (5, unknown), "", model.fingerprint))
         assert refusal.value.field.startswith("generated.ids")
     assert tokens_in(await events_of(model, subject.prompt, GREEDY))

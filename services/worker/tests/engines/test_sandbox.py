@@ -70,7 +70,7 @@ async def test_a_models_process_has_no_secrets_and_few_rights(
 def test_a_process_without_rights_cannot_look_into_its_worker() -> None:
     if os.geteuid() != 0:
         pytest.skip("what a user's processes may see of each other is the system's to say (kernel.yama.ptrace_scope)")
-    look = "import os, roost.worker.engines.process.sandbox as c; c.give_up_rights(); open(f'/proc/{os.getppid()}/environ').read()"
+    look = "import os, roost.worker.engines.process.sandbox as c; c.drop_privileges(); open(f'/proc/{os.getppid()}/environ').read()"
     looked = subprocess.run([sys.executable, "-c", look], capture_output=True, text=True, check=False, timeout=60)
     assert "PermissionError" in looked.stderr
 
@@ -95,4 +95,4 @@ def test_what_a_worker_started_ends_with_it_whatever_it_does() -> None:
 def test_what_begins_when_its_worker_is_gone_does_nothing() -> None:
     command = sandboxed_command("http.server", "0")
     command[command.index(str(os.getpid()))] = "0"
-    assert "is gone" in subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stderr
+    assert "parent process" in subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stderr
