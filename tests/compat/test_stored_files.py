@@ -28,9 +28,9 @@ NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME: the fixtures outlive thei
 )
 def test_a_recording_replays_every_line_and_decision(stored, name, decisions):
     lines = (stored / name).read_text().splitlines(keepends=True)
-    beginning, *events = RecordingReader().read(lines)
+    header, *events = RecordingReader().read(lines)
     head = json.loads(lines[0])
-    assert (beginning.terms.policy, beginning.terms.decider, beginning.seed) == (head["policy"], head["decider"], head["seed"])
+    assert (header.config.policy, header.config.scheduler_id, header.seed) == (head["policy"], head["decider"], head["seed"])
     written = [json.loads(line) for line in lines[2:]]
     assert [getattr(each, "now", None) for each in events] == [each.get("now") for each in written if each["op"] != "end"]
     assert replay_file(stored / name).verified.decisions == decisions  # a later scheduler may decide differently, but skips none
