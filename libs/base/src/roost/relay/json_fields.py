@@ -56,7 +56,7 @@ def join_object(fields: Fields) -> bytes:
 
 
 def raw(value: object) -> Raw:
-    """Return a value as a field."""
+    """Encode a value as a field."""
     return Raw(msgspec.json.encode(value))
 
 

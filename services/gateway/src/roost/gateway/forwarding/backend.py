@@ -12,6 +12,7 @@ from roost.client import Completed, Progress, Scheduled
 from roost.client.forwarding import Forward
 from roost.client.requests import GenerateOptions
 from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.model_spec import LLAMA_SERVER
 from roost.cluster.names import check_model_name
 from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
@@ -65,7 +66,9 @@ class Backend:
             self._generations.log_rejection(call.protocol, call.request_id, error)
             raise
         has_started = False
-        if await self.models.may_forward(summary.model):
+        # llama.cpp returns a completion's logprobs in the format of chats, which OpenAI's SDKs do not read.
+        needs_generate = summary.has_logprobs and await self.models.engine_of(summary.model) == LLAMA_SERVER
+        if not needs_generate and await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES):
             try:
                 async with aclosing(self._forward(call, route, path or route.path, summary)) as reply:
                     async for item in reply:
@@ -74,7 +77,8 @@ class Backend:
             except RoostError as error:
                 if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
                     raise
-                self.models.cannot_forward(summary.model)
+                if route in BUILTIN_ROUTES:
+                    self.models.cannot_forward(summary.model)
             else:
                 return
         if route not in BUILTIN_ROUTES:

@@ -47,9 +47,9 @@ class ModelDirectory:
             engine = self._engines.get(canonical_name(name, self._engines, self._aliases), "")
         return engine
 
-    async def may_forward(self, name: str) -> bool:
+    async def may_forward(self, name: str, *, has_fallback: bool) -> bool:
         """Return whether to try forwarding. A model of unknown engine is tried, because only forwarding loses no field."""
-        if self._not_forwarded_until and self._clock() < self._not_forwarded_until.get(name, 0.0):
+        if has_fallback and self._not_forwarded_until and self._clock() < self._not_forwarded_until.get(name, 0.0):
             return False
         engine = await self.engine_of(name)
         return not engine or engine in HTTP_ENGINES

@@ -39,7 +39,7 @@ _MESSAGES: Final = msgspec.json.Decoder(list[_Message])
 
 @dataclass(slots=True)
 class RequestSummary:
-    """`body` is the body to forward. `max_tokens` is 0 if not given. See `HttpRequest` for the last two fields."""
+    """`body` is the body to forward. `max_tokens` is 0 if not given. See `HttpRequest` for `can_continue`."""
 
     model: str
     body: bytes
@@ -50,6 +50,7 @@ class RequestSummary:
     user: str = ""
     can_continue: bool = False
     is_deterministic: bool = False
+    has_logprobs: bool = False  # a completion with logprobs and without echo
 
 
 def summarize_json(route: Route, body: bytes) -> RequestSummary:
@@ -75,6 +76,7 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
     for name in route.max_tokens_fields:
         summary.max_tokens = min(MAX_INT32, max(summary.max_tokens, value_of(fields, name, int) or 0))
     summary.prompt_start = b"".join([memoryview(fields[name])[:_PREFIX_BYTES] for name in route.prompt_fields if name in fields])
+    summary.has_logprobs = route is COMPLETIONS and is_set(fields, "logprobs") and not value_of(fields, "echo", bool)
     if summary.is_stream:
         seed = value_of(fields, "seed", int)
         summary.is_deterministic = (seed is not None and seed != -1) or value_of(fields, "temperature", float) == 0

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 from urllib.parse import quote, urlsplit
 
-from roost.cluster.errors import EngineFailed, InvalidField
+from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.messages import MAX_RESPONSE_BYTES, PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, header_of
 from roost.relay.routes import CHAT, COMPLETIONS, ModelIn, Task
 from roost.worker.engines.http.pool import LAST_BYTES_S, ConnectFailed, Exchange, ResponseFailed
 from roost.worker.engines.http.rejections import relayed_error, status_in_event
 from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.http.response_relay import ResponseRelay
+from roost.worker.engines.http.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.interface import (
     NO_CHAT_TEMPLATE,
     Exported,
@@ -141,6 +141,8 @@ class Forwarder:
                         continue
                     if is_stream is None and (data.strip() or is_last):
                         is_stream = _is_event_stream(exchange, data, was_requested=http.is_stream)
+                        if is_stream and not http.is_stream and route.path in _CONTINUED_BY:
+                            raise NotServedHere(f"{self._server} streams even when not asked to", "call Generate")
                     if not is_stream:
                         parts.append(data)
                         if (size := size + len(data)) > MAX_RESPONSE_BYTES:
@@ -221,6 +223,7 @@ class Forwarder:
             raise EngineFailed(self._spec.name, f"{self._server} responded with an HTML page; check the path and port in its source")
         elif not header_of(headers, "inference-header-content-length"):  # that header counts the bytes of the JSON before the tensors
             body = relay.whole_body(body, "model_name" if request.route.model_in is ModelIn.PATH else "model")
+            body = packed_embeddings(body) if request.wants_base64 else body
         first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, headers)
         return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
 

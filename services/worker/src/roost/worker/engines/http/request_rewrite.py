@@ -17,7 +17,7 @@ from roost.cluster.model_spec import DEFAULT_MAX_TOKENS, LLAMA_SERVER, MAX_CONTE
 from roost.relay.json_fields import Fields, is_set, join_object, raw, split_object, value_of
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
-from roost.relay.routes import CHAT, COMPLETIONS, TOKENIZE, ModelIn, route_for
+from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, TOKENIZE, ModelIn, route_for
 from roost.worker.engines.interface import Resume
 
 RESERVED_FIELDS: Final = ("id_slot", "lora")  # they select resources of the server that Roost manages
@@ -71,6 +71,11 @@ class UpstreamBody:
             self.max_tokens = max(self.max_tokens, tokens or 0)
         if default and not any(is_set(fields, name) for name in names):
             fields[names[0]], self.max_tokens = raw(default), default
+
+    @property
+    def wants_base64(self) -> bool:
+        """Whether the request is for embeddings in base64."""
+        return self.route is EMBEDDINGS and value_of(self._fields, "encoding_format", str) == "base64"
 
     @property
     def is_one_generation(self) -> bool:

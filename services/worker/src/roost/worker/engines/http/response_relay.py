@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import struct
 from typing import Any, Final
 
 import msgspec
@@ -211,6 +212,21 @@ class ResponseRelay:
         if isinstance(usage, dict):
             self.prompt_tokens = _tokens(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
             self.completion_tokens = _tokens(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
+
+
+def packed_embeddings(body: bytes) -> bytes:
+    """Return an embeddings response in base64, for a server that ignored `encoding_format`. Some SDKs would misread its numbers."""
+    try:
+        fields = split_object(body)
+        entries = value_of(fields, "data", list[dict[str, Raw]]) or []
+        if not entries or bytes(memoryview(entries[0]["embedding"])[:1]) != b"[":
+            return body
+        for entry in entries:
+            numbers = msgspec.json.decode(entry["embedding"], type=list[float])
+            entry["embedding"] = raw(struct.pack(f"<{len(numbers)}f", *numbers))  # msgspec writes bytes as base64
+    except (InvalidField, KeyError, OverflowError, msgspec.DecodeError):
+        return body
+    return join_object({**fields, "data": raw(entries)})
 
 
 def _tokens(value: object, otherwise: int) -> int:
