@@ -15,8 +15,8 @@ from gateways import gateway_for
 
 from roost.client import Token
 from roost.cluster.errors import InvalidField
+from roost.gateway.builtin.request import BuiltinRequest
 from roost.gateway.generations import ServedRequest
-from roost.gateway.builtin.request import Question
 from roost.service.rpc.channels import open_channel
 from roost.v1 import inference_pb2, inference_pb2_grpc
 
@@ -42,9 +42,9 @@ def tokens_held() -> int:
 
 
 def prompts_held() -> int:
-    """In questions, requests and messages."""
+    """In parsed requests, served requests and messages."""
     return (
-        sum(bool(each.prompts) for each in living(Question))
+        sum(bool(each.prompts) for each in living(BuiltinRequest))
         + sum(bool(each.request.prompt) for each in living(ServedRequest))
         + len(living(inference_pb2.InferenceGenerateRequest))
     )

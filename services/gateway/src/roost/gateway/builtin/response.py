@@ -1,4 +1,4 @@
-"""What OpenAI's clients are told of a generation: chunks of a stream, or one object. Pure; time and names are given."""
+"""Format the events of `Worker.Generate` as an OpenAI response, streamed or whole. Pure: the id and the time are arguments."""
 
 from __future__ import annotations
 
@@ -13,215 +13,212 @@ from typing import Final, NotRequired, TypedDict
 from roost.client import Completed, Embedding, Event, FinishReason, Progress, Token, Usage
 from roost.cluster.chat import Chat
 from roost.cluster.errors import EngineFailed
-from roost.gateway.builtin.request import Question
+from roost.gateway.builtin.request import BuiltinRequest
 from roost.gateway.http.keepalive import keepalive_comment
 from roost.relay.sse import DONE
 
-_REASONS: Final = {  # all else is a stop
+_FINISH_REASONS: Final = {  # any other reason is "stop"
     FinishReason.CONTENT_FILTER: "content_filter",
     FinishReason.LENGTH: "length",
     FinishReason.TOOL_CALLS: "tool_calls",
 }
 
-_quoted: Final = json.encoder.encode_basestring  # as json.dumps does it, which makes an encoder each time
+_quoted: Final = json.encoder.encode_basestring  # json.dumps would create an encoder for every token
 
 
-class Entry(TypedDict):
-    """How likely one token was; `top_logprobs` has those that were most likely in its place."""
+class TokenLogprob(TypedDict):
+    """A token's log probability. `top_logprobs` holds the most logprobs tokens at its position."""
 
     token: str
     logprob: float
     bytes: NotRequired[list[int]]
-    top_logprobs: NotRequired[list[Entry]]
+    top_logprobs: NotRequired[list[TokenLogprob]]
 
 
-class Writing:
-    """One answer in the making, of one choice or several. State: who makes it, how many choices are not whole yet, and what they cost."""
+class BuiltinResponse:
+    """One response in progress. It counts the unfinished choices and adds up their usage."""
 
-    def __init__(self, question: Question, request_id: str, created: int) -> None:
-        self.question = replace(question, prompts=())  # megabytes, maybe, and this is held for a while by what it holds
-        self.is_chat = isinstance(question.prompt, Chat)
-        self._is_embedding = isinstance(question.prompt, Embedding)
+    def __init__(self, request: BuiltinRequest, request_id: str, created: int) -> None:
+        self.request = replace(request, prompts=())  # prompts can be large, and the cycle with `choices` delays freeing this object
+        self.is_chat = isinstance(request.prompt, Chat)
+        self._is_embedding = isinstance(request.prompt, Embedding)
         kind = "chat.completion" if self.is_chat else "text_completion"
         self.head = {
             "id": f"{'chatcmpl' if self.is_chat else 'cmpl'}-{request_id}",
-            "object": f"{kind}.chunk" if self.is_chat and question.is_streamed else kind,
+            "object": f"{kind}.chunk" if self.is_chat and request.is_stream else kind,
             "created": created,
-            "model": question.model,
+            "model": request.model,
         }
-        self.choices = [ResponseChoice(self, index) for index in range(question.choices)]
-        self._left = question.choices
+        self.choices = [ResponseChoice(self, index) for index in range(request.choices)]
+        self._unfinished = request.choices
         self._usage = Usage(0, 0)
 
     @property
-    def is_over(self) -> bool:
-        """Whether every choice is whole."""
-        return not self._left
+    def is_finished(self) -> bool:
+        """Whether every choice has finished."""
+        return not self._unfinished
 
-    def end(self, index: int, usage: Usage) -> None:
-        """A choice is whole. The prompt that several choices continue counts once."""
-        prompt_tokens = 0 if index % self.question.copies else usage.prompt_tokens
+    def finish_choice(self, index: int, usage: Usage) -> None:
+        """Record a finished choice. A prompt that several choices share counts once."""
+        prompt_tokens = 0 if index % self.request.n else usage.prompt_tokens
         self._usage = Usage(self._usage.prompt_tokens + prompt_tokens, self._usage.completion_tokens + usage.completion_tokens)
-        self._left -= 1
+        self._unfinished -= 1
 
-    def closing(self) -> bytes:
-        """What ends a stream."""
-        return (_event({**self.head, "choices": [], "usage": _usage(self._usage)}) if self.question.has_usage else b"") + DONE
+    def final_events(self) -> bytes:
+        """Return the usage event, if requested, and `[DONE]`."""
+        return (_event({**self.head, "choices": [], "usage": _usage(self._usage)}) if self.request.include_usage else b"") + DONE
 
     def whole(self) -> bytes:
-        """The answer of a request that is not streamed."""
-        choices, self.choices = self.choices, []  # they know it, too: such a circle stays until the garbage collector comes by
+        """Return the body of a response that is not streamed. Raises EngineFailed."""
+        choices, self.choices = self.choices, []  # break the reference cycle, so that the tokens are freed at once
         if self._is_embedding:
             return self._embeddings(choices[0].tokens)
-        answer = {**self.head, "choices": [choice.whole() for choice in choices], "usage": _usage(self._usage)}
-        return json.dumps(answer, ensure_ascii=False).encode("utf-8", "replace")
+        body = {**self.head, "choices": [choice.whole() for choice in choices], "usage": _usage(self._usage)}
+        return json.dumps(body, ensure_ascii=False).encode("utf-8", "replace")
 
     def _embeddings(self, tokens: list[Token]) -> bytes:
-        packed = [str(json.loads(token.delta)["embedding"]) for token in tokens]
+        encoded = [str(json.loads(token.delta)["embedding"]) for token in tokens]
         data = [
-            {"object": "embedding", "index": index, "embedding": one if self.question.is_packed else numbers_of(one)}
-            for index, one in enumerate(packed)
+            {"object": "embedding", "index": index, "embedding": one if self.request.is_base64 else decode_embedding(one)}
+            for index, one in enumerate(encoded)
         ]
-        answer = {"object": "list", "data": data, "model": self.question.model, "usage": _usage(self._usage)}
+        body = {"object": "list", "data": data, "model": self.request.model, "usage": _usage(self._usage)}
         try:
-            return json.dumps(answer, allow_nan=False).encode()
-        except ValueError as error:  # JSON has no such numbers, and most clients could read nothing of it
-            raise EngineFailed(self.question.model, "its embedding has numbers that are none (NaN, infinity)") from error
+            return json.dumps(body, allow_nan=False).encode()
+        except ValueError as error:  # most clients cannot parse NaN or infinity
+            raise EngineFailed(self.request.model, "its embedding contains NaN or infinity") from error
 
 
 class ResponseChoice:
-    """One text of an answer. State: whether any of it was told, how many characters, the signs of life since then, and what is kept
-    for an answer in one piece.
-    """
+    """One choice of a response. Use `stream` for each event, or `collect` for each event and then `whole`."""
 
-    def __init__(self, writing: Writing, index: int) -> None:
-        self._writing = writing
+    def __init__(self, response: BuiltinResponse, index: int) -> None:
+        self._response = response
         self._index = index
-        self._signs = 0
-        self._told = 0
-        self._has_begun = False
+        self._heartbeats = 0
+        self._text_offset = 0
+        self._has_started = False
         self._reason = ""
         self.tokens: list[Token] = []
-        before = json.dumps(writing.head, ensure_ascii=False)[:-1] + f', "choices": [{{"index": {index}, '
-        after = ', "logprobs": null, "finish_reason": null}]' + (', "usage": null}' if writing.question.has_usage else "}") + "\n\n"
-        opening = '"delta": {"content": ' if writing.is_chat else '"text": '
-        self._before = f"data: {before}{opening}".encode()
-        self._after = (("}" if writing.is_chat else "") + after).encode()
+        # A plain token's event is built from these two constant parts, which is faster than encoding an object.
+        before = json.dumps(response.head, ensure_ascii=False)[:-1] + f', "choices": [{{"index": {index}, '
+        after = ', "logprobs": null, "finish_reason": null}]' + (', "usage": null}' if response.request.include_usage else "}") + "\n\n"
+        opening = '"delta": {"content": ' if response.is_chat else '"text": '
+        self._token_prefix = f"data: {before}{opening}".encode()
+        self._token_suffix = (("}" if response.is_chat else "") + after).encode()
 
-    # --- a stream ---------------------------------------------------------------------------------
-
-    def part(self, event: Event) -> bytes:
-        """What the client is sent; empty where there is nothing to say. The choice that ends last closes the stream."""
+    def stream(self, event: Event) -> bytes:
+        """Return the bytes to send for an event, which may be none. The choice that finishes last ends the stream."""
         if isinstance(event, Token):
-            self._signs = 0
+            self._heartbeats = 0
             return self._token(event)
         if isinstance(event, Completed):
-            last = self._opening() + self._chunk({"delta": {}} if self._writing.is_chat else {"text": ""}, _reason(event))
-            self._writing.end(self._index, event.usage)
-            return last + self._writing.closing() if self._writing.is_over else last
+            last = self._role_event() + self._chunk({"delta": {}} if self._response.is_chat else {"text": ""}, _reason(event))
+            self._response.finish_choice(self._index, event.usage)
+            return last + self._response.final_events() if self._response.is_finished else last
         if isinstance(event, Progress):
-            self._signs += 1
-            return b"" if self._index else keepalive_comment(event, self._writing.question.model, self._signs)  # the first speaks for all
+            self._heartbeats += 1
+            return b"" if self._index else keepalive_comment(event, self._response.request.model, self._heartbeats)  # one choice is enough
         return b""
 
     def _token(self, token: Token) -> bytes:
         if token.delta:
-            beside = json.loads(token.delta)
-            likely = self._logprobs(beside.pop("logprobs", []), token.text)
+            extra = json.loads(token.delta)
+            logprobs = self._logprobs(extra.pop("logprobs", []), token.text)
             content = {"content": token.text} if token.text else {}
-            said = {"delta": {**content, **beside}} if self._writing.is_chat else {"text": token.text}
-            return self._opening() + self._chunk(said, logprobs=likely)
+            content_fields = {"delta": {**content, **extra}} if self._response.is_chat else {"text": token.text}
+            return self._role_event() + self._chunk(content_fields, logprobs=logprobs)
         if not token.text:
             return b""
-        told = self._before + _quoted(token.text).encode("utf-8", "replace") + self._after
-        return told if self._has_begun else self._opening() + told
+        event = self._token_prefix + _quoted(token.text).encode("utf-8", "replace") + self._token_suffix
+        return event if self._has_started else self._role_event() + event
 
-    def _opening(self) -> bytes:
-        if self._has_begun:
+    def _role_event(self) -> bytes:
+        if self._has_started:
             return b""
-        self._has_begun = True
-        return self._chunk({"delta": {"role": "assistant", "content": ""}}) if self._writing.is_chat else b""
+        self._has_started = True
+        return self._chunk({"delta": {"role": "assistant", "content": ""}}) if self._response.is_chat else b""
 
-    def _logprobs(self, entries: list[Entry], text: str) -> dict[str, object] | None:
-        """Of the tokens of `text`, the next one of the answer."""
-        begins_at, self._told = self._told, self._told + len(text)
+    def _logprobs(self, entries: list[TokenLogprob], text: str) -> dict[str, object] | None:
+        """Format the log probabilities of `text`, which is the choice's next piece."""
+        offset, self._text_offset = self._text_offset, self._text_offset + len(text)
         if not entries:
             return None
-        return {"content": entries, "refusal": None} if self._writing.is_chat else of_completion(entries, begins_at)
+        return {"content": entries, "refusal": None} if self._response.is_chat else _completion_logprobs(entries, offset)
 
-    def _chunk(self, said: Mapping[str, object], reason: str | None = None, logprobs: object = None) -> bytes:
-        choice = {"index": self._index, **said, "logprobs": logprobs, "finish_reason": reason}
-        usage = {"usage": None} if self._writing.question.has_usage else {}
-        return _event({**self._writing.head, "choices": [choice], **usage})
+    def _chunk(self, content_fields: Mapping[str, object], reason: str | None = None, logprobs: object = None) -> bytes:
+        choice = {"index": self._index, **content_fields, "logprobs": logprobs, "finish_reason": reason}
+        usage = {"usage": None} if self._response.request.include_usage else {}
+        return _event({**self._response.head, "choices": [choice], **usage})
 
-    # --- in one piece -----------------------------------------------------------------------------
-
-    def keep(self, event: Event) -> None:
-        """For `whole`."""
+    def collect(self, event: Event) -> None:
+        """Keep an event for `whole`."""
         if isinstance(event, Token):
             self.tokens.append(event)
         elif isinstance(event, Completed):
             self._reason = _reason(event)
-            self._writing.end(self._index, event.usage)
+            self._response.finish_choice(self._index, event.usage)
 
     def whole(self) -> dict[str, object]:
-        """As it stands among the answer's choices."""
+        """Return this choice's entry in a response that is not streamed."""
         text = "".join(token.text for token in self.tokens)
-        beside = [json.loads(token.delta) for token in self.tokens if token.delta]
-        likely = self._logprobs([entry for one in beside for entry in one.pop("logprobs", [])], text)
-        said = {"message": {"role": "assistant", "content": text, **_joined(beside)}} if self._writing.is_chat else {"text": text}
-        return {"index": self._index, **said, "logprobs": likely, "finish_reason": self._reason}
+        extra = [json.loads(token.delta) for token in self.tokens if token.delta]
+        logprobs = self._logprobs([entry for one in extra for entry in one.pop("logprobs", [])], text)
+        content_fields = (
+            {"message": {"role": "assistant", "content": text, **_merge_deltas(extra)}} if self._response.is_chat else {"text": text}
+        )
+        return {"index": self._index, **content_fields, "logprobs": logprobs, "finish_reason": self._reason}
 
 
-def of_completion(entries: list[Entry], begins_at: int) -> dict[str, object]:
-    """As /v1/completions tells how likely tokens were: a list for each thing. The first one begins at that character of the answer."""
+def _completion_logprobs(entries: list[TokenLogprob], offset: int) -> dict[str, object]:
+    """Return log probabilities in the format of /v1/completions. `offset` is the first token's character offset."""
     tokens = [entry["token"] for entry in entries]
     return {
         "tokens": tokens,
         "token_logprobs": [entry["logprob"] for entry in entries],
         "top_logprobs": [{one["token"]: one["logprob"] for one in (*entry.get("top_logprobs", ()), entry)} for entry in entries],
-        "text_offset": list(itertools.accumulate(map(len, tokens[:-1]), initial=begins_at)),
+        "text_offset": list(itertools.accumulate(map(len, tokens[:-1]), initial=offset)),
     }
 
 
-def numbers_of(packed: str) -> list[float]:
-    """Of an embedding as a token's delta has it: 32 bits each, little-endian, in base64."""
-    return [number for (number,) in struct.iter_unpack("<f", base64.b64decode(packed))]
+def decode_embedding(encoded: str) -> list[float]:
+    """Decode an embedding from little-endian float32 values in base64."""
+    return [number for (number,) in struct.iter_unpack("<f", base64.b64decode(encoded))]
 
 
-def _joined(deltas: list[dict[str, object]]) -> dict[str, object]:
-    """What deltas say together: texts are strung together, calls of tools by their index.
+def _merge_deltas(deltas: list[dict[str, object]]) -> dict[str, object]:
+    """Merge deltas into one message: concatenate strings, and merge tool calls by index.
 
-    A whole message has no index: clients send it back with the next question, and strict servers refuse what they do not know.
+    The indexes are then removed, because clients send the message back and strict servers reject unknown fields.
     """
     whole: dict[str, object] = {}
     for delta in deltas:
         for name, value in delta.items():
-            whole[name] = _added(whole.get(name), value)
+            whole[name] = _merge(whole.get(name), value)
     calls = whole.get("tool_calls")
     if isinstance(calls, list):
         whole["tool_calls"] = [{name: value for name, value in call.items() if name != "index"} for call in calls]
     return whole
 
 
-def _added(so_far: object, value: object) -> object:
-    if isinstance(so_far, str) and isinstance(value, str):
-        return so_far + value
-    if isinstance(value, list) and isinstance(so_far, list | None):
-        calls: dict[object, object] = {one.get("index", at): one for at, one in enumerate(so_far or []) if isinstance(one, dict)}
+def _merge(current: object, value: object) -> object:
+    if isinstance(current, str) and isinstance(value, str):
+        return current + value
+    if isinstance(value, list) and isinstance(current, list | None):
+        calls: dict[object, object] = {one.get("index", at): one for at, one in enumerate(current or []) if isinstance(one, dict)}
         for at, one in enumerate(value):
             if isinstance(one, dict):
                 index = one.get("index", at)
-                calls[index] = _added(calls.get(index, {}), one)
+                calls[index] = _merge(calls.get(index, {}), one)
         return list(calls.values())
-    if isinstance(value, dict) and isinstance(so_far, dict):
+    if isinstance(value, dict) and isinstance(current, dict):
         fixed = ("index", "id", "type")
-        return so_far | {name: one if name in fixed else _added(so_far.get(name), one) for name, one in value.items()}
+        return current | {name: one if name in fixed else _merge(current.get(name), one) for name, one in value.items()}
     return value
 
 
 def _reason(completed: Completed) -> str:
-    return _REASONS.get(completed.finish_reason, "stop")
+    return _FINISH_REASONS.get(completed.finish_reason, "stop")
 
 
 def _usage(usage: Usage) -> dict[str, int]:

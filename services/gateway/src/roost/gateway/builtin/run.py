@@ -10,8 +10,8 @@ from typing import Final
 
 from roost.client import Scheduled
 from roost.cluster.errors import RoostError
-from roost.gateway.builtin.request import Body, Question, read_body, read_chat, read_completion, read_embedding
-from roost.gateway.builtin.response import Writing
+from roost.gateway.builtin.request import Body, BuiltinRequest, read_body, read_chat, read_completion, read_embedding
+from roost.gateway.builtin.response import BuiltinResponse
 from roost.gateway.forwarding.summary import RequestSummary
 from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
 from roost.gateway.http.call import EVENT_STREAM, JSON, HttpCall, RawHeaders, Reply, StreamStart, Whole
@@ -19,7 +19,7 @@ from roost.gateway.http.keepalive import worker_headers
 from roost.relay.messages import HttpChunk
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS, Route
 
-BUILTIN_ROUTES: Final[Mapping[Route, Callable[[Body], Question]]] = {
+BUILTIN_ROUTES: Final[Mapping[Route, Callable[[Body], BuiltinRequest]]] = {
     CHAT: read_chat,
     COMPLETIONS: read_completion,
     EMBEDDINGS: read_embedding,
@@ -32,41 +32,41 @@ _Events = AsyncGenerator[GatewayEvent, None]
 async def run_builtin(generations: Generations, call: HttpCall, route: Route, summary: RequestSummary) -> Reply:
     """Yield the reply in OpenAI's format. Raises RoostError."""
     try:
-        question = BUILTIN_ROUTES[route](read_body(summary.body))
+        parsed = BUILTIN_ROUTES[route](read_body(summary.body))
     except RoostError as error:
         generations.log_rejection(call.protocol, call.request_id, error)
         raise
-    question.options["priority"] = summary.priority
-    writing = Writing(question, call.request_id, int(time.time()))
-    streams = [generations.run(request) for request in _requests(call, question)]
-    extra_bytes = len(summary.body) * (question.copies - 1) * COPIES_PER_CHOICE
+    parsed.options["priority"] = summary.priority
+    response = BuiltinResponse(parsed, call.request_id, int(time.time()))
+    streams = [generations.run(request) for request in _requests(call, parsed)]
+    extra_bytes = len(summary.body) * (parsed.n - 1) * COPIES_PER_CHOICE
     has_started, routing = False, RawHeaders()
     with generations.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
         async with aclosing(_single(streams[0]) if len(streams) == 1 else _merged(streams)) as events:
             async for index, event in events:
                 if isinstance(event, Scheduled | HttpChunk):
                     routing = worker_headers(event.decision) if isinstance(event, Scheduled) else routing
-                elif not question.is_streamed:
-                    writing.choices[index].keep(event)
-                elif part := writing.choices[index].part(event):
+                elif not parsed.is_stream:
+                    response.choices[index].collect(event)
+                elif part := response.choices[index].stream(event):
                     if not has_started:
                         has_started = True
                         yield StreamStart([EVENT_STREAM, *routing])
                     yield part
-    if not question.is_streamed:
-        yield Whole(200, [JSON, *routing], [writing.whole()])
+    if not parsed.is_stream:
+        yield Whole(200, [JSON, *routing], [response.whole()])
 
 
-def _requests(call: HttpCall, question: Question) -> list[GatewayRequest]:
+def _requests(call: HttpCall, parsed: BuiltinRequest) -> list[GatewayRequest]:
     """Return one request per choice, each with its own id and seed."""
     requests = []
-    for index in range(question.choices):
-        prompt, copy = divmod(index, question.copies)
-        options, seed = question.options.copy(), question.options.get("seed")
+    for index in range(parsed.choices):
+        prompt, copy = divmod(index, parsed.n)
+        options, seed = parsed.options.copy(), parsed.options.get("seed")
         if seed is not None:
             options["seed"] = (seed + copy) % 2**32
         request_id = f"{call.request_id}-{index}" if index else call.request_id
-        requests.append(GatewayRequest(call.protocol, question.model, question.prompts[prompt], request_id, options, question.user))
+        requests.append(GatewayRequest(call.protocol, parsed.model, parsed.prompts[prompt], request_id, options, parsed.user))
     return requests
 
 

@@ -12,9 +12,10 @@ from grpc import aio
 
 from roost.cluster.errors import InvalidField, RoostError
 from roost.cluster.names import MAX_REQUEST_ID
-from roost.gateway.builtin.request import read_model
 from roost.gateway.endpoints import Endpoints
+from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.errors import ApiError, api_error_of
+from roost.relay.routes import Route
 from roost.v1 import endpoint_picking_pb2 as wire
 from roost.v1.endpoint_picking_pb2_grpc import ExternalProcessorServicer
 
@@ -87,7 +88,7 @@ class EndpointPicker(ExternalProcessorServicer):
         }
         priority = headers.get("x-roost-priority", "")
         picked = await self._endpoints.pick(
-            read_model(bytes(buffered.body)),
+            summarize_json(Route(""), bytes(buffered.body)).model,
             request_id=headers.get("x-request-id", "")[:MAX_REQUEST_ID] or uuid.uuid4().hex,
             priority=int(priority[:4]) if priority.isdecimal() else 0,
             allowed=_subset(buffered.head.metadata_context),

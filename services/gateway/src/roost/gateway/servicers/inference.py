@@ -12,7 +12,7 @@ from grpc import aio
 from roost.client import Completed, Event, RoostClient, Token
 from roost.cluster.catalogue import MAX_MODELS
 from roost.cluster.errors import InvalidField
-from roost.gateway.builtin.response import numbers_of
+from roost.gateway.builtin.response import decode_embedding
 from roost.gateway.codec import InferenceRequestMessage, event_to_wire, gateway_request_from_wire
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
 from roost.gateway.generations import Generations
@@ -52,7 +52,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
         async with aclosing(self._run(request)) as events:
             async for event in events:
                 if isinstance(event, Token):
-                    response.embeddings.add(values=numbers_of(json.loads(event.delta)["embedding"]))
+                    response.embeddings.add(values=decode_embedding(json.loads(event.delta)["embedding"]))
                 elif isinstance(event, Completed):
                     response.prompt_tokens = event.usage.prompt_tokens
         return response
