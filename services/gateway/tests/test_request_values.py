@@ -1,10 +1,12 @@
 """Values in an OpenAI request body that are easy to misread."""
 
+import json
+
 import httpx
 import pytest
 
-from roost.gateway.builtin.request import read_chat
-from roost.gateway.openai.responses import read_response
+from roost.gateway.adapters.responses_to_chat import translate_request
+from roost.gateway.builtin.request import read_body, read_chat
 
 HUGE = "9" * 400
 NUMBERS = ["temperature", "top_p", "presence_penalty", "frequency_penalty", "repeat_penalty", "top_k", "max_tokens", "n", "priority"]
@@ -15,7 +17,8 @@ def test_text_parts_stay_apart():
         return [{"role": "user", "content": [{"type": kind, "text": "total 12"}, {"type": kind, "text": "5 more"}]}]
 
     assert read_chat({"model": "m", "messages": message("text")}).prompt.text == "total 12\n5 more"
-    assert read_response({"model": "m", "input": message("input_text")}).prompt.text == "total 12\n5 more"
+    translated = translate_request(json.dumps({"model": "m", "input": message("input_text")}).encode())
+    assert read_chat(read_body(translated.body)).prompt.text == "total 12\n5 more"
 
 
 @pytest.mark.parametrize("value", [HUGE, f"-{HUGE}", "1e999", "9" * 5000], ids=["huge", "negative", "infinite", "too long to parse"])

@@ -106,11 +106,48 @@ async def test_a_conversation_is_taken_as_chats_have_it(client: openai.AsyncOpen
         ({"background": True}, "background"),
         ({"tools": [{"type": "web_search"}]}, "tools"),
         ({"input": []}, "input"),
-        ({"input": [{"type": "item_reference", "id": "x"}]}, "input[0].type"),
+        ({"input": [{"type": "item_reference", "id": "x"}]}, "input[0].id"),
+        ({"input": [{"type": "computer_call"}]}, "input[0].type"),
+        ({"input": [{"role": "user", "content": [{"type": "input_image", "file_id": "f"}]}]}, "input[0].content[0].image_url"),
+        ({"max_output_tokens": 0}, "max_output_tokens"),
+        ({"extra_body": {"input": [{}] * 300_000}}, "body"),
         ({"extra_body": {"max_tokens": 3}}, "max_tokens"),
     ],
 )
-async def test_what_needs_a_memory_or_tools_of_the_server_is_refused_by_name(client: openai.AsyncOpenAI, asked: Asked, field: str) -> None:
+async def test_an_unsupported_or_invalid_field_is_rejected_by_name(client: openai.AsyncOpenAI, asked: Asked, field: str) -> None:
     with pytest.raises(openai.BadRequestError) as refused:
         await whole(client, **{"input": "x", **asked})
     assert refused.value.param == field
+
+
+async def test_a_later_request_can_refer_to_a_response_and_its_items(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
+    worker = await cluster.add_worker("a", says({"text": HELLO}, reason=worker_pb2.FINISH_REASON_STOP))
+    first = await client.responses.create(model="tiny", input="1", instructions="only for the first turn")
+    second = await in_pieces(client, input="2", previous_response_id=first.id)
+    assert second["previous_response_id"] == first.id
+    assert (await client.responses.retrieve(first.id)).output_text == HELLO
+    await client.responses.delete(first.id)
+    with pytest.raises(openai.NotFoundError):
+        await client.responses.retrieve(first.id)
+    third = await client.responses.create(model="tiny", input="3", previous_response_id=str(second["id"]))
+    assert [message.content for message in worker.requests[-1].messages] == ["1", HELLO, "2", HELLO, "3"]
+    await whole(client, input=[{"type": "item_reference", "id": third.output[0].id}, {"role": "user", "content": "4"}])
+    assert [(message.role, message.content) for message in worker.requests[-1].messages] == [("assistant", HELLO), ("user", "4")]
+
+
+async def test_store_false_keeps_nothing(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
+    await cluster.add_worker("a")
+    response = await client.responses.create(model="tiny", input="1", store=False)
+    with pytest.raises(openai.NotFoundError):
+        await client.responses.retrieve(response.id)
+
+
+async def test_a_custom_tool_gets_its_input_as_text(client: openai.AsyncOpenAI, cluster: StandInCluster) -> None:
+    call = {"index": 0, "id": "c1", "function": {"name": "patch", "arguments": '{"input": "a\\nb"}'}}
+    worker = await cluster.add_worker("a", says({"tool_calls": [call]}, reason=worker_pb2.FINISH_REASON_TOOL_CALLS))
+    tools = [{"type": "custom", "name": "patch"}]
+    for response in (await whole(client, input="?", tools=tools), await in_pieces(client, input="?", tools=tools)):
+        assert isinstance(response["output"], list)
+        assert [(item["type"], item["input"]) for item in response["output"]] == [("custom_tool_call", "a\nb")]
+    await whole(client, input=[{"type": "custom_tool_call_output", "call_id": "c1", "output": "ok"}], previous_response_id=response["id"])
+    assert json.loads(worker.requests[-1].messages[1].more_json)["tool_calls"][0]["function"] == call["function"]

@@ -1,2 +1,135 @@
-def responses_handlers(backend):
-    return {}
+"""Serve OpenAI's Responses API.
+
+1. Expand references to stored responses, so that any worker can run the request.
+2. Forward the request. If the model's server lacks the route, translate it to a chat completion.
+3. Store the response before the client sees its end, so that the next request can refer to it.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import OPENAI
+from roost.gateway.adapters.responses_conversation import NOT_STORED, ResponsesTurn, start_turn
+from roost.gateway.adapters.responses_from_chat import ResponseBuilder
+from roost.gateway.adapters.responses_store import ResponseStore, ResponseStoreLimits
+from roost.gateway.adapters.responses_to_chat import RESPONSES_NAMES, translate_request
+from roost.gateway.forwarding.backend import Backend, RouteUnsupported
+from roost.gateway.http.call import JSON, HttpCall, Reply, StreamStart, Whole
+from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.errors import ApiError, api_error_of_response
+from roost.relay.routes import CHAT, RESPONSES
+from roost.service.auth.tenants import tenant_of_caller
+
+TRANSLATE_FOR_S: Final = 60.0  # after a model's server lacked the route
+MAX_TRANSLATED_MODELS: Final = 4096
+_ROUTE_MISSING: Final = (404, 405, 501)
+_BY_ID: Final = f"{RESPONSES.path}/"
+
+
+def responses_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
+    """Return the handlers by method and path."""
+    api = ResponsesApi(backend, ResponseStore(ResponseStoreLimits(), time.monotonic), time.monotonic)
+    return {("POST", RESPONSES.path): api.create, ("GET", _BY_ID): api.retrieve, ("DELETE", _BY_ID): api.delete}
+
+
+class ResponsesApi:
+    """The handlers of the Responses API. They raise RoostError and ApiError."""
+
+    def __init__(self, backend: Backend, store: ResponseStore, clock: Callable[[], float]) -> None:
+        self._backend = backend
+        self._store = store
+        self._clock = clock
+        self._translate_until: dict[str, float] = {}
+
+    async def create(self, call: HttpCall) -> Reply:
+        """Create a response."""
+        turn = start_turn(call.body, self._store, tenant_of_caller())
+        has_started = False
+        async with aclosing(self._run(call, turn)) as reply:
+            async for item in reply:
+                if isinstance(item, bytes):
+                    yield turn.record_events(item)
+                elif isinstance(item, Whole):
+                    if has_started:  # keep-alive comments of the forwarded attempt started the stream
+                        raise api_error_of_response(item.status, item.body)
+                    yield Whole(200, item.headers, [turn.record_body(item.body)]) if item.status == 200 else item
+                elif not has_started:
+                    has_started = True
+                    yield item
+
+    async def retrieve(self, call: HttpCall) -> Reply:
+        """Return a stored response."""
+        stored = self._store.get(tenant_of_caller(), call.path.removeprefix(_BY_ID))
+        if stored is None:
+            raise _not_found(call)
+        yield Whole(200, [JSON], [stored.body])
+
+    async def delete(self, call: HttpCall) -> Reply:
+        """Delete a stored response."""
+        response_id = call.path.removeprefix(_BY_ID)
+        if not self._store.delete(tenant_of_caller(), response_id):
+            raise _not_found(call)
+        yield Whole(200, [JSON], [json.dumps({"id": response_id, "object": "response", "deleted": True}).encode()])
+
+    async def _run(self, call: HttpCall, turn: ResponsesTurn) -> Reply:
+        """Forward or translate the request. The reply may start twice."""
+        # llama-server is always translated: its own route is not known to report truncation or to apply text.format.
+        if self._clock() >= self._translate_until.get(turn.model, 0.0) and await self._backend.models.engine_of(turn.model) in (OPENAI, ""):
+            is_missing, has_events = False, False
+            try:
+                async with aclosing(self._backend.send(call, RESPONSES, turn.body)) as reply:
+                    async for item in reply:
+                        if isinstance(item, Whole) and item.status in _ROUTE_MISSING:
+                            is_missing = True
+                            continue
+                        has_events = has_events or (isinstance(item, bytes) and b"data:" in item)
+                        yield item
+            except ApiError as error:
+                is_missing = not has_events and (isinstance(error, RouteUnsupported) or error.status in _ROUTE_MISSING)
+                if not is_missing:
+                    raise
+            if not is_missing:
+                return
+            self._remember_missing_route(turn.model)
+        async with aclosing(self._translate(call, turn)) as reply:
+            async for item in reply:
+                yield item
+
+    async def _translate(self, call: HttpCall, turn: ResponsesTurn) -> Reply:
+        chat = translate_request(turn.body)
+        builder = ResponseBuilder(chat.echoed, chat.custom_tools, uuid.uuid4().hex, int(time.time()))
+        is_stream = False
+        try:
+            async with aclosing(self._backend.send(call, CHAT, chat.body)) as reply:
+                async for item in reply:
+                    if isinstance(item, StreamStart):
+                        is_stream = True
+                        yield item
+                    elif isinstance(item, Whole):
+                        yield Whole(200, item.headers, [builder.whole(item.body)]) if item.status == 200 else item
+                    elif events := builder.feed(item):
+                        yield events
+        except InvalidField as error:
+            raise InvalidField(RESPONSES_NAMES.get(error.field, error.field), error.problem) from None
+        if is_stream:
+            yield builder.finish()
+
+    def _remember_missing_route(self, model: str) -> None:
+        self._translate_until.pop(model, None)
+        self._translate_until[model] = self._clock() + TRANSLATE_FOR_S
+        if len(self._translate_until) > MAX_TRANSLATED_MODELS:
+            del self._translate_until[next(iter(self._translate_until))]
+
+
+def _not_found(call: HttpCall) -> ApiError:
+    response_id, _, rest = call.path.removeprefix(_BY_ID).partition("/")
+    if rest:
+        return ApiError(404, "invalid_request_error", "unknown_url", f"only GET and DELETE {_BY_ID}ID are supported for a stored response")
+    return ApiError(404, "invalid_request_error", "response_not_found", f"response {response_id[:100]!r} was not found: {NOT_STORED}")

@@ -1,0 +1,149 @@
+"""Make a Responses request self-contained by expanding its references, and record its response for later requests."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+from roost.gateway.adapters.responses_store import ResponseStore, StoredResponse
+from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.http.errors import ApiError
+from roost.relay.json_fields import Fields, is_set, join_object, raw, repaired, split_object, value_of
+from roost.relay.routes import RESPONSES
+from roost.relay.sse import split_events, write_event
+
+MAX_EXPANDED_BYTES: Final = 32 * 1024 * 1024  # that references may add to one request
+MAX_JSON_VALUES: Final = 500_000  # a parsed value takes up to 30 times its bytes
+NOT_STORED: Final = "it is unknown, expired, was created with store=false, or is held by another gateway process"
+# A model server would keep this state for all tenants together, and the next request may reach another server.
+_SERVER_STATE: Final = ("background", "conversation", "prompt")
+_FINAL_EVENTS: Final = ("response.completed", "response.incomplete")
+_STRING: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
+
+
+class _ItemHead(msgspec.Struct, gc=False):
+    type: str | None = None
+    id: str | None = None
+    role: str | None = None
+
+
+@dataclass(slots=True)
+class ResponsesTurn:
+    """One request of a conversation. `body` has no references left. `items` are its input items as JSON, comma-separated."""
+
+    store: ResponseStore
+    tenant: str
+    model: str
+    body: bytes = field(repr=False)
+    items: list[bytes | Raw] = field(repr=False)
+    previous_id: str | None
+    is_stored: bool
+
+    def record_body(self, body: bytes) -> bytes:
+        """Store a successful response, and return it for the client."""
+        try:
+            response = split_object(body)
+        except InvalidField:
+            return body
+        if self.previous_id is not None:
+            body = join_object({**response, "previous_response_id": raw(self.previous_id)})
+        if self.is_stored and (response_id := value_of(response, "id", str)):
+            output = [bytes(item) for item in value_of(response, "output", list[Raw]) or ()]
+            by_id = {item_id: item for item in output if (item_id := _head(item).id)}
+            self.store.put(self.tenant, response_id, StoredResponse(body, b",".join([*self.items, *output]), by_id))
+        return body
+
+    def record_events(self, events: bytes) -> bytes:
+        """Store the response if these events end it, and return them for the client."""
+        if b'"response"' not in events or not (self.is_stored or self.previous_id):  # deltas are not parsed
+            return events
+        return b"".join(self._record_event(event, data or {}) for event, data in split_events(events))
+
+    def _record_event(self, event: bytes, data: dict[str, Any]) -> bytes:
+        response = data.get("response")
+        if not isinstance(response, dict):
+            return event
+        if data.get("type") in _FINAL_EVENTS:
+            self.record_body(repaired(json.dumps(response).encode()))
+        if self.previous_id is None:
+            return event
+        return write_event({**data, "response": {**response, "previous_response_id": self.previous_id}}, str(data.get("type", "")))
+
+
+def start_turn(body: bytes, store: ResponseStore, tenant: str) -> ResponsesTurn:
+    """Expand `previous_response_id` and item references. A body without them stays as it is. Raises InvalidField and ApiError."""
+    summary = summarize_json(RESPONSES, body)
+    _check_value_count(summary.body)
+    fields = split_object(summary.body)
+    for name in _SERVER_STATE:
+        if is_set(fields, name) and value_of(fields, name, bool) is not False:
+            raise InvalidField(name, "is not supported; use previous_response_id, or send the whole conversation as input")
+    for name, kind, expected in (("store", bool, "a boolean"), ("stream", bool, "a boolean"), ("previous_response_id", str, "a string")):
+        if is_set(fields, name) and value_of(fields, name, kind) is None:
+            raise InvalidField(name, f"must be {expected}")
+    previous_id = value_of(fields, "previous_response_id", str)
+    items = _input_items(fields)
+    added_bytes = _resolve_references(items, store, tenant)
+    if previous_id is not None:
+        previous = store.get(tenant, previous_id)
+        if previous is None:
+            message = f"response {previous_id[:100]!r} was not found: {NOT_STORED}; send the whole conversation as input"
+            raise ApiError(400, "invalid_request_error", "previous_response_not_found", message, "previous_response_id")
+        added_bytes += len(previous.conversation)
+        items = [previous.conversation, *items] if previous.conversation else items
+        del fields["previous_response_id"]
+    if added_bytes > MAX_EXPANDED_BYTES:
+        raise InvalidField("input", f"refers to more than {MAX_EXPANDED_BYTES} bytes of stored context; start a shorter conversation")
+    body = summary.body
+    if added_bytes or previous_id is not None:
+        body = join_object({**fields, "input": Raw(b"[%s]" % b",".join(items))})
+        _check_value_count(body)
+    return ResponsesTurn(store, tenant, summary.model, body, items, previous_id, value_of(fields, "store", bool) is not False)
+
+
+def _check_value_count(body: bytes) -> None:
+    if len(body) > MAX_JSON_VALUES and _separators(body) > MAX_JSON_VALUES:
+        structure, strings = _STRING.subn(b"", body, count=MAX_JSON_VALUES)
+        if strings == MAX_JSON_VALUES or _separators(structure) > MAX_JSON_VALUES:
+            raise InvalidField("body", f"has more than {MAX_JSON_VALUES} JSON values")
+
+
+def _separators(text: bytes) -> int:
+    return text.count(b",") + text.count(b"{") + text.count(b"[")
+
+
+def _input_items(fields: Fields) -> list[bytes | Raw]:
+    if not is_set(fields, "input"):
+        return []
+    if memoryview(fields["input"])[:1] == b'"':
+        return [join_object({"role": raw("user"), "content": fields["input"]})]
+    items = value_of(fields, "input", list[Raw])
+    if items is None:
+        raise InvalidField("input", "must be a string or a list of items")
+    return [*items]
+
+
+def _resolve_references(items: list[bytes | Raw], store: ResponseStore, tenant: str) -> int:
+    """Replace each reference with the stored item, and return the size of those items."""
+    added_bytes = 0
+    for index, head in enumerate(map(_head, items)):
+        if head.type == "item_reference" or (head.id and head.type is None and head.role is None):
+            stored = store.item(tenant, head.id or "")
+            if stored is None:
+                raise InvalidField(f"input[{index}].id", f"names an item that was not found: {NOT_STORED}; send the item itself")
+            items[index] = stored
+            added_bytes += len(stored)
+    return added_bytes
+
+
+def _head(item: bytes | Raw) -> _ItemHead:
+    try:
+        return msgspec.json.decode(item, type=_ItemHead)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _ItemHead()  # the model server or the translation rejects it
