@@ -17,7 +17,9 @@ _SPECIAL = ["<unk>", "<s>", "</s>"]
 _PIECES = [f"\u2581{first}{second}" for first in _LETTERS for second in "aeiou"] + ["\u2581", *_LETTERS]
 
 
-def write_tiny_gguf(path: Path, *, seed: int = 1, blocks: int = 2, end_token: int = 2, chat_template: str = CHAT_TEMPLATE) -> Path:
+def write_tiny_gguf(
+    path: Path, *, seed: int = 1, blocks: int = 2, end_token: int = 2, chat_template: str = CHAT_TEMPLATE, top_k: int = 0
+) -> Path:
     """A llama model of `blocks` blocks with random weights, whose vocabulary has words, letters and every byte.
 
     It says letters and words, and hardly ever "</s>"; name a token that it does say as `end_token` to have it end its text.
@@ -33,6 +35,8 @@ def write_tiny_gguf(path: Path, *, seed: int = 1, blocks: int = 2, end_token: in
     writer.add_head_count_kv(_HEADS)
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_rope_dimension_count(_EMBEDDING // _HEADS)
+    if top_k:
+        writer.add_int32("general.sampling.top_k", top_k)
     tokens = _vocabulary(writer, end_token)
     if chat_template:
         writer.add_chat_template(chat_template)

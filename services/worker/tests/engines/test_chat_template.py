@@ -21,8 +21,25 @@ def test_a_conversation_is_written_as_the_template_says() -> None:
     )
 
 
-def test_the_beginning_mark_is_left_to_the_tokeniser_and_the_end_mark_is_the_models_own() -> None:
-    assert ChatTemplate("{{ bos_token }}{{ messages[1].content }}{{ eos_token }}", end_mark="</s>").render(MESSAGES) == "Hi <b></s>"
+@pytest.mark.parametrize(("adds_bos", "prompt"), [(True, "system</s><s>user</s>"), (False, "<s>system</s><s>user</s>")])
+def test_only_a_bos_that_the_tokenizer_adds_is_left_out(*, adds_bos: bool, prompt: str) -> None:
+    source = "{% for m in messages %}{{ bos_token + m.role + eos_token }}{% endfor %}"
+    assert ChatTemplate(source, {"bos_token": "<s>", "eos_token": "</s>"}, adds_bos=adds_bos).render(MESSAGES) == prompt
+
+
+@pytest.mark.parametrize(
+    ("source", "prompt"),
+    [
+        ("{% for m in messages %}\n  {% generation %}\n{{ m.role }}{{ loop.index }}{%- endgeneration %}\n{% endfor %}", "system1user2"),
+        ("{{ {'b': 'é', 'a': '<'} | tojson }}", '{"b": "é", "a": "<"}'),
+        ("{{ {'b': 'é', 'a': 1} | tojson(ensure_ascii=True, sort_keys=True, separators=(',', ':')) }}", '{"a":1,"b":"\\u00e9"}'),
+        ("{{ [1] | tojson(indent=1) }}", "[\n 1\n]"),
+        ("{{ documents is none }} {{ tools is none }} {{ pad_token }}", "True True <pad>"),
+        ("{% for m in messages %}{{ m.role }}{% break %}{% endfor %}{{ strftime_now('%%') }}", "system%"),
+    ],
+)
+def test_templates_have_what_transformers_gives_them(source: str, prompt: str) -> None:
+    assert ChatTemplate(source, {"pad_token": "<pad>"}).render(MESSAGES) == prompt
 
 
 def test_what_a_template_refuses_is_told_in_its_own_words() -> None:

@@ -13,7 +13,6 @@ from engine_subjects import API_KEY, llama_server_spec, needs_xllamacpp, openai_
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.embedding import Embedding
-from roost.cluster.errors import InvalidField
 from roost.worker.engines import boundary
 from roost.worker.engines.interface import Engine, Finished, GeneratedToken, PrefillDone, PrefillProgress, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
@@ -41,7 +40,7 @@ async def numbers(engine: Engine, spec: object, embedding: Embedding = CATS) -> 
 @needs_xllamacpp
 async def test_both_engines_embed_texts_alike(tiny_model: Path, completions_server: str, tmp_path: Path) -> None:
     here = LlamaServerEngine(ModelStore(Catalogue(), tmp_path))
-    own, read = await numbers(here, llama_server_spec(tiny_model, options={"pooling": "last"}))
+    own, read = await numbers(here, llama_server_spec(tiny_model))
     elsewhere, also_read = await numbers(OpenAIEngine(environment={"TEST_KEY": API_KEY}), openai_spec(completions_server))
     assert [len(one) for one in own] == [64, 64, 64]
     assert own[0] == pytest.approx(own[2], abs=1e-5)
@@ -58,12 +57,6 @@ async def test_a_text_has_the_same_embedding_alone_and_beside_shorter_ones(tiny_
     (alone,), _ = await numbers(LlamaServerEngine(ModelStore(Catalogue(), tmp_path)), spec, Embedding((text,)))
     among, _ = await numbers(LlamaServerEngine(ModelStore(Catalogue(), tmp_path)), spec, Embedding(("dog", text, "a cat", "the dog sat")))
     assert among[1] == pytest.approx(alone, abs=1e-3)
-
-
-@needs_xllamacpp
-async def test_a_model_without_embeddings_refuses_them(tiny_model: Path, tmp_path: Path) -> None:
-    with pytest.raises(InvalidField, match="pooling"):
-        await numbers(LlamaServerEngine(ModelStore(Catalogue(), tmp_path)), llama_server_spec(tiny_model))
 
 
 def test_dimensions_are_asked_for_where_they_are_wanted() -> None:

@@ -154,6 +154,23 @@ class LiveCatalogue(Catalogue):
     def __init__(self, catalogue: Catalogue) -> None:
         super().__init__(catalogue)
         self._complete: Callable[[ModelSpec], ModelSpec] = lambda spec: spec
+        self._server_contexts: dict[str, int] = {}  # by source
+
+    def set_server_context(self, spec: ModelSpec, tokens: int) -> bool:
+        """Record the context length that a remote model's server lists. Return whether that changes `as_reported`.
+
+        The length is for display only: the spec keeps no limit, because the server enforces its own.
+        """
+        if spec.context_tokens or self._server_contexts.get(spec.source, 0) == tokens:
+            return False
+        sources = {known.source for known in self._specs.values()}
+        self._server_contexts = {source: known for source, known in self._server_contexts.items() if source in sources}
+        self._server_contexts[spec.source] = tokens
+        return True
+
+    def _reported_entry(self, spec: ModelSpec, load_time_s: float) -> CatalogueModel:
+        entry = super()._reported_entry(spec, load_time_s)
+        return entry if entry.context_tokens else replace(entry, context_tokens=self._server_contexts.get(spec.source, 0))
 
     def complete_with(self, complete: Callable[[ModelSpec], ModelSpec]) -> None:
         """Set the function that fills in a GGUF entry's missing `context_bytes` on lookup."""

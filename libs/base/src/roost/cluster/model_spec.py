@@ -106,6 +106,7 @@ OPTIONS: Final[Mapping[str, Mapping[str, OptionRule]]] = {
         "cache_type_k": OptionRule(choices=CACHE_TYPES),
         "cache_type_v": OptionRule(choices=CACHE_TYPES),
         "pooling": OptionRule(choices=POOLINGS),
+        "mmproj": OptionRule(),
         "routes": OptionRule(),
     },
     LLAMACPP: {
@@ -187,6 +188,10 @@ class ModelSpec:
             if rule is None:
                 raise InvalidField(f"options.{name}", unknown_key(f"an option of the {self.engine} engine", name, OPTIONS[self.engine]))
             rule.check(f"options.{name}", value)
+        if not self.mmproj.isprintable() or (self.mmproj and (is_fetched(self.mmproj) or not self.mmproj.endswith(".gguf"))):
+            raise InvalidField(
+                "options.mmproj", f"must be the path of a .gguf file, or its name beside the model (got {self.mmproj[:120]!r})"
+            )
         if not all(_ROUTE.fullmatch(path) for path in self.extra_routes):
             raise InvalidField("options.routes", 'must be paths separated by commas, such as "/classify, /v1/pooling"')
 
@@ -208,6 +213,11 @@ class ModelSpec:
     def has_embeddings(self) -> bool:
         """Whether the model may serve embeddings. Always True for a remote model, whose server decides."""
         return self.engine == OPENAI or (self.engine == LLAMA_SERVER and self.options.get("pooling") != RANK)
+
+    @property
+    def mmproj(self) -> str:
+        """The multimodal projector file in `options.mmproj`, or ""."""
+        return str(self.options.get("mmproj", ""))
 
     @property
     def extra_routes(self) -> list[str]:

@@ -85,8 +85,18 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
     catalogue = file.catalogue
     store = ModelStore(catalogue, settings.models_dir.expanduser(), packages=settings.allowed_packages)
     catalogue.complete_with(MemoryPlan(store.existing_file, settings.memory_budget_bytes))
+
+    def report_context(spec: ModelSpec, tokens: int) -> None:
+        if catalogue.set_server_context(spec, tokens):
+            for link in links:
+                link.resend_catalogue()
+
     engines = engines or build_engines(
-        store, threads=settings.threads, time_scale=settings.time_scale, stall_timeout_s=settings.engine_silence_s
+        store,
+        threads=settings.threads,
+        time_scale=settings.time_scale,
+        stall_timeout_s=settings.engine_silence_s,
+        on_context=report_context,
     )
     runtime = build_runtime(settings, catalogue, engines, metrics)
     gpu = GpuMeter(await asyncio.to_thread(find_devices))

@@ -10,6 +10,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from roost.cluster.errors import UnknownModel
+from roost.cluster.model_spec import OPENAI
 from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.builtin_models import unlisted_names
 from roost.cluster.names import nearest_names
@@ -40,7 +41,7 @@ class KnownModels:
     def __init__(self, own: Iterable[CatalogueModel] = ()) -> None:
         self._own = {model.name: model for model in own}
         self._shared: dict[tuple[CatalogueModel, ...], SharedCatalogue] = {}
-        self._catalogued: Mapping[str, CatalogueModel] = dict(self._own)
+        self._catalogued: dict[str, CatalogueModel] = dict(self._own)
         self._unlisted: Mapping[str, CatalogueModel] = {}  # built-in simulated models whose names nothing else uses
         self.bounded: tuple[CatalogueModel, ...] = ()  # own entries with `min_copies` or `max_copies`
         self.aliases: dict[str, str] = {}  # alias -> name; updated in place, so references stay valid
@@ -162,11 +163,19 @@ class KnownModels:
             catalogued.update(_listed(shared.models, unlisted))  # where catalogues differ, the oldest wins
         own = _listed(self._own, unlisted)
         self._catalogued = catalogued | {name: _with_size(model, catalogued.get(name)) for name, model in own.items()}
+        self._catalogued |= {name: self._with_context(model) for name, model in self._catalogued.items() if not model.context_tokens}
         self.bounded = tuple(model for model in self._own.values() if model.min_copies or model.max_copies)
         self.aliases.clear()
         self.aliases.update(names_by_alias(self._catalogued.values()))
         self._unlisted = {name: model for name, model in unlisted.items() if name not in self._catalogued and name not in self.aliases}
         self._union = None
+
+    def _with_context(self, model: CatalogueModel) -> CatalogueModel:
+        """Give a remote model without a context length the shortest one that a worker has learned from its server."""
+        if model.engine != OPENAI:
+            return model
+        reported = (shared.models.get(model.name, model).context_tokens for shared in self._shared.values())
+        return replace(model, context_tokens=min(filter(None, reported), default=0))
 
 
 def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueModel]) -> Mapping[str, CatalogueModel]:

@@ -11,9 +11,9 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMACPP
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.gguf.engine import batch_tokens_of
+from roost.worker.engines.gguf.engine import batch_tokens_of, projector_of
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory
+from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory, projector_compute_bytes
 from roost.worker.engines.llama_server.engine import cache_types_of
 
 SLACK: Final = 0.08  # share by which a sole model may exceed the budget; about 10% with estimation error
@@ -76,13 +76,18 @@ def estimate_file_memory(path: Path, spec: ModelSpec) -> MemoryNeeds:
     header, batch_tokens = read_shape(path), batch_tokens_of(spec)
     if spec.engine == LLAMACPP:
         return estimate_memory(header, weights_bytes=weights_bytes, context_tokens=spec.context_tokens, batch_tokens=batch_tokens)
-    return estimate_server_memory(
+    needs = estimate_server_memory(
         header,
         weights_bytes=weights_bytes,
         context_tokens=spec.context_tokens,
         batch_tokens=batch_tokens,
         cache_types=cache_types_of(spec),
         is_flash=spec.options.get("flash_attn") != "off",
+    )
+    if (projector := projector_of(spec, path)) is None:
+        return needs
+    return replace(
+        needs, process=needs.process + projector_compute_bytes(read_shape(projector)), weights=needs.weights + projector.stat().st_size
     )
 
 

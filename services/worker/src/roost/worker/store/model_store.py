@@ -28,6 +28,7 @@ from roost.cluster.models.sources import file_name, is_fetched, is_published
 from roost.cluster.sizes import format_size
 from roost.service.files import SHARED, make_folder, open_file
 from roost.worker.engines.gguf.architectures import is_known
+from roost.worker.engines.gguf.engine import projector_of
 from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
 from roost.worker.engines.gguf.installed import CONVERTING_MISSING, MISSING, PACKAGES
 from roost.worker.store.builder import POLL_S, Cancelled, ModelBuilder, Report, convert, fetch, quantize
@@ -37,6 +38,7 @@ from roost.worker.store.packages import AllowedPackages
 MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
 SPARE_BYTES: Final = 64 * 1000 * 1000  # disk space to leave free
 SMALLEST_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
+PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
 
 _PART_NUMBER: Final = re.compile(r"-\d{5}-of-\d{5}$")
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9._-]+")
@@ -90,21 +92,26 @@ class ModelStore:
                     self._validate_file(spec, path)
             elif kind == "package" and not self._assembled_path(rest).is_file():
                 self._packages.check(spec, rest)
+            if spec.mmproj and not _projector_source(spec):
+                self._validate_projector(spec, self._path_of(spec))
         except OSError as error:
             raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or self._models_dir}") from error
 
     def existing_file(self, spec: ModelSpec) -> Path | None:
         """Return the model's file if it is on disk, else None. A pending quantization may return its base file. Raises OSError."""
+        path = self._path_of(spec)
+        if path.is_file():
+            return path
+        return self.existing_file(self._catalogue.get(spec.quantized_from[0])) if spec.quantized_from and spec.size_bytes else None
+
+    def _path_of(self, spec: ModelSpec) -> Path:
+        """Return where the model's file is, or will be. Raises OSError."""
         kind, _, rest = spec.source.partition(":")
         if is_fetched(spec.source):
-            path = self._fetched_path(spec.source)
-        else:
-            path = self._models_dir / _path(rest) if kind == "path" else self._assembled_path(rest)
-        if kind == "quantize":
-            base = self._catalogue.get((spec.quantized_from or ("", ""))[0])
-            made = self._quantized_path(spec, base)
-            return made if made.is_file() else None if spec.size_bytes == 0 else self.existing_file(base)
-        return path if path.is_file() else None
+            return self._fetched_path(spec.source)
+        if spec.quantized_from:
+            return self._quantized_path(spec, self._catalogue.get(spec.quantized_from[0]))
+        return self._models_dir / _path(rest) if kind == "path" else self._assembled_path(rest)
 
     async def sha256_of(self, spec: ModelSpec, path: Path) -> str:
         """Return the file's SHA-256: the catalogue's value, or a hash cached by size and mtime.
@@ -131,6 +138,8 @@ class ModelStore:
         kind, _, rest = spec.source.partition(":")
         cancelled = cancelled or threading.Event()
         try:
+            if spec.mmproj:  # first, because it is the smaller file
+                self._prepare_projector(spec, report, cancelled)
             if kind == "path":
                 return self._local_file(spec, _path(rest))
             if kind == "package":
@@ -138,10 +147,30 @@ class ModelStore:
             if kind == "quantize":
                 return self._quantized(spec, report, cancelled)
             if is_fetched(spec.source):
-                return self._fetched(spec, report, cancelled)
+                return self._fetched(spec, report, cancelled, self._path_of(spec))
         except OSError as error:
             raise ModelLoadFailed(spec.name, f"{error.strerror or error}: {error.filename or self._models_dir}") from error
         raise ModelLoadFailed(spec.name, f"the {spec.engine} engine cannot read the source {spec.source!r}")
+
+    def _prepare_projector(self, spec: ModelSpec, report: Report, cancelled: threading.Event) -> None:
+        if source := _projector_source(spec):
+            try:
+                self._fetched(
+                    replace(spec, source=source, sha256="", size_bytes=0), report, cancelled, self._path_of(spec).with_name(spec.mmproj)
+                )
+            except ModelLoadFailed as error:
+                raise ModelLoadFailed(spec.name, f"options.mmproj: {error.why}") from error
+        self._validate_projector(spec, self._path_of(spec))
+
+    def _validate_projector(self, spec: ModelSpec, model_path: Path) -> None:
+        """Raise ModelLoadFailed unless the file in `options.mmproj` is a complete multimodal projector."""
+        path = projector_of(spec, model_path) or model_path
+        try:
+            architecture = self._header_of(spec, path).metadata.get("general.architecture")
+        except ModelLoadFailed as error:
+            raise ModelLoadFailed(spec.name, f"options.mmproj: {error.why}") from error
+        if architecture != PROJECTOR_ARCHITECTURE:
+            raise ModelLoadFailed(spec.name, f"options.mmproj: {path} is not a multimodal projector; use the model's mmproj-*.gguf file")
 
     def _validate_file(self, spec: ModelSpec, path: Path) -> None:
         """Raise ModelLoadFailed if the file is incomplete, unsupported, or inconsistent with the catalogue entry."""
@@ -202,8 +231,7 @@ class ModelStore:
         name = file_name(source)
         return self._models_dir / f"fetched-{short_digest(source.removesuffix(name).encode())}" / name
 
-    def _fetched(self, spec: ModelSpec, report: Report, cancelled: threading.Event) -> Path:
-        first = self._fetched_path(spec.source)
+    def _fetched(self, spec: ModelSpec, report: Report, cancelled: threading.Event, first: Path) -> Path:
         make_folder(first.parent)
         if is_published(spec.source):
             return self._converted(spec, first, report, cancelled)
@@ -302,6 +330,14 @@ def prepare_models(
 def _spec_for_source(source: str) -> ModelSpec:
     """Build a catalogue entry for a download source, named after its file. Raises InvalidField."""
     return ModelSpec(_PART_NUMBER.sub("", file_name(source).removesuffix(".gguf")), LLAMA_SERVER, source)
+
+
+def _projector_source(spec: ModelSpec) -> str:
+    """Return the download source of a projector that is named beside a downloaded GGUF file, or "" if the projector is local."""
+    if "/" in spec.mmproj or not is_fetched(spec.source) or is_published(spec.source):
+        return ""
+    folder, _, query = spec.source.rpartition(file_name(spec.source))
+    return f"{folder}{spec.mmproj}{query}"
 
 
 def _log(message: str) -> None:

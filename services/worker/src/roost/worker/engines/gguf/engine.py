@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from pathlib import Path
@@ -25,6 +26,11 @@ DEFAULT_BATCH_TOKENS: Final = {
 def batch_tokens_of(spec: ModelSpec) -> int:
     """Return the model's maximum prefill batch size in tokens."""
     return int(spec.options.get("batch_tokens", DEFAULT_BATCH_TOKENS[spec.engine]))
+
+
+def projector_of(spec: ModelSpec, model_path: Path) -> Path | None:
+    """Return the path of the model's multimodal projector, or None if it has none. A relative path starts at the model's folder."""
+    return model_path.parent / os.path.expanduser(spec.mmproj) if spec.mmproj else None  # noqa: PTH111  # Path's raises for an unknown user
 
 
 class FileSource(Protocol):

@@ -49,10 +49,14 @@ class Array:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """A parsed GGUF header. `needed_bytes` is the minimum file size, or 0 if only the metadata was read."""
+    """A parsed GGUF header. `needed_bytes` is the minimum file size, or 0 if only the metadata was read.
+
+    `has_classifier` is whether the file has a classification head, which a reranker needs. Only `read_header` sets it.
+    """
 
     metadata: Mapping[str, Scalar | Array]
     needed_bytes: int = 0
+    has_classifier: bool = False
 
     def get_int(self, key: str, default: int = 0) -> int:
         """Return an integer architecture parameter, such as "block_count". For a per-layer array, return the maximum."""
@@ -86,9 +90,9 @@ def read_header(path: Path) -> Header:
         alignment = metadata.get("general.alignment", 32)
         if not isinstance(alignment, int) or alignment <= 0:
             raise BadGguf(f"invalid alignment {alignment!r}")
-        ends = [reader.tensor_end() for _ in range(reader.tensors)]
+        ends = dict(reader.tensor_end() for _ in range(reader.tensors))
         data_at = -(-reader.at // alignment) * alignment
-        return Header(metadata, data_at + max(ends) if ends else reader.at)
+        return Header(metadata, data_at + max(ends.values()) if ends else reader.at, any(name.startswith("cls.") for name in ends))
 
 
 def chat_template_of(path: Path) -> str:
@@ -138,9 +142,9 @@ class _Reader:
                 return
             yield key, self._value(kind)
 
-    def tensor_end(self) -> int:
-        """Read the next tensor's info and return its end offset in the data section, or its start offset if the type is unknown."""
-        self._string(MAX_KEY_BYTES)
+    def tensor_end(self) -> tuple[str, int]:
+        """Return the next tensor's name and its end offset in the data section, or its start offset if the type is unknown."""
+        name = self._string(MAX_KEY_BYTES)
         dimensions = int(self._number("<I"))
         if dimensions > MAX_DIMENSIONS:
             raise BadGguf(f"a tensor has {dimensions} dimensions")
@@ -149,7 +153,7 @@ class _Reader:
             weights *= int(self._number("<Q"))
         block = _BLOCKS.get(int(self._number("<I")))
         begins_at = int(self._number("<Q"))
-        return begins_at if block is None else begins_at + weights // block[0] * block[1]
+        return name, begins_at if block is None else begins_at + weights // block[0] * block[1]
 
     def _value(self, kind: int) -> Scalar | Array:
         if kind == _STRING:

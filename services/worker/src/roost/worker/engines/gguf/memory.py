@@ -58,6 +58,13 @@ def estimate_server_memory(
     )
 
 
+def projector_compute_bytes(header: Header) -> int:
+    """Estimate the activations of a multimodal projector for one image at its nominal size."""
+    patches = (header.get_int("vision.image_size") // max(1, header.get_int("vision.patch_size"))) ** 2
+    row = WORKING_ROWS * header.get_int("vision.embedding_length") + 2 * header.get_int("vision.feed_forward_length")
+    return patches * row * FLOAT_BYTES
+
+
 def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str] = ("f16", "f16")) -> int:
     """Return the KV cache size of one full context. Sliding-window layers count at full length, as Roost configures them."""
     tokens = -(-context_tokens // CONTEXT_STEP) * CONTEXT_STEP

@@ -17,7 +17,7 @@ import xllamacpp
 from roost.cluster.fingerprints import PROCESSOR
 from roost.cluster.model_spec import RANK
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
-from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header
+from roost.worker.engines.gguf.header import CHAT_TEMPLATE, Header, read_header, shards_of
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, kv_cache_bytes
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
@@ -31,6 +31,8 @@ _FILE_POOLINGS: Final = {1: "mean", 2: "cls", 3: "last", 4: RANK}  # llama.h, ll
 
 def with_pooling(command: Message, header: Header) -> Message:
     """Fill in `pooling` from the file. It stays empty for a chat model, which embeds by its last token. Raises ValueError."""
+    if command["pooling"] == RANK and not any(read_header(part).has_classifier for part in shards_of(Path(get_str(command, "path")))):
+        raise ValueError(f'options.pooling is "{RANK}", but the file is not a reranker: it has no classification head')
     if command["pooling"]:
         return command
     pooling = _FILE_POOLINGS.get(header.get_int("pooling_type"), "")
@@ -40,8 +42,8 @@ def with_pooling(command: Message, header: Header) -> Message:
 
 
 def with_cpu_batch_size(command: Message) -> Message:
-    """Reduce the batch size for CPU inference, unless it was set explicitly or this is an embedding model (an input must fit in one batch)."""
-    is_fitting = command["is_batch_chosen"] or command["pooling"] or (command["n_gpu_layers"] and has_gpu())
+    """Reduce the batch size for CPU inference, unless it was set explicitly or an embedding input or an image must fit in one batch."""
+    is_fitting = command["is_batch_chosen"] or command["pooling"] or command["mmproj"] or (command["n_gpu_layers"] and has_gpu())
     return command if is_fitting else {**command, "batch_tokens": max(CPU_BATCH_TOKENS, get_int(command, "parallel"))}
 
 
@@ -50,6 +52,7 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parallel, threads, layers = get_int(command, "parallel"), get_int(command, "threads"), get_int(command, "n_gpu_layers")
     parameters = xllamacpp.CommonParams()
     parameters.model.path = get_str(command, "path")
+    parameters.mmproj.path, parameters.mmproj_use_gpu = get_str(command, "mmproj"), layers != 0
     parameters.hostnames, parameters.port, parameters.api_keys = [HOST], 0, [get_str(command, "key")]
     parameters.ui, parameters.endpoint_slots, parameters.slot_save_path = False, True, get_str(command, "slot_folder")
     parameters.n_parallel, parameters.n_ctx = parallel, parallel * get_int(command, "context_tokens")

@@ -18,7 +18,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import LLAMA_SERVER
-from roost.worker.engines.gguf.engine import FileSource, GgufEngine, batch_tokens_of
+from roost.worker.engines.gguf.engine import FileSource, GgufEngine, batch_tokens_of, projector_of
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.http.pool import ConnectionPool
 from roost.worker.engines.http.request_rewrite import UpstreamBody
@@ -150,6 +150,7 @@ def _load_command(spec: ModelSpec, path: Path, threads: int, key: str) -> Messag
     return {
         "do": "load",
         "path": str(path),
+        "mmproj": str(projector_of(spec, path) or ""),
         "key": key,
         "slot_folder": FOLDER,
         "parallel": spec.max_parallel,

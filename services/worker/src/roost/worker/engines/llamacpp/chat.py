@@ -13,7 +13,16 @@ from roost.worker.engines.llamacpp.bindings import Weights
 from roost.worker.engines.llamacpp.generation import InvalidPrompt
 from roost.worker.engines.process.frames import Message, get_str
 
-_END: Final = "tokenizer.ggml.eos_token_id"
+# Template variable -> GGUF key of the token's id. "seperator" is the format's own spelling.
+_SPECIAL_TOKENS: Final = {
+    "bos_token": "tokenizer.ggml.bos_token_id",
+    "eos_token": "tokenizer.ggml.eos_token_id",
+    "unk_token": "tokenizer.ggml.unknown_token_id",
+    "sep_token": "tokenizer.ggml.seperator_token_id",
+    "pad_token": "tokenizer.ggml.padding_token_id",
+    "cls_token": "tokenizer.ggml.cls_token_id",
+    "mask_token": "tokenizer.ggml.mask_token_id",
+}
 
 
 class ChatRenderer:
@@ -40,6 +49,8 @@ class ChatRenderer:
             source = self._override or chat_template_of(self._path)
             if not source:
                 raise TemplateFailed(NO_CHAT_TEMPLATE)
-            end = read_header(self._path).metadata.get(_END)
-            self._template = ChatTemplate(source, end_mark=self._weights.special_text(end) if isinstance(end, int) else "")
+            metadata = read_header(self._path).metadata
+            ids = {name: token for name, key in _SPECIAL_TOKENS.items() if isinstance(token := metadata.get(key), int)}
+            texts = {name: self._weights.special_text(token) for name, token in ids.items()}
+            self._template = ChatTemplate(source, texts, adds_bos=self._weights.tokenize("a")[:1] == [ids.get("bos_token")])
         return self._template

@@ -8,7 +8,7 @@ the option `residency`: "vllm-sleep" (POST /wake_up and /sleep, vLLM's sleep mod
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import httpx
@@ -21,18 +21,24 @@ from roost.worker.engines.openai.model import NO_SUCH_WAY, OpenAIModel
 from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.openai.stream import is_page, read_text, sentence_of
 from roost.worker.engines.openai.ttft_limit import TtftLimit
-from roost.worker.engines.openai.wire import Server, listed_models, refusal
+from roost.worker.engines.openai.wire import ListedModel, Server, listed_models, refusal
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.timeouts import scaled_timeout
 
 RESIDENCY_TIMEOUT_S: Final = 600.0  # the server loads weights meanwhile
 MAX_LISTING_BYTES: Final = 4 * 1024 * 1024
 
+ContextListener = Callable[[ModelSpec, int], None]
+
 
 class OpenAIEngine:
-    """Opens a client for each model. API keys come from `environment`, under the name that the entry's `api_key_env` gives."""
+    """Opens a client for each model. API keys come from `environment`, under the name that the entry's `api_key_env` gives.
 
-    def __init__(self, *, environment: Mapping[str, str]) -> None:
+    `on_context` receives the context length in the server's model list (0 if none) after each check or load.
+    """
+
+    def __init__(self, *, environment: Mapping[str, str], on_context: ContextListener | None = None) -> None:
+        self._on_context = on_context or (lambda _spec, _tokens: None)
         self._environment = environment
         self._models: set[OpenAIModel] = set()
 
@@ -53,14 +59,15 @@ class OpenAIEngine:
         """See `Engine.check`. The server must answer, take the key and list the model (if it lists any)."""
         server = Server.of(spec)
         async with await open_client(spec, self._environment) as client:
-            await _check(spec, server, client)
+            self._on_context(spec, (await _check(spec, server, client)).context_tokens)
 
     async def load(self, spec: ModelSpec) -> OpenAIModel:
         """See `Engine.load`. Checks, and has the server take the weights in where it can be told to."""
         server = Server.of(spec)
         client = await open_client(spec, self._environment)
         try:
-            owner = await _check(spec, server, client)
+            listed = await _check(spec, server, client)
+            self._on_context(spec, listed.context_tokens)
             pool = await open_pool(spec, self._environment)
             call = server.residency_call(is_wanted=True)
             if call is not None:
@@ -68,7 +75,7 @@ class OpenAIEngine:
         except BaseException:
             await client.aclose()
             raise
-        dialect = Completions(server, continues=CONTINUES_BY_OWNER.get(owner, Continues.NOTHING))
+        dialect = Completions(server, continues=CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         model = OpenAIModel(spec, server, client, dialect, first_words=TtftLimit(), pool=pool)
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
@@ -80,13 +87,13 @@ class OpenAIEngine:
             await model.close()
 
 
-async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> str:
-    """Check that the server responds and has the model. Return the model's `owned_by`, or "" if the server does not list it."""
+async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> ListedModel:
+    """Check that the server responds and has the model. Return the model's entry, which is empty if the server does not list it."""
     try:
         request = client.build_request("GET", f"{server.base_url}/models")
         async with scaled_timeout(server.check_timeout_s), answer_to(client, request) as answer:
             if answer.status_code in NO_SUCH_WAY:
-                return ""  # it answers, and does not list
+                return ListedModel()  # the server has no model list
             await _check_status(spec, server, answer)
             if is_page(answer):
                 raise ModelLoadFailed(
@@ -98,7 +105,7 @@ async def _check(spec: ModelSpec, server: Server, client: httpx.AsyncClient) -> 
     if listed and server.lists_all and not {server.model, f"{server.model}:latest"} & listed.keys():  # Ollama lists a name with its tag
         hint = 'if it serves models that it does not list, set options.listing = "incomplete"'
         raise ModelLoadFailed(spec.name, f"{server} has no model {server.model!r}; it has {', '.join(sorted(listed)[:10])} ({hint})")
-    return listed.get(server.model, "")
+    return listed.get(server.model) or listed.get(f"{server.model}:latest") or ListedModel()
 
 
 async def _call(spec: ModelSpec, server: Server, client: httpx.AsyncClient, call: tuple[str, Mapping[str, str | int]]) -> None:

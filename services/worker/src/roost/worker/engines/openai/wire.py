@@ -13,7 +13,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
-from roost.cluster.model_spec import LLAMA_SERVER
+from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS
 from roost.flow import config
 from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.sse import Chunk
@@ -178,20 +178,35 @@ def request_body(model: str, prompt: Prompt, sampling: Sampling) -> Mapping[str,
     return body
 
 
-def listed_models(text: str) -> dict[str, str]:
-    """Map each name in a /models response, including llama.cpp's aliases, to its `owned_by`. Empty if the text is no model list."""
+@dataclass(frozen=True, slots=True)
+class ListedModel:
+    """An entry of a server's model list: its `owned_by`, and its context length (0 if not given)."""
+
+    owner: str = ""
+    context_tokens: int = 0
+
+
+def listed_models(text: str) -> dict[str, ListedModel]:
+    """Map each name in a /models response, including llama.cpp's aliases, to its entry. Empty if the text is no model list."""
     try:
         listing = json.loads(text)
     except (ValueError, RecursionError):
         return {}
     models = listing.get("data") if isinstance(listing, dict) else None
     named = [model for model in models if isinstance(model, dict) and model.get("id")] if isinstance(models, list) else []
-    owners: dict[str, str] = {}
+    listed: dict[str, ListedModel] = {}
     for model in named:
         aliases = model.get("aliases")
         names = [model["id"], *(aliases if isinstance(aliases, list) else ())]
-        owners.update(dict.fromkeys(map(str, names), str(model.get("owned_by", ""))))
-    return owners
+        listed.update(dict.fromkeys(map(str, names), ListedModel(str(model.get("owned_by", "")), _context_tokens(model))))
+    return listed
+
+
+def _context_tokens(model: Mapping[str, object]) -> int:
+    """Return vLLM's `max_model_len` or llama.cpp's `meta.n_ctx`, or 0. `meta.n_ctx_train` is not the server's limit."""
+    meta = model.get("meta")
+    tokens = model.get("max_model_len") or (meta.get("n_ctx") if isinstance(meta, dict) else None)
+    return tokens if type(tokens) is int and 0 < tokens <= MAX_CONTEXT_TOKENS else 0
 
 
 class ResponseParser:
