@@ -1,2 +1,98 @@
-def anthropic_handlers(backend):
-    return {}
+"""Serve Anthropic's Messages API: forward the request, or translate it to a chat if the model's server lacks the route."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+from roost.cluster.errors import InvalidField
+from roost.gateway.adapters.anthropic_request import MessagesAsChat
+from roost.gateway.adapters.anthropic_response import MessageWriter, token_count
+from roost.gateway.adapters.from_chat import error_of, routing_headers, whole_of
+from roost.gateway.forwarding.backend import Backend, RouteUnsupported
+from roost.gateway.forwarding.summary import summarize_json
+from roost.gateway.http.call import EVENT_STREAM, JSON, HttpCall, Reply, StreamStart, Whole
+from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.errors import ApiError
+from roost.relay.routes import CHAT, COUNT_TOKENS, MESSAGES, Route
+
+MISSING_ROUTE_S: Final = 60.0  # how long requests are translated without trying the server's own route
+MAX_MISSING_ROUTES: Final = 4096
+_NO_SUCH_ROUTE: Final = frozenset({404, 405, 501})
+
+
+def anthropic_handlers(backend: Backend, clock: Callable[[], float] = time.monotonic) -> dict[tuple[str, str], Handler]:
+    """Return the handlers by method and path."""
+    adapter = _MessagesAdapter(backend, clock)
+    return {(route.method, route.path): partial(adapter.serve, route=route) for route in (MESSAGES, COUNT_TOKENS)}
+
+
+class _MessagesAdapter:
+    def __init__(self, backend: Backend, clock: Callable[[], float]) -> None:
+        self._backend = backend
+        self._clock = clock
+        self._missing_until: dict[tuple[str, str], float] = {}  # by model and path, oldest first
+
+    async def serve(self, call: HttpCall, route: Route) -> Reply:
+        has_started = False
+        if not self._is_known_missing(call, route):
+            try:
+                async with aclosing(self._backend.send(call, route)) as reply:
+                    async for item in reply:
+                        if type(item) is Whole and item.status >= 400:
+                            raise error_of(item)
+                        has_started = True
+                        yield item
+            except ApiError as error:  # a status comes before any event, so the client has at most keep-alive comments
+                if error.status not in _NO_SUCH_ROUTE and not isinstance(error, RouteUnsupported):
+                    raise
+                self._remember_missing(call, route)
+            else:
+                return
+        async with aclosing(self._message(call) if route is MESSAGES else self._count(call)) as reply:
+            async for item in reply:
+                if not (has_started and type(item) is StreamStart):
+                    yield item
+
+    def _is_known_missing(self, call: HttpCall, route: Route) -> bool:
+        try:
+            return bool(self._missing_until) and self._clock() < self._missing_until.get(_key(call, route), 0.0)
+        except InvalidField:  # the backend logs and reports it
+            return False
+
+    def _remember_missing(self, call: HttpCall, route: Route) -> None:
+        key = _key(call, route)
+        self._missing_until.pop(key, None)
+        self._missing_until[key] = self._clock() + MISSING_ROUTE_S
+        if len(self._missing_until) > MAX_MISSING_ROUTES:
+            del self._missing_until[next(iter(self._missing_until))]
+
+    async def _message(self, call: HttpCall) -> Reply:
+        request = MessagesAsChat(call.body)
+        writer, is_stream = MessageWriter(request.model, call.request_id, request.stop_sequences), request.is_stream
+        reply = self._backend.send(call, CHAT, request.chat_body(await self._backend.models.engine_of(request.model)))
+        del request  # a copy of the prompt
+        if not is_stream:
+            whole = await whole_of(reply)
+            yield Whole(200, [JSON, *routing_headers(whole.headers)], [writer.whole(whole)])
+            return
+        async with aclosing(reply):
+            async for item in reply:
+                if isinstance(item, Whole):
+                    raise error_of(item)
+                if isinstance(item, StreamStart):
+                    yield StreamStart([EVENT_STREAM, *routing_headers(item.headers)])
+                elif events := writer.feed(item):
+                    yield events
+        yield writer.finish()
+
+    async def _count(self, call: HttpCall) -> Reply:
+        whole = await whole_of(self._backend.send(call, CHAT, MessagesAsChat(call.body).counting_body()))
+        yield Whole(200, [JSON, *routing_headers(whole.headers)], [token_count(whole)])
+
+
+def _key(call: HttpCall, route: Route) -> tuple[str, str]:
+    return summarize_json(COUNT_TOKENS, call.body).model, route.path  # that route has no prompt fields to copy

@@ -1,2 +1,165 @@
-def ollama_handlers(backend):
-    return {}
+"""Serve Ollama's client API on top of the chat, completion and embedding routes. Nothing under /api/ is forwarded."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from roost.client import ModelSnapshot
+from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.names import check_model_name, nearest_names
+from roost.gateway.adapters import ollama_models
+from roost.gateway.adapters.from_chat import error_of, routing_headers, whole_of
+from roost.gateway.adapters.ollama_request import (
+    OllamaBody,
+    OllamaChatBody,
+    OllamaEmbedBody,
+    OllamaGenerateBody,
+    generation_body,
+    only_loads,
+)
+from roost.gateway.adapters.ollama_response import OllamaWriter, embed_response, single_embedding_response
+from roost.gateway.adapters.to_chat import decode_body
+from roost.gateway.forwarding.backend import Backend
+from roost.gateway.http.call import JSON, HttpCall, RawHeaders, Reply, StreamStart, Whole
+from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.errors import ApiError
+from roost.relay.routes import CHAT, EMBEDDINGS
+
+API_VERSION: Final = "0.12.11"  # clients enable features by Ollama's version, so this is not Roost's
+_NDJSON: Final = (b"content-type", b"application/x-ndjson")
+_LATEST: Final = ":latest"
+
+
+def ollama_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
+    """Return the handlers by method and path."""
+    adapter = _OllamaAdapter(backend)
+    return {
+        ("POST", "/api/chat"): partial(adapter.generate, is_chat=True),
+        ("POST", "/api/generate"): partial(adapter.generate, is_chat=False),
+        ("POST", "/api/embed"): partial(adapter.embed, is_batch=True),
+        ("POST", "/api/embeddings"): partial(adapter.embed, is_batch=False),
+        ("POST", "/api/show"): adapter.show,
+        ("POST", "/api/pull"): adapter.pull,
+        ("GET", "/api/tags"): adapter.tags,
+        ("GET", "/api/ps"): adapter.running,
+        ("GET", "/api/version"): adapter.version,
+    }
+
+
+class _OllamaAdapter:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def generate(self, call: HttpCall, *, is_chat: bool) -> Reply:
+        request, others = decode_body(call.body, OllamaChatBody) if is_chat else decode_body(call.body, OllamaGenerateBody)
+        writer = OllamaWriter(request.model or request.name, call.request_id, time.time(), is_chat=is_chat)
+        model, engine = await self._resolve(request)
+        if only_loads(request):
+            await self._load(call, request, model)
+            yield Whole(200, [JSON], [writer.loaded(time.time())])
+            return
+        reply, is_stream = self._backend.send(call, *generation_body(request, others, model, engine)), request.stream is not False
+        del request, others  # copies of the prompt
+        if not is_stream:
+            whole = await whole_of(reply)
+            yield Whole(200, [JSON, *routing_headers(whole.headers)], [writer.whole(whole, time.time())])
+            return
+        # NDJSON has no comments to keep a connection alive. The stream starts with its first line, so an earlier error keeps its status.
+        headers: RawHeaders = []
+        async with aclosing(reply):
+            async for item in reply:
+                if isinstance(item, Whole):
+                    raise error_of(item)
+                if isinstance(item, StreamStart):
+                    headers = [_NDJSON, *routing_headers(item.headers)]
+                elif lines := writer.feed(item, time.time()):
+                    if headers:
+                        yield StreamStart(headers)
+                        headers = []
+                    yield lines
+        lines = writer.finish(time.time())
+        if headers:
+            yield StreamStart(headers)
+        yield lines
+
+    async def embed(self, call: HttpCall, *, is_batch: bool) -> Reply:
+        started_at = time.time()
+        request, others = decode_body(call.body, OllamaEmbedBody)
+        given, misplaced = (request.input, request.prompt) if is_batch else (request.prompt, request.input)
+        if misplaced:
+            raise InvalidField("prompt" if is_batch else "input", "is on the wrong route; /api/embed takes input, /api/embeddings prompt")
+        name, (model, _) = request.model or request.name, await self._resolve(request)
+        inputs = [given] if given and isinstance(given, str) else given or []
+        if not inputs:
+            _reject_unloading(request)
+        body = msgspec.json.encode({**others, "model": model, "input": inputs or ["a"], "encoding_format": "float"})
+        whole = await whole_of(self._backend.send(call, EMBEDDINGS, body))
+        if not inputs:  # only loads the model
+            yield _json({"model": name, "embeddings": []} if is_batch else {"embedding": []})
+            return
+        response = embed_response(whole, name, len(inputs), time.time() - started_at) if is_batch else single_embedding_response(whole)
+        yield Whole(200, [JSON, *routing_headers(whole.headers)], [response])
+
+    async def show(self, call: HttpCall) -> Reply:
+        yield _json(ollama_models.show(await self._snapshot(call)))
+
+    async def pull(self, call: HttpCall) -> Reply:
+        """Succeed for a model in the catalogue, because applications pull before their first request. Workers download on demand."""
+        await self._snapshot(call)
+        yield _json({"status": "success"})
+
+    async def tags(self, _: HttpCall) -> Reply:
+        yield _json(ollama_models.tags(await self._backend.models.fresh()))
+
+    async def running(self, _: HttpCall) -> Reply:
+        yield _json(ollama_models.running(await self._backend.models.fresh()))
+
+    async def version(self, _: HttpCall) -> Reply:
+        yield _json({"version": API_VERSION})
+
+    async def _resolve(self, request: OllamaBody) -> tuple[str, str]:
+        """Return the name that the catalogue has for the request's model, and its engine ("" if unknown)."""
+        spellings = _spellings(request)
+        for name in spellings:
+            if engine := await self._backend.models.engine_of(name):
+                return name, engine
+        return min(spellings, key=len), ""
+
+    async def _snapshot(self, call: HttpCall) -> ModelSnapshot:
+        spellings = _spellings(decode_body(call.body, OllamaBody)[0])
+        models = {name: snapshot for snapshot in await self._backend.models.fresh() for name in snapshot.names}
+        for name in spellings:
+            if name in models:
+                return models[name]
+        raise UnknownModel(spellings[0], nearest_names(spellings[0], models))
+
+    async def _load(self, call: HttpCall, request: OllamaBody, model: str) -> None:
+        """Load the model with a request for 1 token. That needs no operator's role, and the caller's limits apply."""
+        _reject_unloading(request)
+        body = {"model": model, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
+        try:
+            await whole_of(self._backend.send(call, CHAT, json.dumps(body).encode()))
+        except ApiError as error:
+            if error.status != 400:  # a server that rejects the chat, as for an embedding model, has loaded the model
+                raise
+
+
+def _spellings(request: OllamaBody) -> tuple[str, str]:
+    """Return the model's name as given, and with `:latest` removed or added."""
+    name = check_model_name(request.model or request.name)
+    return name, name.removesuffix(_LATEST) if name.endswith(_LATEST) else name + _LATEST
+
+
+def _reject_unloading(request: OllamaBody) -> None:
+    if request.asks_to_unload:
+        raise InvalidField("keep_alive", "cannot unload a model that other callers share; an operator can run `roost unload`")
+
+
+def _json(value: object) -> Whole:
+    return Whole(200, [JSON], [json.dumps(value).encode() + b"\n"])

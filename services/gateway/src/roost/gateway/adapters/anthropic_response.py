@@ -1,0 +1,147 @@
+"""Translate a chat response into an Anthropic message, or into its events. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from roost.gateway.adapters.from_chat import BadServerOutput, ChatOutput, CollectedCall
+from roost.gateway.adapters.to_chat import Json
+from roost.gateway.http.call import Whole
+from roost.relay.sse import split_events, write_event
+
+_STOP_REASONS: Final = {"length": "max_tokens", "content_filter": "refusal"}
+
+
+class MessageWriter:
+    """Writes one message: call `whole`, or `feed` for each chunk and then `finish`. All raise ApiError.
+
+    Anthropic's blocks follow one another, but a chat may interleave its tool calls. So the first call is streamed as it arrives, and
+    whatever follows its start is held until the end.
+    """
+
+    def __init__(self, model: str, request_id: str, stop_sequences: Sequence[str]) -> None:
+        self._head = {"id": f"msg_{request_id}", "type": "message", "role": "assistant", "model": model}
+        self._stop_sequences = stop_sequences
+        self._output = ChatOutput(request_id)
+        self._events: list[bytes] = []
+        self._has_started = False
+        self._index = -1
+        self._open_type = ""
+        self._sent_fragments = 0  # of the first call
+        self._held: dict[str, list[str]] = {"thinking": [], "text": []}
+
+    def whole(self, response: Whole) -> bytes:
+        """Return the message for a response that is not streamed."""
+        piece = self._output.read_whole(response)
+        content = [_text_block(kind, text) for kind, text in (("thinking", piece.thinking), ("text", piece.text)) if text]
+        content += [_tool_block(call, arguments) for call, arguments in self._output.complete_calls()]
+        return json.dumps({**self._head, "content": content, **self._stop(), "usage": self._usage()}).encode()
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Return the events for a chunk of the chat's events. Keep-alive comments pass through."""
+        for event, data in split_events(chunk):
+            if data is not None:
+                self._read(data)
+            elif event.startswith(b":"):
+                self._events.append(event)
+        if not self._events and self._output.calls:  # keeps the connection alive while calls are held
+            self._emit("ping")
+        return self._take()
+
+    def finish(self) -> bytes:
+        """Return the last events."""
+        if not self._output.finish_reason:
+            raise BadServerOutput("ended its stream without a finish reason")
+        for call, arguments in self._output.complete_calls():
+            if not (self._sent_fragments and call is self._output.calls[0]):
+                self._open(_tool_block(call, {}))
+                self._delta({"type": "input_json_delta", "partial_json": json.dumps(arguments)})
+        for kind, texts in self._held.items():
+            self._write_text(kind, "".join(texts))
+        self._close()
+        self._emit("message_delta", delta=self._stop(), usage=self._usage())
+        self._emit("message_stop")
+        return self._take()
+
+    def _read(self, data: Json) -> None:
+        piece = self._output.read(data)
+        if not self._has_started:
+            self._has_started = True
+            self._emit(
+                "message_start", message={**self._head, "content": [], "stop_reason": None, "stop_sequence": None, "usage": self._usage()}
+            )
+        for kind, text in (("thinking", piece.thinking), ("text", piece.text)):
+            if not self._sent_fragments:
+                self._write_text(kind, text)
+            elif text:
+                self._held[kind].append(text)
+        first = self._output.calls[0] if self._output.calls else None
+        if first is not None and first.name and (fragment := "".join(first.fragments[self._sent_fragments :])):
+            if not self._sent_fragments:
+                if fragment.isspace():  # the SDK cannot parse white space alone
+                    return
+                self._open(_tool_block(first, {}))
+            self._sent_fragments = len(first.fragments)
+            self._delta({"type": "input_json_delta", "partial_json": fragment})
+
+    def _write_text(self, kind: str, text: str) -> None:
+        if text:
+            if self._open_type != kind:
+                self._open(_text_block(kind, ""))
+            self._delta({"type": f"{kind}_delta", kind: text})
+
+    def _open(self, block: Json) -> None:
+        self._close()
+        self._index, self._open_type = self._index + 1, block["type"]
+        self._emit("content_block_start", index=self._index, content_block=block)
+
+    def _delta(self, delta: Json) -> None:
+        self._emit("content_block_delta", index=self._index, delta=delta)
+
+    def _close(self) -> None:
+        if self._open_type:
+            self._emit("content_block_stop", index=self._index)
+
+    def _emit(self, name: str, **fields: object) -> None:
+        self._events.append(write_event({"type": name, **fields}, name))
+
+    def _take(self) -> bytes:
+        events, self._events = self._events, []
+        return b"".join(events)
+
+    def _stop(self) -> Json:
+        output = self._output
+        reason = _STOP_REASONS.get(output.finish_reason) or ("tool_use" if output.calls else "end_turn")
+        if reason == "end_turn" and output.matched_stop in self._stop_sequences:
+            return {"stop_reason": "stop_sequence", "stop_sequence": output.matched_stop}
+        return {"stop_reason": reason, "stop_sequence": None}
+
+    def _usage(self) -> Json:
+        """Anthropic's `input_tokens` excludes cached tokens, and a chat's `prompt_tokens` includes them."""
+        prompt = self._output.tokens("prompt_tokens")
+        cached = min(prompt, self._output.tokens("cached_tokens", "prompt_tokens_details"))
+        return {
+            "input_tokens": prompt - cached,
+            "cache_creation_input_tokens": 0,
+            "cache_read_input_tokens": cached,
+            "output_tokens": self._output.tokens("completion_tokens"),
+        }
+
+
+def token_count(response: Whole) -> bytes:
+    """Return the response of /v1/messages/count_tokens from a chat's usage. Raises ApiError."""
+    output = ChatOutput("")
+    output.read_whole(response)
+    if not output.tokens("prompt_tokens"):
+        raise BadServerOutput("reports no usage, so tokens cannot be counted")
+    return json.dumps({"input_tokens": output.tokens("prompt_tokens")}).encode()
+
+
+def _text_block(kind: str, text: str) -> Json:
+    return {"type": kind, kind: text, **({"signature": ""} if kind == "thinking" else {})}
+
+
+def _tool_block(call: CollectedCall, arguments: Json) -> Json:
+    return {"type": "tool_use", "id": call.id, "name": call.name, "input": arguments}

@@ -1,0 +1,150 @@
+"""Read a chat or completion response, whole or streamed, for the Anthropic and Ollama adapters."""
+
+from __future__ import annotations
+
+import json
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+from roost.gateway.adapters.to_chat import Json
+from roost.gateway.http.call import RawHeaders, Reply, Whole
+from roost.gateway.http.errors import ApiError, api_error_of_response
+
+
+class BadServerOutput(ApiError):
+    """The model server's response cannot be translated."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(502, "server_error", "engine_failed", f"the model server {problem}")
+
+
+@dataclass(slots=True)
+class CollectedCall:
+    """A tool call, of which `fragments` has the arguments so far."""
+
+    id: str
+    name: str = ""
+    fragments: list[str] = field(default_factory=list)
+
+    def arguments(self) -> Json | None:
+        """Return the arguments, or None unless they are a whole JSON object."""
+        try:
+            parsed = json.loads("".join(self.fragments).strip() or "{}", parse_constant=_reject_constant)
+        except (ValueError, RecursionError):
+            return None
+        return parsed if isinstance(parsed, dict) else None
+
+
+@dataclass(frozen=True, slots=True)
+class TextPiece:
+    """What one event adds to the response, apart from tool calls."""
+
+    thinking: str
+    text: str
+    logprobs: list[Any]
+
+
+class ChatOutput:
+    """Collects the tool calls, finish reason and usage of one response. Text is returned and not kept."""
+
+    def __init__(self, request_id: str) -> None:
+        self._request_id = request_id
+        self._by_index: dict[int, CollectedCall] = {}
+        self.calls: list[CollectedCall] = []
+        self.finish_reason = ""
+        self.matched_stop: object = None  # only vLLM and SGLang report it
+        self.usage: Json = {}
+        self.timings: Json = {}  # llama.cpp's
+
+    def read(self, data: Json) -> TextPiece:
+        """Read one event, or a whole response."""
+        self.usage = _object(data.get("usage")) or self.usage
+        self.timings = _object(data.get("timings")) or self.timings
+        choice = _object(next(iter(_list(data.get("choices"))), None))
+        message = _object(choice.get("delta") or choice.get("message"))
+        for position, call in enumerate(_list(message.get("tool_calls"))):
+            self._read_call(position, _object(call), is_whole="delta" not in choice)
+        if reason := _text(choice.get("finish_reason")):
+            self.finish_reason, self.matched_stop = reason, choice.get("stop_reason") or choice.get("matched_stop")
+        text = message.get("content") or message.get("refusal") or choice.get("text") or ""
+        if not isinstance(text, str):
+            raise BadServerOutput("sent content that is not a string")
+        thinking = _text(message.get("reasoning_content") or message.get("reasoning"))
+        return TextPiece(thinking, text, _list(_object(choice.get("logprobs")).get("content")))
+
+    def read_whole(self, whole: Whole) -> TextPiece:
+        """Read a response that is not streamed. Raises BadServerOutput."""
+        try:
+            data = _object(json.loads(whole.body))
+        except (ValueError, RecursionError):
+            data = {}
+        if not _list(data.get("choices")):
+            raise BadServerOutput("sent a response without choices")
+        return self.read(data)
+
+    def _read_call(self, position: int, delta: Json, *, is_whole: bool) -> None:
+        index = delta["index"] if type(delta.get("index")) is int else position
+        call_id, function, call = _text(delta.get("id")), _object(delta.get("function")), self._by_index.get(index)
+        name, arguments = _text(function.get("name")), function.get("arguments")
+        if call is None or is_whole or (name and call_id and call_id != call.id):  # some servers give every call the index 0
+            call = self._by_index[index] = CollectedCall(call_id or f"call_{self._request_id}_{len(self.calls)}")
+            self.calls.append(call)
+        if name != call.name:  # some servers repeat the name in every event
+            call.name += name
+        if arguments:
+            call.fragments.append(arguments if isinstance(arguments, str) else json.dumps(arguments))
+
+    def complete_calls(self) -> list[tuple[CollectedCall, Json]]:
+        """Return the calls with their arguments, without one that the token limit cut off. Raises BadServerOutput."""
+        complete = []
+        for call in self.calls:
+            is_cut = self.finish_reason == "length" and call is self.calls[-1]
+            arguments = None if is_cut and not call.fragments else call.arguments()
+            if arguments is not None and call.name:
+                complete.append((call, arguments))
+            elif not is_cut:
+                raise BadServerOutput("sent a tool call without a name, or with arguments that are not a JSON object")
+        return complete
+
+    def tokens(self, name: str, details: str = "") -> int:
+        """Return a count from the usage, or from its object `details`. Return 0 if the server reported none."""
+        count = (_object(self.usage.get(details)) if details else self.usage).get(name)
+        return count if type(count) is int and count > 0 else 0
+
+
+def error_of(whole: Whole) -> ApiError:
+    """Return a server's error, or its failure to stream, as an ApiError, which the client gets in its own protocol's format."""
+    return api_error_of_response(400 if whole.status == 422 else whole.status, whole.body)  # neither protocol has 422
+
+
+async def whole_of(reply: Reply) -> Whole:
+    """Return the response to a request that is not streamed. Raises ApiError, also for the server's own error."""
+    async with aclosing(reply):
+        wholes = [item async for item in reply if isinstance(item, Whole)]
+    if not wholes:
+        raise BadServerOutput("streamed a response that was requested whole")
+    if wholes[0].status >= 400:
+        raise error_of(wholes[0])
+    return wholes[0]
+
+
+def routing_headers(headers: RawHeaders) -> RawHeaders:
+    """Return Roost's own headers. The server's describe a body that the client does not get."""
+    return [header for header in headers if header[0].startswith(b"x-roost-")]
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(name)
+
+
+def _object(value: object) -> Json:
+    return value if isinstance(value, dict) else {}
+
+
+def _list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def _text(value: object) -> str:
+    return value if isinstance(value, str) else ""

@@ -1,0 +1,62 @@
+"""Describe the cluster's models as Ollama's /api/tags, /api/ps and /api/show do. Pure.
+
+The gateway knows no file dates, quantization or expiry times. Clients require those fields, so they have fixed values.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+from roost.client import ModelSnapshot
+from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP
+from roost.gateway.adapters.to_chat import Json
+from roost.relay.routes import HTTP_ENGINES
+
+_UNKNOWN_TIME: Final = "0001-01-01T00:00:00Z"  # Go's zero time, which Ollama's CLI shows as "Never"
+_FAMILY: Final = "roost"
+
+
+def tags(models: Iterable[ModelSnapshot]) -> Json:
+    """List every model and alias."""
+    return {"models": [{**_entry(snapshot, name), "modified_at": _UNKNOWN_TIME} for snapshot in models for name in snapshot.names]}
+
+
+def running(models: Iterable[ModelSnapshot]) -> Json:
+    """List the models that are loaded on any worker."""
+    fixed = {"expires_at": _UNKNOWN_TIME, "size_vram": 0}
+    loaded = [snapshot for snapshot in models if snapshot.ready_on]
+    return {"models": [{**_entry(one, one.model.name), **fixed, "context_length": one.model.context_tokens} for one in loaded]}
+
+
+def show(snapshot: ModelSnapshot) -> Json:
+    """Describe one model. Clients read the context length from the key that `general.architecture` names."""
+    model = snapshot.model
+    context = {f"{_FAMILY}.context_length": model.context_tokens} if model.context_tokens else {}
+    return {
+        "modelfile": "",
+        "parameters": "",
+        "template": "",
+        "details": _details(snapshot),
+        "model_info": {"general.architecture": _FAMILY, "general.basename": model.name, **context},
+        "capabilities": ["completion", "tools"] if model.engine in HTTP_ENGINES else ["completion"],
+        "modified_at": _UNKNOWN_TIME,
+    }
+
+
+def _entry(snapshot: ModelSnapshot, name: str) -> Json:
+    digest = hashlib.sha256(snapshot.model.name.encode()).hexdigest()  # an alias shares it, as a copy does in Ollama
+    return {"name": name, "model": name, "size": snapshot.model.size_bytes, "digest": digest, "details": _details(snapshot)}
+
+
+def _details(snapshot: ModelSnapshot) -> Json:
+    file_format = "gguf" if snapshot.model.engine in (LLAMA_SERVER, LLAMACPP) else ""
+    return {
+        "parent_model": "",
+        "format": file_format,
+        "family": _FAMILY,
+        "families": [_FAMILY],
+        "parameter_size": "",
+        "quantization_level": "",
+    }

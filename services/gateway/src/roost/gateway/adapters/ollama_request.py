@@ -1,0 +1,227 @@
+"""Translate Ollama's chat, generate and embed requests into OpenAI's. Pure.
+
+A top-level field that is not listed here goes to the model server as it is.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from roost.cluster.chat import MAX_MESSAGES
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import LLAMA_SERVER, OPENAI
+from roost.gateway.adapters.to_chat import (
+    EMPTY_OBJECT,
+    NULL,
+    Json,
+    is_object,
+    prefill_fields,
+    schema_format,
+    stream_fields,
+    thinking_fields,
+    tool_call,
+    without_none,
+)
+from roost.relay.json_fields import Fields, is_set, split_object, value_of
+from roost.relay.routes import CHAT, COMPLETIONS, Route
+
+SAMPLING_OPTIONS: Final = frozenset(
+    {
+        "frequency_penalty", "min_p", "mirostat", "mirostat_eta", "mirostat_tau", "presence_penalty", "repeat_last_n", "repeat_penalty",
+        "seed", "stop", "temperature", "tfs_z", "top_k", "top_p", "typical_p",
+    }
+)  # fmt: skip
+# These say how to load a model, which the catalogue decides, or are obsolete in Ollama itself.
+IGNORED_OPTIONS: Final = frozenset(
+    {
+        "embedding_only", "f16_kv", "logits_all", "low_vram", "main_gpu", "num_batch", "num_ctx", "num_gpu", "num_keep", "num_thread",
+        "numa", "penalize_newline", "use_mlock", "use_mmap", "vocab_only",
+    }
+)  # fmt: skip
+_IMAGE_TYPES: Final = {"iVBOR": "png", "R0lGO": "gif", "UklGR": "webp"}  # by the start of their base64; any other is sent as JPEG
+_ZERO_DURATION: Final = re.compile(r"0+(\.0+)?[a-z]*")
+
+
+class OllamaBody(Struct, kw_only=True):
+    """What every request has. `name` is the old spelling of `model`. Input is never truncated, whatever `truncate` and `shift` say."""
+
+    model: str = ""
+    name: str = ""
+    options: Raw = NULL
+    keep_alive: float | str | None = None
+    truncate: bool | None = None
+    shift: bool | None = None
+
+    @property
+    def asks_to_unload(self) -> bool:
+        """Whether `keep_alive` is 0."""
+        return _ZERO_DURATION.fullmatch(str(self.keep_alive)) is not None
+
+
+class _CalledFunction(Struct):
+    name: str
+    arguments: Raw = EMPTY_OBJECT
+
+
+class _OllamaCall(Struct):
+    function: _CalledFunction
+    id: str | None = None
+
+
+class _OllamaMessage(Struct):
+    role: str
+    content: str | None = None
+    thinking: str | None = None
+    images: list[str] | None = None
+    tool_calls: list[_OllamaCall] | None = None
+    tool_name: str | None = None
+    tool_call_id: str | None = None
+
+
+class _OllamaTool(Struct):
+    function: Raw
+
+
+class _GenerationBody(OllamaBody, kw_only=True):
+    stream: bool | None = None
+    format: Raw = NULL
+    think: bool | str | None = None
+    logprobs: bool | None = None
+    top_logprobs: int | None = None
+
+
+class OllamaChatBody(_GenerationBody, kw_only=True):
+    """A request to /api/chat."""
+
+    messages: Annotated[list[_OllamaMessage], Meta(max_length=MAX_MESSAGES)] | None = None
+    tools: list[_OllamaTool] | None = None
+
+
+class OllamaGenerateBody(_GenerationBody, kw_only=True):
+    """A request to /api/generate."""
+
+    prompt: str | None = None
+    suffix: str | None = None
+    system: str | None = None
+    template: str | None = None
+    context: list[int] | None = None
+    raw: bool | None = None
+    images: list[str] | None = None
+
+
+class OllamaEmbedBody(OllamaBody, kw_only=True):
+    """A request to /api/embed, which has `input`, or to /api/embeddings, which has `prompt`."""
+
+    input: str | list[str] | None = None
+    prompt: str | None = None
+
+
+def only_loads(request: OllamaChatBody | OllamaGenerateBody) -> bool:
+    """Return whether the request has no prompt, which in Ollama's API loads the model."""
+    return not (request.messages if isinstance(request, OllamaChatBody) else request.prompt or request.images or request.suffix)
+
+
+def generation_body(request: OllamaChatBody | OllamaGenerateBody, others: Fields, model: str, engine: str) -> tuple[Route, bytes]:
+    """Return the route and body to send. `engine` is the model's, or "" if unknown. Raises InvalidField."""
+    if "n" in others:
+        raise InvalidField("n", "is not part of Ollama's API; send 1 request per response")
+    route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request)
+    fields |= _option_fields(request.options, engine) | stream_fields(is_stream=request.stream is not False)
+    fields |= _format_fields(request.format, route, engine)
+    if request.think is not None and route is CHAT:
+        fields |= thinking_fields("think", engine, is_on=bool(request.think))
+        if request.think and isinstance(request.think, str):
+            fields["reasoning_effort"] = request.think
+    if request.logprobs:
+        fields |= without_none({"logprobs": True, "top_logprobs": request.top_logprobs or None})
+    return route, msgspec.json.encode({**others, **fields, "model": model})
+
+
+def _chat_fields(request: OllamaChatBody) -> Json:
+    messages = _messages(request.messages or [])
+    tools = [{"type": "function", "function": tool.function} for tool in request.tools or ()]
+    return {"messages": messages, **prefill_fields(messages), **({"tools": tools} if tools else {})}
+
+
+def _generate_fields(request: OllamaGenerateBody) -> tuple[Route, Json]:
+    if request.template:
+        raise InvalidField("template", "is not supported; apply the template yourself and set raw")
+    if request.context:
+        raise InvalidField("context", "is not supported; use /api/chat for a conversation")
+    if not (request.raw or request.suffix):
+        system = [_OllamaMessage("system", request.system)] if request.system else []
+        return CHAT, {"messages": _messages([*system, _OllamaMessage("user", request.prompt, images=request.images)])}
+    for name in ("system", "images", "think", "logprobs"):
+        if getattr(request, name):
+            raise InvalidField(name, "cannot be combined with raw or suffix; leave it out")
+    suffix = {"suffix": request.suffix} if request.suffix else {}
+    return COMPLETIONS, {"prompt": request.prompt or "", "max_tokens": None, **suffix}  # without the null, vLLM stops after 16 tokens
+
+
+def _messages(messages: list[_OllamaMessage]) -> list[Json]:
+    """Ollama's clients need not give tool calls an id, so a result belongs to the first unanswered call of its tool."""
+    translated: list[Json] = []
+    unanswered: dict[str, str] = {}  # tool names by call id
+    count = 0
+    for at, message in enumerate(messages):
+        fields: Json = {"role": message.role.lower(), "content": _content(message), "reasoning_content": message.thinking or None}
+        if message.tool_calls:
+            unanswered, fields["tool_calls"] = {}, []
+            for call in message.tool_calls:
+                count += 1
+                call_id = call.id or f"call{count:05d}"  # Mistral's templates require 9 letters or digits
+                unanswered[call_id] = call.function.name
+                field = f"messages[{at}].tool_calls.function.arguments"
+                fields["tool_calls"].append(tool_call(call_id, call.function.name, call.function.arguments, field))
+        if fields["role"] == "tool":
+            named = (each for each, name in unanswered.items() if name == message.tool_name)
+            given = message.tool_call_id if message.tool_call_id in unanswered else None
+            fields["tool_call_id"] = given or next(named, None) or next(iter(unanswered), message.tool_call_id or "call00000")
+            unanswered.pop(fields["tool_call_id"], None)
+        translated.append(without_none(fields))
+    return translated
+
+
+def _content(message: _OllamaMessage) -> str | list[Json]:
+    if not message.images:
+        return message.content or ""
+    urls = [f"data:image/{_IMAGE_TYPES.get(image[:5], 'jpeg')};base64,{image}" for image in message.images]
+    text = [{"type": "text", "text": message.content}] if message.content else []
+    return [*({"type": "image_url", "image_url": {"url": url}} for url in urls), *text]
+
+
+def _option_fields(raw_options: Raw, engine: str) -> Json:
+    if raw_options == NULL:
+        return {}
+    if not is_object(raw_options):
+        raise InvalidField("options", "must be a JSON object")
+    options = split_object(bytes(raw_options))
+    fields: Json = {}
+    for name, value in options.items():
+        if not is_set(options, name) or name in IGNORED_OPTIONS:
+            continue
+        if name in SAMPLING_OPTIONS:
+            fields[name] = value
+        elif name != "num_predict":
+            raise InvalidField(f"options.{name[:80]}", f"is unknown; use num_predict, {', '.join(sorted(SAMPLING_OPTIONS))}")
+        elif (tokens := value_of(options, name, int)) is None:
+            raise InvalidField("options.num_predict", "must be a whole number, or -1 for no limit")
+        elif tokens > 0:
+            fields["max_tokens"] = tokens
+    if engine == OPENAI and "repeat_penalty" in fields:  # the server may be llama.cpp or vLLM, and each ignores the other's name
+        fields["repetition_penalty"] = fields["repeat_penalty"]
+    return fields
+
+
+def _format_fields(wanted: Raw, route: Route, engine: str) -> Json:
+    if wanted in (NULL, Raw(b'""')):
+        return {}
+    if not is_object(wanted) and wanted != Raw(b'"json"'):
+        raise InvalidField("format", 'must be "json" or a JSON schema')
+    if route is COMPLETIONS and engine == LLAMA_SERVER:  # which ignores response_format on this route
+        return {"json_schema": wanted if is_object(wanted) else {"type": "object"}}
+    return {"response_format": schema_format(wanted) if is_object(wanted) else {"type": "json_object"}}

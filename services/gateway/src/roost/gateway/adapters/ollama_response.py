@@ -1,0 +1,136 @@
+"""Translate OpenAI's chat, completion and embedding responses into Ollama's. Pure: the time is an argument, in seconds since 1970."""
+
+from __future__ import annotations
+
+import json
+import math
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+from msgspec import Raw, Struct
+
+from roost.gateway.adapters.from_chat import BadServerOutput, ChatOutput, TextPiece
+from roost.gateway.adapters.to_chat import Json
+from roost.gateway.http.call import Whole
+from roost.relay.sse import split_events
+
+_NO_TEXT: Final = TextPiece("", "", [])
+_UNIT_TOLERANCE: Final = 1e-4  # a vector this close to length 1 keeps its bytes
+
+
+class OllamaWriter:
+    """Writes one response of /api/chat or /api/generate: call `whole`, or `feed` for each chunk and then `finish`. All raise ApiError."""
+
+    def __init__(self, model: str, request_id: str, started_at: float, *, is_chat: bool) -> None:
+        self._model = model
+        self._is_chat = is_chat
+        self._output = ChatOutput(request_id)
+        self._started_at = started_at
+        self._first_event_at: float | None = None
+
+    def loaded(self, now: float) -> bytes:
+        """Return the response to a request without a prompt."""
+        return self._line(_NO_TEXT, now, [], done=True, done_reason="load")
+
+    def whole(self, response: Whole, now: float) -> bytes:
+        """Return the response that is not streamed."""
+        piece = self._output.read_whole(response)
+        return self._line(piece, now, self._calls(), **self._summary(now))
+
+    def feed(self, chunk: bytes, now: float) -> bytes:
+        """Return the lines for a chunk of events. Ollama sends tool calls whole, so they are held until the end."""
+        pieces = [self._output.read(data) for _, data in split_events(chunk) if data is not None]
+        if pieces and self._first_event_at is None:
+            self._first_event_at = now
+        return b"".join([self._line(piece, now, [], done=False) for piece in pieces if piece != _NO_TEXT])
+
+    def finish(self, now: float) -> bytes:
+        """Return the last lines."""
+        if not self._output.finish_reason:
+            raise BadServerOutput("ended its stream without a finish reason")
+        calls = self._calls()
+        return (self._line(_NO_TEXT, now, calls, done=False) if calls else b"") + self._line(_NO_TEXT, now, [], **self._summary(now))
+
+    def _calls(self) -> list[Json]:
+        return [
+            {"id": call.id, "function": {"index": index, "name": call.name, "arguments": arguments}}
+            for index, (call, arguments) in enumerate(self._output.complete_calls())
+        ]
+
+    def _line(self, piece: TextPiece, now: float, calls: list[Json], **more: object) -> bytes:
+        thinking = {"thinking": piece.thinking} if piece.thinking else {}
+        line: Json = {"model": self._model, "created_at": datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
+        if self._is_chat:
+            line["message"] = {"role": "assistant", "content": piece.text, **thinking, **({"tool_calls": calls} if calls else {})}
+        else:
+            line |= {"response": piece.text, **thinking}
+        if piece.logprobs:
+            line["logprobs"] = piece.logprobs
+        return json.dumps(line | more, separators=(",", ":")).encode() + b"\n"
+
+    def _summary(self, now: float) -> Json:
+        """Use llama.cpp's timings if there are any. Otherwise the first event divides prefill from decoding."""
+        output = self._output
+        first_at = self._started_at if self._first_event_at is None else self._first_event_at
+        prefill_s, decode_s = (
+            reported / 1000 if isinstance(reported := output.timings.get(name), int | float) and math.isfinite(reported) else measured
+            for name, measured in (("prompt_ms", first_at - self._started_at), ("predicted_ms", now - first_at))
+        )
+        return {
+            "done": True,
+            "done_reason": output.finish_reason if output.finish_reason in ("length", "content_filter") else "stop",
+            "total_duration": _nanoseconds(now - self._started_at),
+            "load_duration": 0,
+            "prompt_eval_count": output.tokens("prompt_tokens"),
+            "prompt_eval_duration": _nanoseconds(prefill_s),
+            "eval_count": output.tokens("completion_tokens"),
+            "eval_duration": _nanoseconds(decode_s),
+        }
+
+
+class _EmbeddingRow(Struct):
+    embedding: Raw
+    index: int = 0
+
+
+class _EmbeddingUsage(Struct):
+    prompt_tokens: int | None = None
+
+
+class _EmbeddingList(Struct):
+    data: list[_EmbeddingRow]
+    usage: _EmbeddingUsage | None = None
+
+
+def embed_response(response: Whole, model: str, inputs: int, elapsed_s: float) -> bytes:
+    """Return the response of /api/embed, whose vectors have length 1. Raises BadServerOutput."""
+    vectors, tokens = _vectors(response, inputs, normalize=True)
+    durations = {"total_duration": _nanoseconds(elapsed_s), "load_duration": 0}
+    return msgspec.json.encode({"model": model, "embeddings": vectors, **durations, "prompt_eval_count": tokens})
+
+
+def single_embedding_response(response: Whole) -> bytes:
+    """Return the response of /api/embeddings, with the vector as the server sent it. Raises BadServerOutput."""
+    return msgspec.json.encode({"embedding": _vectors(response, 1, normalize=False)[0][0]})
+
+
+def _vectors(response: Whole, inputs: int, *, normalize: bool) -> tuple[list[Raw], int]:
+    """Parse one vector at a time, because floats take several times the memory of their text."""
+    vectors = []
+    try:
+        parsed = msgspec.json.decode(response.body, type=_EmbeddingList)
+        for row in sorted(parsed.data, key=lambda row: row.index):
+            numbers = msgspec.json.decode(row.embedding, type=list[float])
+            length = math.hypot(*numbers)
+            is_kept = not normalize or not length or abs(length - 1) < _UNIT_TOLERANCE
+            vectors.append(row.embedding if is_kept else Raw(msgspec.json.encode([number / length for number in numbers])))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadServerOutput(f"sent invalid embeddings: {error}") from None
+    if len(vectors) != inputs:
+        raise BadServerOutput(f"sent {len(vectors)} embeddings for {inputs} inputs")
+    return vectors, (parsed.usage.prompt_tokens if parsed.usage else 0) or 0
+
+
+def _nanoseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1e9))  # clients divide by durations
