@@ -20,7 +20,7 @@ from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
-from roost.worker.engines.openai.dialects import BATCHED, completion_body, left
+from roost.worker.engines.openai.dialects import BATCHED, completion_body, remaining_sampling
 from roost.worker.store.model_store import ModelStore
 
 pytestmark = needs_xllamacpp
@@ -116,10 +116,10 @@ async def test_tokens_are_told_with_how_likely_they_were(model: LlamaServerModel
 
 def test_a_continuation_draws_other_numbers_than_its_beginning() -> None:
     sampling = Sampling(max_tokens=10, temperature=1.0, seed=7)
-    rest = left(sampling, Resume(4, (1, 2, 3, 4)))
+    rest = remaining_sampling(sampling, Resume(4, (1, 2, 3, 4)))
     assert rest.max_tokens == 6
     assert rest.seed != sampling.seed
-    assert rest == left(sampling, Resume(4, (1, 2, 3, 4)))
+    assert rest == remaining_sampling(sampling, Resume(4, (1, 2, 3, 4)))
 
 
 def test_the_server_gets_no_default_of_its_own_that_cuts_tokens() -> None:

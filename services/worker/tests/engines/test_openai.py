@@ -260,7 +260,7 @@ async def test_a_server_far_away_is_asked_through_a_socks_proxy(stub: StubServer
 
 @pytest.mark.parametrize("proxy", ["socks4://127.0.0.1:9", "http://[::1"])
 async def test_a_proxy_that_makes_no_sense_is_told_where_it_is_needed(proxy: str) -> None:
-    with pytest.raises(ModelLoadFailed, match="the proxy that the environment names"):
+    with pytest.raises(ModelLoadFailed, match="proxy"):
         await OpenAIEngine(environment={"TEST_KEY": API_KEY, "http_proxy": proxy}).load(openai_spec("http://8.8.8.8", "tiny"))
 
 
@@ -294,13 +294,13 @@ async def test_a_server_that_moved_is_followed_with_the_whole_request(stub: Stub
 async def test_a_server_that_sends_round_in_circles_is_told(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub))
     stub.places["/v1/completions"] = "/v1/completions"
-    with pytest.raises(EngineFailed, match="307: go to /v1/completions"):
+    with pytest.raises(EngineFailed, match=r"307.*/v1/completions"):
         await events_of(model, "x", Sampling(max_tokens=5))
 
 
 async def test_a_page_is_no_list_of_models(stub: StubServer, engine: OpenAIEngine) -> None:
     stub.answers["/v1/models"], stub.headers = (200, "<html>welcome</html>"), "Content-Type: text/html\r\n"
-    with pytest.raises(ModelLoadFailed, match="answers with a page"):
+    with pytest.raises(ModelLoadFailed, match="HTML"):
         await engine.load(spec_of(stub))
 
 
@@ -353,7 +353,7 @@ async def test_a_model_that_the_server_does_not_list_may_be_served(stub: StubSer
 async def test_a_server_that_takes_the_connection_and_answers_nothing_is_given_up_soon(stub: StubServer, engine: OpenAIEngine) -> None:
     stub.silent_paths.add("/v1/models")
     for ask in (engine.check, engine.load):
-        with pytest.raises(ModelLoadFailed, match=r"did not answer within 0\.2 s"):
+        with pytest.raises(ModelLoadFailed, match=r"within 0\.2 s"):
             await ask(spec_of(stub, check_timeout_s=0.2))
 
 
@@ -362,9 +362,9 @@ async def test_a_server_that_falls_silent_and_answers_nobody_loses_the_model(stu
     stub.silent_paths |= {"/v1/models", "/v1/completions"}
     generation = asyncio.create_task(events_of(model, "x", Sampling(max_tokens=5)))
     async with asyncio.timeout(5):
-        assert "has answered nothing" in await model.wait_lost()
+        assert "not responded" in await model.wait_lost()
         await model.close()
-        with pytest.raises(EngineFailed, match="has answered nothing") as failed:
+        with pytest.raises(EngineFailed, match="not responded") as failed:
             await generation
     assert failed.value.is_model_lost
 
@@ -372,7 +372,7 @@ async def test_a_server_that_falls_silent_and_answers_nobody_loses_the_model(stu
 @asynccontextmanager
 async def impatient_model(stub: StubServer) -> AsyncIterator[OpenAIModel]:
     spec = spec_of(stub)
-    model = OpenAIModel(spec, Server.of(spec), await open_client(spec, {"TEST_KEY": API_KEY}), first_words=TtftLimit(silence_s=0.01))
+    model = OpenAIModel(spec, Server.of(spec), await open_client(spec, {"TEST_KEY": API_KEY}), ttft=TtftLimit(silence_s=0.01))
     yield model
     await model.close()
 
@@ -382,7 +382,7 @@ async def test_silence_is_told_and_who_comes_back_has_the_answer_that_was_under_
     async with impatient_model(stub) as model:
         asks = Sampling(max_tokens=5, request_id="mine")
         async with aclosing(model.generate("x", asks)) as events:
-            assert "does not answer" in cast("Stalled", await anext(events)).why
+            assert "not respond" in cast("Stalled", await anext(events)).why
         stub.held.set()
         assert text_in([event for event in await events_of(model, "x", asks) if not isinstance(event, Stalled)]) == " a"
     assert len(stub.asked) == 1
@@ -446,7 +446,7 @@ async def test_a_cancel_closes_the_connection(stub: StubServer, engine: OpenAIEn
 async def test_a_silent_server_is_given_up(stub: StubServer, engine: OpenAIEngine) -> None:
     model = await engine.load(spec_of(stub, timeout_s=0.2))
     stub.answers["/v1/completions"], stub.is_silent_after = (200, CHUNK), True
-    with pytest.raises(EngineFailed, match=r"said nothing for 0\.2 s"):
+    with pytest.raises(EngineFailed, match=r"for 0\.2 s"):
         await events_of(model, "x", Sampling(max_tokens=5))
 
 

@@ -10,8 +10,8 @@ from engine_subjects import openai_spec
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity
 from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
-from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, Tidy, error_text, read_event
-from roost.worker.engines.openai.wire import ResponseParser, Server, listed_models, refusal, request_body, retry_after_s
+from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, SseNormalizer, error_text, read_event
+from roost.worker.engines.openai.wire import ResponseParser, Server, error_for_status, listed_models, request_body, retry_after_s
 
 SPEC = openai_spec("http://10.0.0.1:8000")
 
@@ -55,8 +55,8 @@ def read(events: list[str], sampling: Sampling) -> tuple[str, Finished]:
         ("", '{"error": {"message": "out of memory"}}', [Chunk(error="out of memory")]),
         ("", '{"object": "error", "message": "out of memory"}', [Chunk(error="out of memory")]),
         ("", '{"choices": [{"text": "", "finish_reason": "error", "error": {"message": "gone"}}]}', [Chunk(error="gone")]),
-        ("", chunk("", '"abort"'), [Chunk(error='the text ended for the reason "abort"')]),
-        ("", chunk("", '"timeout"'), [Chunk(error='the text ended for the reason "timeout"')]),
+        ("", chunk("", '"abort"'), [Chunk(error='the finish reason is "abort"')]),
+        ("", chunk("", '"timeout"'), [Chunk(error='the finish reason is "timeout"')]),
         ("error", '{"message": "out of memory", "code": 500}', [Chunk(error="out of memory")]),
         ("error", "out of memory", [Chunk(error="out of memory")]),
         ("ping", "2026-11-30 10:00:00", []),
@@ -81,30 +81,30 @@ def test_a_count_of_tokens_that_is_none_is_not_taken(count: str) -> None:
 @pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
 def test_lines_are_passed_on_whole_however_they_arrive(size: int, end: bytes) -> None:
     sent = b"\xef\xbb\xbf" + end.join([b"data: {1}", b"", "data: \u2028é".encode(), b"", b"data: last"])
-    tidy = Tidy()
-    passed = [tidy.feed(sent[at : at + size]) for at in range(0, len(sent), size)]
-    assert b"".join(passed) + tidy.end() == sent.removeprefix(b"\xef\xbb\xbf") + b"\n\n"
+    normalizer = SseNormalizer()
+    passed = [normalizer.feed(sent[at : at + size]) for at in range(0, len(sent), size)]
+    assert b"".join(passed) + normalizer.end() == sent.removeprefix(b"\xef\xbb\xbf") + b"\n\n"
     assert all(lines.endswith((b"\n", b"\r")) for lines in passed if lines)
 
 
 def test_an_error_line_becomes_an_error_event() -> None:
-    assert Tidy().feed(b'data: 1\n\nerror: {"code": 500}\n\n') == b'data: 1\n\nevent: error\ndata: {"code": 500}\n\n'
+    assert SseNormalizer().feed(b'data: 1\n\nerror: {"code": 500}\n\n') == b'data: 1\n\nevent: error\ndata: {"code": 500}\n\n'
 
 
 @pytest.mark.parametrize("filler", [b"x", b"data: x\n"])
 def test_an_event_without_an_end_is_not_held_for_ever(filler: bytes) -> None:
     block = filler * (MAX_EVENT_BYTES // len(filler))
-    tidy = Tidy()
-    tidy.feed(block)
+    normalizer = SseNormalizer()
+    normalizer.feed(block)
     with pytest.raises(EventTooLong):
-        tidy.feed(filler * 2)
+        normalizer.feed(filler * 2)
 
 
 def test_many_events_may_be_longer_together() -> None:
-    tidy = Tidy()
+    normalizer = SseNormalizer()
     block = b"data: x\n\n" * 100_000
     for _ in range(MAX_EVENT_BYTES // len(block) + 2):
-        assert tidy.feed(block) == block
+        assert normalizer.feed(block) == block
 
 
 def test_text_usage_and_reason_are_read_in_any_order() -> None:
@@ -243,7 +243,7 @@ def test_an_error_in_the_stream_is_told() -> None:
     ],
 )
 def test_a_status_becomes_the_refusal_that_says_who_must_act(status: int, said: str, error: Exception) -> None:
-    answer = refusal(SPEC, status, said, 3.0)
+    answer = error_for_status(SPEC, status, said, 3.0)
     assert type(answer) is type(error)
     assert f"{status}" in str(answer)
     assert said in str(answer)
@@ -278,7 +278,7 @@ def test_a_date_beside_none_is_no_time() -> None:
 
 
 def test_a_refused_key_names_the_variable() -> None:
-    assert "TEST_KEY" in str(refusal(SPEC, 401, "no key"))
+    assert "TEST_KEY" in str(error_for_status(SPEC, 401, "no key"))
 
 
 @pytest.mark.parametrize(
@@ -339,7 +339,7 @@ def test_tokens_of_llama_server_have_ids_but_those_that_it_leaves_out() -> None:
         '{"content": "", "tokens": [], "stop": true, "stop_type": "limit", "tokens_predicted": 4, "tokens_evaluated": 9}',
     ]
     (progress,), *chunks = (read_event("", event) for event in events)
-    assert (progress.read, progress.of) == (4, 9)
+    assert (progress.prefill_done, progress.prefill_total) == (4, 9)
     answer = ResponseParser("remote", Sampling(max_tokens=4))
     tokens = [(token.id, token.text) for (read_chunk,) in chunks for token in answer.take(read_chunk)]
     assert tokens == [(7, "a"), (-1, ""), (-1, ""), (8, "\U0001f600")]

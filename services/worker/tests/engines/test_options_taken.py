@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.cluster.errors import InvalidField, NoCapacity
-from roost.worker.engines.openai.option_support import OptionsTaken
+from roost.worker.engines.openai.option_support import RejectedOptions
 
 BODY = {"model": "m", "prompt": "x", "max_tokens": 5, "top_p": 1.0, "stream_options": {"include_usage": True}}
 PENALTIES = {"repeat_penalty": 1.1, "repetition_penalty": 1.1}
@@ -30,10 +30,10 @@ def refusal(problem: str) -> InvalidField:
 def test_what_changes_no_answer_is_left_out_or_called_otherwise_from_then_on(
     body: dict[str, object], problem: str, changed: dict[str, object]
 ) -> None:
-    taken = OptionsTaken()
-    assert taken.fitted(body) == body
+    taken = RejectedOptions()
+    assert taken.adapt(body) == body
     assert taken.learn(body, refusal(problem))
-    assert taken.fitted(body) == {name: value for name, value in (body | changed).items() if value is not None}
+    assert taken.adapt(body) == {name: value for name, value in (body | changed).items() if value is not None}
 
 
 @pytest.mark.parametrize(
@@ -47,16 +47,16 @@ def test_what_changes_no_answer_is_left_out_or_called_otherwise_from_then_on(
     ],
 )
 def test_what_the_caller_wished_for_is_never_left_out(body: dict[str, object], problem: str) -> None:
-    taken = OptionsTaken()
+    taken = RejectedOptions()
     assert not taken.learn(body, refusal(problem))
-    assert taken.fitted(body) == body
+    assert taken.adapt(body) == body
 
 
 def test_the_same_refusal_teaches_once() -> None:
-    taken = OptionsTaken()
+    taken = RejectedOptions()
     assert taken.learn(BODY, refusal(ADVICE))
-    assert not taken.learn(taken.fitted(BODY), refusal(ADVICE))
+    assert not taken.learn(taken.adapt(BODY), refusal(ADVICE))
 
 
 def test_a_busy_server_refuses_no_option() -> None:
-    assert not OptionsTaken().learn(BODY, NoCapacity("m: no room for max_tokens and top_p", 1.0))
+    assert not RejectedOptions().learn(BODY, NoCapacity("m: no room for max_tokens and top_p", 1.0))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from roost.worker.engines.openai.proxies import is_excepted, is_near, proxy_named, proxy_to
+from roost.worker.engines.openai.proxies import is_local_host, matches_no_proxy, proxy_from_environment, proxy_to
 
 NEAR = """127.0.0.1 127.9.9.9 ::1 10.1.2.3 192.168.0.7 172.31.0.1 169.254.1.1 100.64.0.5 fd00::1 fe80::1%eth0 ::ffff:10.0.0.1
 localhost LOCALHOST box.localhost localhost."""
@@ -12,12 +12,12 @@ localhost LOCALHOST box.localhost localhost."""
 
 @pytest.mark.parametrize("host", NEAR.split())
 async def test_this_machine_and_this_network_are_near(host: str) -> None:
-    assert await is_near(host)
+    assert await is_local_host(host)
 
 
 @pytest.mark.parametrize("host", ["8.8.8.8", "2606:4700::1111", "no-such-host.invalid", "a" * 300, "xn--\udcff"])
 async def test_public_and_unknown_hosts_are_far(host: str) -> None:
-    assert not await is_near(host)
+    assert not await is_local_host(host)
 
 
 async def test_a_near_server_has_no_proxy_and_a_far_one_the_environments() -> None:
@@ -38,7 +38,7 @@ async def test_a_near_server_has_no_proxy_and_a_far_one_the_environments() -> No
     ],
 )
 def test_the_variables_count_in_either_case_and_the_one_for_all_last(environment: dict[str, str], proxy: str | None) -> None:
-    assert proxy_named("http://llm.example.com/v1", environment) == proxy
+    assert proxy_from_environment("http://llm.example.com/v1", environment) == proxy
 
 
 @pytest.mark.parametrize(
@@ -56,12 +56,12 @@ def test_the_variables_count_in_either_case_and_the_one_for_all_last(environment
     ],
 )
 def test_a_name_is_excepted_in_every_usual_form_whatever_stands_beside_it(no_proxy: str) -> None:
-    assert is_excepted("llm.example.com", 8000, no_proxy)
+    assert matches_no_proxy("llm.example.com", 8000, no_proxy)
 
 
 @pytest.mark.parametrize("no_proxy", ["", " , ", ".", "ample.com", "xllm.example.com", "llm.example.com:80", "10.0.0.0/8", "[::1]"])
 def test_a_name_that_is_not_listed_is_not_excepted(no_proxy: str) -> None:
-    assert not is_excepted("llm.example.com", 8000, no_proxy)
+    assert not matches_no_proxy("llm.example.com", 8000, no_proxy)
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_a_name_that_is_not_listed_is_not_excepted(no_proxy: str) -> None:
     ],
 )
 def test_an_address_is_excepted_by_itself_or_by_its_network(host: str, no_proxy: str, excepted: bool) -> None:  # noqa: FBT001 - a table
-    assert is_excepted(host, 8000, no_proxy) is excepted
+    assert matches_no_proxy(host, 8000, no_proxy) is excepted

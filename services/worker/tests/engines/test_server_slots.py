@@ -57,7 +57,7 @@ def test_the_files_are_open_as_long_as_somebody_has_a_place() -> None:
     assert [path.stat().st_size for path in paths] == [0, 0]
     memory.close()
     memory.close()
-    assert not memory.can_be_left
+    assert not memory.can_export
     assert not any("slot" in str(path.readlink()) for path in paths if path.is_symlink())
 
 

@@ -74,7 +74,7 @@ def test_an_answer_that_calls_a_tool_ends_for_that_reason() -> None:
 
 def test_ids_that_are_made_differ_from_answer_to_answer() -> None:
     call = json.dumps({"tool_calls": piece(function=said("f", "{}"))})
-    first, second = (json.loads(ToolCalls(name).tidied(call))["tool_calls"][0]["id"] for name in ("one", "two"))
+    first, second = (json.loads(ToolCalls(name).normalize(call))["tool_calls"][0]["id"] for name in ("one", "two"))
     assert first != second
     assert (len(first), first.isalnum()) == (9, True)
 
@@ -85,4 +85,4 @@ def test_a_call_that_was_cut_short_is_given_no_arguments() -> None:
 
 def test_a_call_that_stands_alone_is_one_of_a_list() -> None:
     call = {"id": "2", "function": said("g", "{}")}
-    assert json.loads(ToolCalls().tidied(json.dumps({"tool_calls": call})))["tool_calls"] == [{**G, "index": 0}]
+    assert json.loads(ToolCalls().normalize(json.dumps({"tool_calls": call})))["tool_calls"] == [{**G, "index": 0}]

@@ -30,11 +30,11 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.engines.openai.resume_rules import Continues
-from roost.worker.engines.openai.slots import NO_SEATS, SlotPool
+from roost.worker.engines.openai.slots import NO_SLOTS, SlotPool
 from roost.worker.engines.openai.sse import prompt_token_s
-from roost.worker.engines.openai.ttft_limit import LONGER, TtftLimit
+from roost.worker.engines.openai.ttft_limit import STALL_BACKOFF, TtftLimit
 from roost.worker.engines.openai.watch import ServerWatch
-from roost.worker.engines.openai.wire import Server, naming
+from roost.worker.engines.openai.wire import Server, request_id_header
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 SLOT_PROMPT_BYTES: Final = 256 * 1024  # compared to find the slot that has a prompt's prefix cached
@@ -57,7 +57,7 @@ class ServerTraits:
 
     fingerprint: str
     continues: Continues
-    slots: SlotPool = NO_SEATS
+    slots: SlotPool = NO_SLOTS
     ttft: TtftLimit | None = None
     can_chat: bool = True
 
@@ -109,16 +109,16 @@ class Forwarder:
         can_continue = http.can_continue and _CONTINUED_BY.get(route.path, Continues.BOTH) in traits.continues
         if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
-        takes_slot = traits.slots is not NO_SEATS and route.path in _CONTINUED_BY and request.is_one_generation
-        slot = traits.slots.take(request.prompt_start(SLOT_PROMPT_BYTES)) if takes_slot else NO_SEATS
+        takes_slot = traits.slots is not NO_SLOTS and route.path in _CONTINUED_BY and request.is_one_generation
+        slot = traits.slots.take(request.prompt_start(SLOT_PROMPT_BYTES)) if takes_slot else NO_SLOTS
         relay = ResponseRelay(request.client_model, route.stream)
         call: _Call | None = None
         is_stalled = has_output = False
         try:
-            with self._watch.owing():
+            with self._watch.pending_request():
                 kv_cache = () if resume is None or resume.state is None else resume.state.take(traits.fingerprint)
-                used_kv_cache = bool(kv_cache) and await slot.put_in(kv_cache)
-                body = request.encode(self._server.model, slot.asked, resume)
+                used_kv_cache = bool(kv_cache) and await slot.restore(kv_cache)
+                body = request.encode(self._server.model, slot.request_fields, resume)
                 call = (self._parked.pop((request_id, body), None) if self._parked else None) or self._send(request, request_id, body)
                 self._calls.add(call)
                 parts: list[bytes] = []
@@ -163,14 +163,14 @@ class Forwarder:
                         break
             if call.export_bytes is not None and not (relay.is_over or relay.is_whole):
                 call.exchange.close()
-                exported = await slot.taken_out(len(body) // 4 + relay.events, call.export_bytes)
+                exported = await slot.export_kv_cache(len(body) // 4 + relay.events, call.export_bytes)
                 yield Exported(KvCache(traits.fingerprint, exported) if exported else None)
                 return
             for event in self._ending(request, call.exchange, relay, parts, is_stream=bool(is_stream), has_output=has_output):
                 yield event
             yield _finished(relay, resume)
         finally:
-            slot.give_back()
+            slot.release()
             if call is not None:
                 self._calls.discard(call)
                 if is_stalled and not has_output:
@@ -183,10 +183,10 @@ class Forwarder:
         path = self._base_path + http.path[3:] if http.path.startswith("/v1/") else self._root_path + http.path
         if request.route.model_in is ModelIn.PATH:
             path = path.replace("{model}", quote(self._server.model, safe=""))
-        headers = (*request.headers, *naming(request_id).items())
-        call = _Call(self._sender.send(http.method, path, headers, body, self._watch.speaks), self._loop.time())
+        headers = (*request.headers, *request_id_header(request_id).items())
+        call = _Call(self._sender.send(http.method, path, headers, body, self._watch.record_output), self._loop.time())
         if ttft is not None and http.is_stream:  # a response that is not streamed may take any time
-            call.stall_s = ttft.until_first_word_s(len(body), is_suspected=any(not one.exchange.status for one in self._parked.values()))
+            call.stall_s = ttft.ttft_limit_s(len(body), is_suspected=any(not one.exchange.status for one in self._parked.values()))
         return call
 
     def _started(
@@ -194,9 +194,9 @@ class Forwarder:
     ) -> PrefillDone:
         if (ttft := self._traits.ttft) is not None:
             ttft_s = self._loop.time() - call.began_at
-            ttft.first_word(len(request.http.body), ttft_s)
-            call.stall_s = ttft.between_words_s(ttft_s) if can_continue else math.inf
-        export = call.request_export if can_continue and self._traits.slots.can_be_left else None
+            ttft.record_ttft(len(request.http.body), ttft_s)
+            call.stall_s = ttft.token_gap_limit_s(ttft_s) if can_continue else math.inf
+        export = call.request_export if can_continue and self._traits.slots.can_export else None
         return PrefillDone(0, "" if resume is None else "the response was continued from its text", used_kv_cache, export, can_continue)
 
     def _ending(
@@ -230,7 +230,7 @@ class Forwarder:
     def _failure(self, error: Exception) -> Exception:
         if isinstance(error, ConnectFailed):
             why = f"{self._server} cannot be reached: {error}"
-            is_lost = not (self._watch.is_answering or any(call.exchange.status for call in self._calls))
+            is_lost = not (self._watch.is_streaming or any(call.exchange.status for call in self._calls))
             if is_lost:
                 self._watch.lose(why)
             return EngineFailed(self._spec.name, why, is_model_lost=is_lost)
@@ -249,8 +249,8 @@ class Forwarder:
         for call in self._calls:
             if now - call.waiting_since >= timeout_s:
                 call.exchange.fail(ResponseFailed(f"no response for {timeout_s:g} s (options.timeout_s)"))
-            elif now - max(call.waiting_since, self._watch.word_at) >= call.stall_s:
-                call.is_stalled, call.stall_s = True, call.stall_s * LONGER
+            elif now - max(call.waiting_since, self._watch.last_output_at) >= call.stall_s:
+                call.is_stalled, call.stall_s = True, call.stall_s * STALL_BACKOFF
                 call.exchange.wake()
         for key, call in list(self._parked.items()):
             if now - call.waiting_since >= (PARKED_S if call.exchange.buffered_bytes or call.exchange.error else timeout_s):

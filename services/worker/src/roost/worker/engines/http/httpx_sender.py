@@ -10,7 +10,7 @@ import httpx
 from roost.cluster.errors import message_of
 from roost.relay.messages import Headers
 from roost.worker.engines.http.pool import MAX_BUFFERED_BYTES, ConnectFailed, Exchange, ResponseFailed
-from roost.worker.engines.openai.client import answer_to
+from roost.worker.engines.openai.client import open_response
 
 
 class HttpxSender:
@@ -31,7 +31,7 @@ class HttpxSender:
     async def _run(self, request: httpx.Request, exchange: Exchange) -> None:
         has_room = asyncio.Event()
         try:
-            async with answer_to(self._client, request) as response:
+            async with open_response(self._client, request) as response:
                 exchange.headers = tuple((name.decode().lower(), value.decode("latin-1")) for name, value in response.headers.raw)
                 exchange.status = response.status_code
                 async for data in response.aiter_raw():

@@ -10,9 +10,9 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.messages import Headers
 from roost.worker.engines.openai.sse import error_text
-from roost.worker.engines.openai.wire import refusal, retry_after_s
+from roost.worker.engines.openai.wire import error_for_status, retry_after_s
 
-_RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `refusal` calls invalid
+_RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `error_for_status` calls invalid
 _TOO_LONG: Final = re.compile(
     r"context (length|size|window)|(prompt|input|messages?)\b[^.]{0,40} too (long|large)|too many (input )?tokens|maximum model length",
     re.IGNORECASE,
@@ -30,7 +30,7 @@ def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -
     except (ValueError, RecursionError):
         parsed = body[:500].decode("utf-8", "replace").strip()
     message = error_text(parsed)
-    error = refusal(spec, status, message, retry_after_s(dict(headers)))
+    error = error_for_status(spec, status, message, retry_after_s(dict(headers)))
     if not isinstance(error, InvalidField) and status not in _RELAYED:
         raise error
     details = parsed.get("error", parsed) if isinstance(parsed, dict) else None

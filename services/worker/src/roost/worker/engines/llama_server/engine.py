@@ -88,7 +88,7 @@ class LlamaServerModel:
         dialect = LlamaServer(address, get_str(ready, "fingerprint"), get_int(ready, "vocabulary"), can_chat=ready.get("chats") is True)
         memory.connect(self._client, address, get_int(ready, "token_bytes"))
         pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),))
-        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, seats=memory, pool=pool)
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=memory, pool=pool)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
         async with aclosing(self._relay(lambda upstream: upstream.generate(prompt, sampling, resume))) as events:
@@ -139,7 +139,7 @@ class LlamaServerModel:
 
     def fail_pending(self) -> None:
         if self._upstream is not None:
-            self._upstream.hang_up()
+            self._upstream.abort()
 
     def __repr__(self) -> str:
         return f"<LlamaServerModel {self._process}>"

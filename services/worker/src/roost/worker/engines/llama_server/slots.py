@@ -90,7 +90,7 @@ class SlotMemory:
         self._client, self._url, self.token_bytes = client, f"{root_url}/slots", token_bytes
 
     @property
-    def can_be_left(self) -> bool:
+    def can_export(self) -> bool:
         """Whether KV caches can be exported and restored."""
         return bool(self.files)
 
@@ -123,13 +123,13 @@ class Slot:
         self._text = text
 
     @property
-    def asked(self) -> Mapping[str, object]:
+    def request_fields(self) -> Mapping[str, object]:
         """The request body fields that select this slot."""
         return {"id_slot": self._number}
 
-    async def put_in(self, state: ByteChunks) -> bool:
+    async def restore(self, state: ByteChunks) -> bool:
         """Restore a KV cache into the slot. Return whether that succeeded."""
-        if self._number < 0 or not self._memory.can_be_left:
+        if self._number < 0 or not self._memory.can_export:
             return False
         at = 0
         try:
@@ -143,7 +143,7 @@ class Slot:
         finally:
             self._truncate()
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:
+    async def export_kv_cache(self, tokens: int, most_bytes: int) -> ByteChunks:
         """Export the slot's KV cache. Return () if that fails or it exceeds `most_bytes`."""
         if self._number < 0 or tokens * self._memory.token_bytes > most_bytes:
             return ()
@@ -166,7 +166,7 @@ class Slot:
         if self._memory.files:
             os.ftruncate(self._memory.files[self._number], 0)
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Free the slot."""
         self._memory.slots.release(self._number, self._text)
 

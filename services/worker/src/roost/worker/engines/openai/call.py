@@ -1,7 +1,7 @@
-"""A request that a server has, and what it has said of it so far.
+"""An in-flight request to a model server, with its buffered response.
 
-It is read ahead by a task of its own, so that whoever listens can do something else while nothing comes, and so that it can outlive
-the one who asked: who comes back for it goes on where it is, and a server that is only slow does nothing twice.
+A separate task reads the response, so the call can outlive its caller. A caller that returns after a stall picks the call up again, and a
+slow server does not repeat its work.
 """
 
 from __future__ import annotations
@@ -11,145 +11,145 @@ import math
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, Generic, TypeVar
 
-from roost.worker.engines.openai.ttft_limit import LONGER, STOOD_STILL, TtftLimit
+from roost.worker.engines.openai.ttft_limit import STALL_BACKOFF, STALLED_TTFT_WEIGHT, TtftLimit
 
-AHEAD: Final = 64  # things said that nobody has heard yet, before the server has to wait
+READ_AHEAD_ITEMS: Final = 64  # buffered items before the reader applies backpressure
 
-KEPT_S: Final = 10.0  # an answer that nobody has come back for
+PARKED_S: Final = 10.0  # how long a parked call that has a response waits for its caller
 
 T = TypeVar("T")
 
 
 class ServerCall(Generic[T]):
-    """State: what was said and not heard yet, and how often its silence was told.
+    """One request to a server: its unread response items and its stall count.
 
-    `characters` of the prompt are read before the first word. `is_whole`: it says all at once, or what nobody else could go on with.
+    `characters` is the prompt's length. `is_whole` means that the response cannot be resumed elsewhere once it has started.
     """
 
     def __init__(self, characters: int, now: float, *, is_whole: bool = False) -> None:
         self._characters = characters
         self._is_whole = is_whole
-        self._said: asyncio.Queue[T | None] = asyncio.Queue(AHEAD)
+        self._buffer: asyncio.Queue[T | None] = asyncio.Queue(READ_AHEAD_ITEMS)
         self._task: asyncio.Task[None] | None = None
         self._began_at = now
-        self._first_word_s: float | None = None
-        self._silences = 0
+        self._ttft_s: float | None = None
+        self._stalls = 0
 
     def begin(self, read: Callable[[Callable[[T], Awaitable[None]]], Awaitable[None]]) -> None:
-        """`read` is given what to tell each thing to; what it raises is raised by `next`."""
+        """Start `read` in a task and pass it a function that buffers one item. `next` raises whatever `read` raises."""
 
         async def run() -> None:
-            await read(self._said.put)
+            await read(self._buffer.put)
 
-        self._task = asyncio.create_task(run(), name="read a server's answer")
+        self._task = asyncio.create_task(run(), name="read upstream response")
         self._task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            task.exception()  # nobody may be left to hear it
-        if not self._said.full():  # else `next` sees it when all is heard
-            self._said.put_nowait(None)
+            task.exception()  # mark it as retrieved; the caller may be gone
+        if not self._buffer.full():  # otherwise `next` sees the end when the buffer is empty
+            self._buffer.put_nowait(None)
 
     async def next(self, longest_s: float = math.inf) -> T | None:
-        """The next thing said, None once there is no more. Raises TimeoutError, after which it can be asked again."""
+        """Return the next item, or None at the end. Raises TimeoutError, after which it may be called again."""
         task = self._task
-        assert task is not None  # noqa: S101  # it was begun
-        if not self._said.empty():
-            said = self._said.get_nowait()
+        assert task is not None  # noqa: S101  # `begin` was called
+        if not self._buffer.empty():
+            item = self._buffer.get_nowait()
         elif task.done():
-            said = None
+            item = None
         else:
             async with asyncio.timeout(None if longest_s == math.inf else longest_s):
-                said = await self._said.get()
-        if said is None:
+                item = await self._buffer.get()
+        if item is None:
             task.result()
-        return said
+        return item
 
-    def silent_at(self, first_words: TtftLimit, heard_at: float, *, is_suspected: bool) -> float:
-        """When its silence is next worth a word, if its server has said nothing to anybody since `heard_at`."""
-        if self._first_word_s is None:
-            longest_s = first_words.until_first_word_s(self._characters, is_suspected=is_suspected and not self._silences)
+    def stall_deadline(self, ttft: TtftLimit, last_output_at: float, *, is_suspected: bool) -> float:
+        """Return when the call next counts as stalled, if the server has sent no output for any request since `last_output_at`."""
+        if self._ttft_s is None:
+            longest_s = ttft.ttft_limit_s(self._characters, is_suspected=is_suspected and not self._stalls)
         elif self._is_whole:
             return math.inf
         else:
-            longest_s = first_words.between_words_s(self._first_word_s)
-        return max(self._began_at, heard_at) + longest_s * float(LONGER**self._silences)
+            longest_s = ttft.token_gap_limit_s(self._ttft_s)
+        return max(self._began_at, last_output_at) + longest_s * float(STALL_BACKOFF**self._stalls)
 
-    def was_silent(self) -> None:
-        """It was told."""
-        self._silences += 1
+    def record_stall(self) -> None:
+        """Count a reported stall, which lengthens the next limit."""
+        self._stalls += 1
 
-    def first_word(self, first_words: TtftLimit, now: float) -> None:
-        """Something of the answer has come; the first time it is learned from, and less where it came so late that others were asked."""
-        if self._first_word_s is None:
-            self._first_word_s = (now - self._began_at) * (STOOD_STILL if self._silences else 1.0)
-            first_words.first_word(self._characters, self._first_word_s)
+    def record_ttft(self, ttft: TtftLimit, now: float) -> None:
+        """Record the TTFT on the first item. A TTFT that included a stall is discounted."""
+        if self._ttft_s is None:
+            self._ttft_s = (now - self._began_at) * (STALLED_TTFT_WEIGHT if self._stalls else 1.0)
+            ttft.record_ttft(self._characters, self._ttft_s)
 
     @property
-    def is_unanswered(self) -> bool:
-        """Whether the server still owes the first word."""
-        return self._first_word_s is None and self._said.empty() and self._task is not None and not self._task.done()
+    def awaits_first_token(self) -> bool:
+        """Whether the call is still waiting for its first token."""
+        return self._ttft_s is None and self._buffer.empty() and self._task is not None and not self._task.done()
 
     async def finish(self, longest_s: float) -> None:
-        """Lets it end by itself, for so long."""
+        """Wait up to `longest_s` for the call to end by itself."""
         if self._task is not None:
             await asyncio.wait({self._task}, timeout=longest_s)
 
     async def end(self) -> None:
-        """The server has the connection's end. Idempotent."""
+        """Cancel the call, which closes its connection. Idempotent."""
         if self._task is not None and not self._task.done():
             self._task.cancel()
             await asyncio.wait({self._task})
 
     def __repr__(self) -> str:
-        return f"<ServerCall {self._said.qsize()} unheard, silent {self._silences} times>"
+        return f"<ServerCall {self._buffer.qsize()} unread, {self._stalls} stalls>"
 
 
-class LeftCalls(Generic[T]):
-    """State: calls whose askers have gone to look for another worker, by what was asked. Of more than `most` the oldest ends."""
+class ParkedCalls(Generic[T]):
+    """Stalled calls whose callers are looking for another worker, keyed by request. Beyond `most` calls, the oldest is cancelled."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._left: dict[Hashable, tuple[T, ServerCall[Any], float]] = {}
+        self._parked: dict[Hashable, tuple[T, ServerCall[Any], float]] = {}
         self._ending: set[asyncio.Task[None]] = set()
 
     @property
-    def are_unanswered(self) -> bool:
-        """Whether the server owes one of them its first word."""
-        return any(call.is_unanswered for _, call, _ in self._left.values())
+    def any_awaits_first_token(self) -> bool:
+        """Whether any parked call is still waiting for its first token."""
+        return any(call.awaits_first_token for _, call, _ in self._parked.values())
 
-    def put(self, asked: Hashable, run: T, call: ServerCall[Any], now: float) -> None:
-        """`run` is given to who comes back for it."""
-        if (same := self._left.pop(asked, None)) is not None:
+    def put(self, key: Hashable, run: T, call: ServerCall[Any], now: float) -> None:
+        """Park a call. `take` returns `run` for the same key."""
+        if (same := self._parked.pop(key, None)) is not None:
             self._end(same[1])
-        elif len(self._left) >= self._most:
-            self._end(self._left.pop(next(iter(self._left)))[1])
-        self._left[asked] = run, call, now
+        elif len(self._parked) >= self._most:
+            self._end(self._parked.pop(next(iter(self._parked)))[1])
+        self._parked[key] = run, call, now
 
-    def take(self, asked: Hashable) -> T | None:
-        """What is under way for it, if anything is."""
-        left = self._left.pop(asked, None) if self._left else None
-        return None if left is None else left[0]
+    def take(self, key: Hashable) -> T | None:
+        """Remove and return the parked run for this key, if any."""
+        parked = self._parked.pop(key, None) if self._parked else None
+        return None if parked is None else parked[0]
 
-    def tidy(self, now: float) -> None:
-        """Ends those that were answered, and that nobody has come back for."""
-        for asked, (_, call, left_at) in list(self._left.items()):
-            if not call.is_unanswered and now - left_at >= KEPT_S:
-                del self._left[asked]
+    def expire(self, now: float) -> None:
+        """Cancel the calls that have a response and have been parked for PARKED_S."""
+        for key, (_, call, parked_at) in list(self._parked.items()):
+            if not call.awaits_first_token and now - parked_at >= PARKED_S:
+                del self._parked[key]
                 self._end(call)
 
     def _end(self, call: ServerCall[Any]) -> None:
-        ending = asyncio.create_task(call.end(), name="end what was left")
+        ending = asyncio.create_task(call.end(), name="cancel parked call")
         self._ending.add(ending)
         ending.add_done_callback(self._ending.discard)
 
     async def close(self) -> None:
-        """Ends all of them."""
-        for _, call, _ in self._left.values():
+        """Cancel all parked calls."""
+        for _, call, _ in self._parked.values():
             self._end(call)
-        self._left.clear()
+        self._parked.clear()
         if self._ending:
             await asyncio.wait(self._ending)
 
     def __repr__(self) -> str:
-        return f"<LeftCalls {len(self._left)}/{self._most}>"
+        return f"<ParkedCalls {len(self._parked)}/{self._most}>"

@@ -1,4 +1,4 @@
-"""The connections to one OpenAI-compatible server: its key, its proxy, its certificates, and where it sends those who ask."""
+"""Open HTTP clients for an OpenAI-compatible server, with its API key, proxy, CA certificates and redirects."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from roost.worker.engines.openai.wire import Server
 
 CONNECT_TIMEOUT_S: Final = 5.0
 MAX_REDIRECTS: Final = 5
-KEPT_S: Final = 1.0  # less than what servers keep
+KEEPALIVE_S: Final = 1.0  # shorter than servers' keep-alive timeouts
 
-# Those by which a request goes on elsewhere as it is; after the others it would come without its body.
+# Only these redirects keep the request's method and body.
 _REDIRECTS: Final = (httpx.codes.TEMPORARY_REDIRECT, httpx.codes.PERMANENT_REDIRECT)
 
 
 async def open_client(spec: ModelSpec, environment: Mapping[str, str]) -> httpx.AsyncClient:
-    """Nothing is connected yet. Raises ModelLoadFailed for a key, a proxy or certificates in the environment that cannot be used."""
+    """Create a client without connecting. Raises ModelLoadFailed if the environment's key, proxy or certificates are unusable."""
     server = Server.of(spec)
-    headers = {"Accept-Encoding": "identity", **_authorization(spec, environment)}  # text that comes bit by bit is not worth packing
+    headers = {"Accept-Encoding": "identity", **_authorization(spec, environment)}  # compression does not pay for streamed tokens
     try:
         return httpx.AsyncClient(
             headers=headers,
             timeout=httpx.Timeout(server.timeout_s, connect=CONNECT_TIMEOUT_S),
-            limits=httpx.Limits(max_connections=2 * spec.max_parallel + 2, keepalive_expiry=KEPT_S),
+            limits=httpx.Limits(max_connections=2 * spec.max_parallel + 2, keepalive_expiry=KEEPALIVE_S),
             verify=_certificates(spec, is_used=server.base_url.startswith("https:")),
             proxy=await proxy_to(server.base_url, environment),
             trust_env=False,
         )
     except (httpx.InvalidURL, ValueError) as error:
-        raise ModelLoadFailed(spec.name, f"{server} cannot be asked through the proxy that the environment names: {error}") from error
+        raise ModelLoadFailed(spec.name, f"{server} cannot be reached through the proxy in the environment: {error}") from error
 
 
 async def open_pool(spec: ModelSpec, environment: Mapping[str, str]) -> ConnectionPool | None:
@@ -52,7 +52,7 @@ async def open_pool(spec: ModelSpec, environment: Mapping[str, str]) -> Connecti
 
 
 async def send(client: httpx.AsyncClient, request: httpx.Request) -> httpx.Response:
-    """The answer, whose body is still to come, from wherever the server says that it is. Raises httpx.HTTPError."""
+    """Send a request, follow redirects, and return the response with its body unread. Raises httpx.HTTPError."""
     response = await _begin(client, request)
     for _ in range(MAX_REDIRECTS):
         if response.status_code not in _REDIRECTS or response.next_request is None:
@@ -63,25 +63,25 @@ async def send(client: httpx.AsyncClient, request: httpx.Request) -> httpx.Respo
 
 
 async def _begin(client: httpx.AsyncClient, request: httpx.Request) -> httpx.Response:
-    """Asked again where a connection that was kept had just been closed: nobody has read what was sent on it."""
+    """Send a request. Retry if a reused connection had just been closed, because the server never read the request."""
     while True:
-        is_kept = True
+        is_reused = True
 
-        async def look(event: str, _: object) -> None:
-            nonlocal is_kept
-            is_kept = is_kept and not event.startswith("connection.")
+        async def trace(event: str, _: object) -> None:
+            nonlocal is_reused
+            is_reused = is_reused and not event.startswith("connection.")
 
-        request.extensions = {**request.extensions, "trace": look}
+        request.extensions = {**request.extensions, "trace": trace}
         try:
             return await client.send(request, stream=True)
         except (httpx.RemoteProtocolError, httpx.ReadError, httpx.WriteError):
-            if not is_kept:
+            if not is_reused:
                 raise
 
 
 @asynccontextmanager
-async def answer_to(client: httpx.AsyncClient, request: httpx.Request) -> AsyncIterator[httpx.Response]:
-    """See `send`; the connection ends with the block."""
+async def open_response(client: httpx.AsyncClient, request: httpx.Request) -> AsyncIterator[httpx.Response]:
+    """Like `send`, but close the response when the block ends."""
     response = await send(client, request)
     try:
         yield response
@@ -96,23 +96,23 @@ def _authorization(spec: ModelSpec, environment: Mapping[str, str]) -> Mapping[s
     key = environment.get(variable, "").strip()
     if not key:
         raise ModelLoadFailed(spec.name, f"its API key must be in the environment variable {variable}, which is not set")
-    if not (key.isascii() and key.isprintable()):  # said here, because whoever trips over it shows the key
-        raise ModelLoadFailed(spec.name, f"the API key in the environment variable {variable} has characters that no key may have")
+    if not (key.isascii() and key.isprintable()):  # checked here, because the HTTP library's error would show the key
+        raise ModelLoadFailed(spec.name, f"the API key in the environment variable {variable} has characters that are not printable ASCII")
     return {"Authorization": f"Bearer {key}"}
 
 
 def _certificates(spec: ModelSpec, *, is_used: bool) -> ssl.SSLContext:
-    """The authorities that the environment names count where they are needed, and cannot hurt where they are not."""
+    """Return an SSL context. Read SSL_CERT_FILE and SSL_CERT_DIR only if `is_used`, so that a bad value cannot break plain HTTP."""
     if not is_used:
-        return _usual_certificates()
+        return _default_certificates()
     try:
         return httpx.create_ssl_context()
     except OSError as error:
         named = " and ".join(name for name in ("SSL_CERT_FILE", "SSL_CERT_DIR") if os.environ.get(name))
-        raise ModelLoadFailed(spec.name, f"the authorities that {named} names in the environment cannot be read: {error}") from error
+        raise ModelLoadFailed(spec.name, f"the CA certificates in {named} cannot be read: {error}") from error
 
 
 @cache
-def _usual_certificates() -> ssl.SSLContext:
-    """Read once, for it takes longer than all else about a client; only a server that sends on to https:// needs them."""
+def _default_certificates() -> ssl.SSLContext:
+    """Load the default CA certificates once, because that is slow. A plain HTTP server needs them only if it redirects to HTTPS."""
     return httpx.create_ssl_context(trust_env=False)

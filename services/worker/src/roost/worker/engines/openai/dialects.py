@@ -1,4 +1,4 @@
-"""How servers are asked to continue a text: one dialect each, as a value that says where to send what. Pure."""
+"""Build the request that starts or resumes a generation, for each kind of server API. Pure."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from roost.worker.engines.openai.wire import Server, continued, path_of, request
 from roost.worker.engines.replay import TokenReplay, plan_replay
 from roost.worker.engines.seeds import token_seed
 
-BATCHED: Final = "llama-server computes its requests together, which may change a text"
+BATCHED: Final = "llama-server batches requests, which may change the output"
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamRequest:
-    """One request. `told` is the text that its answer continues, `approximate_because` is PromptRead's.
+    """One request to a server. `sent_text` is the earlier output that it continues. See `PrefillDone` for `approximate_because`.
 
-    `lack` is what to tell the caller where the server has no such way; empty: every server has it, and one without is broken.
-    `can_continue` is false where a resumed stream must be rerun from the start (see `resume_rules`).
+    `unsupported_error` is the client's error if the server lacks the route; if it is empty, a missing route is the server's fault.
+    `can_continue` is false if a resumed stream must be rerun from the start (see `resume_rules`).
     """
 
     url: str
     body: Mapping[str, object]
-    told: str = ""
+    sent_text: str = ""
     approximate_because: str = ""
-    lack: str = ""
+    unsupported_error: str = ""
     can_continue: bool = True
 
 
 class Dialect(Protocol):
-    """What one kind of server understands."""
+    """The API of one kind of server."""
 
     continues: Continues
     can_chat: bool
@@ -44,12 +44,12 @@ class Dialect(Protocol):
     def fingerprint(self) -> str:
         """See `LoadedModel.fingerprint`."""
 
-    def ask(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
-        """Raises InvalidField where what was told cannot be continued there."""
+    def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
+        """Build the request. Raises InvalidField if the earlier output cannot be continued on this server."""
 
 
 class Completions:
-    """OpenAI's own. What the server runs is not known and it takes no ids, so a continuation is by text, and never exact."""
+    """OpenAI's API. It takes no token ids and the server's engine is unknown, so a continuation uses text and is never exact."""
 
     def __init__(self, server: Server, fingerprint: str = "", continues: Continues = Continues.NOTHING) -> None:
         self._server = server
@@ -57,23 +57,23 @@ class Completions:
         self.can_chat = True
         self.fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
 
-    def ask(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
-        """See `Dialect.ask`."""
+    def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
+        """See `Dialect.build_request`."""
         url = f"{self._server.base_url}{path_of(prompt)}"
         is_continued = can_continue(prompt, self.continues)
         if resume is None or not resume.first_index:
             return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
-            raise InvalidField("generated.text", "is needed: this engine continues text, and was given none")
+            raise InvalidField("generated.text", "is required: this engine resumes from text, not token ids")
         approximate_because = plan_replay(resume, self.fingerprint).approximate_because
         if not is_continued:
             return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
-        body = request_body(self._server.model, continued(prompt, resume.text), left(sampling, resume))
+        body = request_body(self._server.model, continued(prompt, resume.text), remaining_sampling(sampling, resume))
         return UpstreamRequest(url, body, resume.text, approximate_because)
 
 
 class LlamaServer:
-    """llama-server's /completion, which tells ids and goes on from them: what was told is read as it was written, not cut anew."""
+    """llama-server's native /completion, which reports token ids and resumes from them without tokenizing the output again."""
 
     def __init__(self, root_url: str, fingerprint: str, vocabulary: int, *, can_chat: bool = True) -> None:
         self._url = f"{root_url}/completion"
@@ -83,40 +83,40 @@ class LlamaServer:
         self._vocabulary = vocabulary
         self.fingerprint = fingerprint
 
-    def ask(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
-        """See `Dialect.ask`."""
+    def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
+        """See `Dialect.build_request`."""
         if isinstance(prompt, Chat):
-            return self._ask_chat(prompt, sampling, resume)
+            return self._chat_request(prompt, sampling, resume)
         if resume is None or not resume.first_index:
             return UpstreamRequest(self._url, completion_body(prompt, sampling))
         replay = plan_replay(resume, self.fingerprint)
         for at, token in enumerate(replay.ids):
             if not 0 <= token < self._vocabulary:
-                raise InvalidField(f"generated.ids[{at}]", f"is {token}, which is no token of this model")
-        body = completion_body(prompt, left(sampling, resume), replay)
+                raise InvalidField(f"generated.ids[{at}]", f"is {token}, which is not a token of this model")
+        body = completion_body(prompt, remaining_sampling(sampling, resume), replay)
         return UpstreamRequest(self._url, body, resume.text, replay.approximate_because or BATCHED)
 
-    def _ask_chat(self, chat: Chat, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
-        """By its chat API, which knows tools and reasoning and tells no ids."""
+    def _chat_request(self, chat: Chat, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
+        """Use the chat API, which supports tools and reasoning but reports no token ids."""
         if not self.can_chat:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
-        ask = self._chats.ask(chat, sampling, resume)
-        return replace(ask, body={**ask.body, "return_progress": True})
+        request = self._chats.build_request(chat, sampling, resume)
+        return replace(request, body={**request.body, "return_progress": True})
 
 
-def left(sampling: Sampling, resume: Resume) -> Sampling:
-    """For the tokens that are still to come. Their draws are not those of the first ones again."""
+def remaining_sampling(sampling: Sampling, resume: Resume) -> Sampling:
+    """Return the sampling parameters for the remaining tokens, with a new seed so that random draws do not repeat."""
     seed = sampling.seed if sampling.seed is None else token_seed(sampling.seed, resume.first_index)
     return replace(sampling, max_tokens=max(1, sampling.max_tokens - resume.first_index), seed=seed)
 
 
 def completion_body(prompt: str, sampling: Sampling, replay: TokenReplay | None = None) -> Mapping[str, object]:
-    """What is asked of /completion. All that changes a text is said: the server's own defaults cut what is unlikely."""
+    """Build the body for /completion. Set every sampling field, so that the server's defaults cannot change the output."""
     ids = [] if replay is None else list(replay.ids)
     text = prompt if replay is None else prompt + replay.text
-    likely = {} if sampling.logprobs is None else {"n_probs": max(1, sampling.logprobs)}  # 0 would be none at all
+    logprob_fields = {} if sampling.logprobs is None else {"n_probs": max(1, sampling.logprobs)}  # 0 would disable logprobs
     return {
-        **likely,
+        **logprob_fields,
         "prompt": [text, *ids] if ids else text,
         "n_predict": sampling.max_tokens,
         "temperature": sampling.temperature,

@@ -1,7 +1,7 @@
-"""A model that an OpenAI-compatible server answers for: what it is asked, what it says, and what its silence means.
+"""A model on an OpenAI-compatible server: generation, embeddings, forwarding and stall detection.
 
-A server that answers nobody while it owes an answer is lost. One that goes on to list its models, and says nothing of what it was asked,
-may hang or only be slow: that is told as `Stalled`, and whoever cannot be served elsewhere comes back for the answer that is under way.
+A server that responds to nothing while it has pending requests is lost. A server that still lists its models but sends no output may be
+hung or just slow. The request then yields `Stalled`, and picks up the same call again if no other worker can serve it.
 """
 
 from __future__ import annotations
@@ -41,23 +41,23 @@ from roost.worker.engines.interface import (
     Sampling,
     Stalled,
 )
-from roost.worker.engines.openai.call import LeftCalls, ServerCall
+from roost.worker.engines.openai.call import ParkedCalls, ServerCall
 from roost.worker.engines.openai.client import send
 from roost.worker.engines.openai.dialects import Completions, Dialect, UpstreamRequest
-from roost.worker.engines.openai.embedding import MAX_ANSWER_BYTES, embedding_body, read_embeddings
-from roost.worker.engines.openai.option_support import OptionsTaken
+from roost.worker.engines.openai.embedding import MAX_EMBEDDINGS_BYTES, embedding_body, read_embeddings
+from roost.worker.engines.openai.option_support import RejectedOptions
 from roost.worker.engines.openai.resume_rules import SentPrefix
-from roost.worker.engines.openai.slots import NO_SEATS, SlotPool
+from roost.worker.engines.openai.slots import NO_SLOTS, SlotPool
 from roost.worker.engines.openai.sse import Chunk
-from roost.worker.engines.openai.stream import EventTooLong, NoEvents, chunks_of, read_text, sentence_of
+from roost.worker.engines.openai.stream import EventTooLong, NoEvents, chunks_of, error_message_of, read_text
 from roost.worker.engines.openai.ttft_limit import TtftLimit
 from roost.worker.engines.openai.watch import ServerWatch
-from roost.worker.engines.openai.wire import ResponseParser, Server, counted_once, naming, refusal, retry_after_s
+from roost.worker.engines.openai.wire import ResponseParser, Server, error_for_status, request_id_header, retry_after_s, usage_after_resume
 
-MAX_WAIT_S: Final = 3600.0  # for one token, while the server says by comments that it lives
-LAST_WORD_S: Final = 2.0  # for the counts that may follow the end of a text, from a server that does not say that nothing more comes
-LAST_BYTES_S: Final = 0.05  # for the end of an answer whose text is over
-NO_SUCH_WAY: Final = (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED, httpx.codes.NOT_IMPLEMENTED)
+MAX_WAIT_S: Final = 3600.0  # for one token, while the server sends keep-alive comments
+USAGE_WAIT_S: Final = 2.0  # wait for usage after the finish reason, from a server that sends no [DONE]
+LAST_BYTES_S: Final = 0.05  # wait for the end of the HTTP body after the last event
+NO_SUCH_ROUTE: Final = (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED, httpx.codes.NOT_IMPLEMENTED)
 
 _END: Final = Chunk(is_done=True)
 
@@ -65,51 +65,51 @@ T = TypeVar("T")
 
 
 class _Silent(Exception):
-    """The server has said nothing for longer than it takes."""
+    """The server has been silent for longer than its TTFT limit."""
 
 
 @dataclass
 class _Run:
-    """A generation on a server. `told`: the index of its next token.
+    """One generation on a server. `next_index` is the index of its next token.
 
-    `has_state`: its server was given what another one had read, `uses_state`: that was most of what is to be read. Once it has `most_bytes`
-    it is to leave, and has `left` when it did.
+    `has_state`: a KV cache was restored. `uses_state`: that cache covered most of the prompt. Setting `most_bytes` requests a migration,
+    whose result is `exported`.
     """
 
     text: str
-    ask: UpstreamRequest
-    answer: ResponseParser
+    request: UpstreamRequest
+    parser: ResponseParser
     resume: Resume | None
     call: ServerCall[Chunk]
-    told: int
+    next_index: int
     sent_prefix: SentPrefix | None = None  # set for a rerun
-    reads: int = 0
+    prompt_tokens: int = 0
     has_state: bool = False
     uses_state: bool = False
     most_bytes: int | None = None
-    left: Exported | None = None
+    exported: Exported | None = None
 
-    def leave(self, most_bytes: int) -> None:
+    def request_export(self, most_bytes: int) -> None:
         """See `PrefillDone.leave`."""
         self.most_bytes = most_bytes
 
     def new_tokens(self, chunk: Chunk) -> list[GeneratedToken]:
         """Return the chunk's tokens that the client does not have yet."""
-        tokens, sent = self.answer.take(chunk), self.sent_prefix
+        tokens, sent = self.parser.take(chunk), self.sent_prefix
         return tokens if sent is None else [new for token in tokens if (new := sent.strip(token)) is not None]
 
     def finished(self) -> Finished:
         """Return the final event, with the token counts of the whole generation."""
         if self.sent_prefix is None:
-            return counted_once(self.answer.finished(), self.resume)
+            return usage_after_resume(self.parser.finished(), self.resume)
         self.sent_prefix.check_complete()
-        return self.answer.finished()
+        return self.parser.finished()
 
 
 class OpenAIModel:
-    """A model that a server answers for. It is lost once the server cannot be reached, or answers nobody, while it owes an answer.
+    """A model on a remote server. It is lost if the server is unreachable or unresponsive while it has pending requests.
 
-    `first_words` None: somebody else watches over the server.
+    `ttft` is None if a stall detector watches the server's process instead.
     """
 
     def __init__(  # noqa: PLR0913, PLR0917
@@ -118,35 +118,35 @@ class OpenAIModel:
         server: Server,
         client: httpx.AsyncClient,
         dialect: Dialect | None = None,
-        first_words: TtftLimit | None = None,
-        seats: SlotPool = NO_SEATS,
+        ttft: TtftLimit | None = None,
+        slots: SlotPool = NO_SLOTS,
         pool: ConnectionPool | None = None,
     ) -> None:
         self._spec = spec
         self._server = server
         self._client = client
         self._dialect = dialect or Completions(server)
-        self._first_words = first_words
-        self._seats = seats
-        self._left: LeftCalls[_Run | ServerCall[str]] = LeftCalls(spec.max_parallel)
-        self._taken: defaultdict[str, OptionsTaken] = defaultdict(OptionsTaken)  # by address
+        self._ttft = ttft
+        self._slots = slots
+        self._parked: ParkedCalls[_Run | ServerCall[str]] = ParkedCalls(spec.max_parallel)
+        self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by URL
         self._waiting = 0
         self._lifeline = CancelScope()
         self._now = asyncio.get_running_loop().time
         self._watch = ServerWatch(server, client)
         self._pool = pool
         fallback: Sender = HttpxSender(client, server.base_url)
-        traits = ServerTraits(self._dialect.fingerprint, self._dialect.continues, seats, first_words, self._dialect.can_chat)
+        traits = ServerTraits(self._dialect.fingerprint, self._dialect.continues, slots, ttft, self._dialect.can_chat)
         self._forwarder = Forwarder(spec, server, pool or fallback, fallback, self._watch, traits)
 
     @property
     def is_open(self) -> bool:
-        """False once it was closed."""
+        """Whether the model has not been closed."""
         return not self._lifeline.is_cancelled
 
     @property
     def is_waiting(self) -> bool:
-        """Whether somebody waits for the server now."""
+        """Whether a request is waiting for the server."""
         return self._waiting > 0 or self._forwarder.is_waiting
 
     @property
@@ -165,92 +165,92 @@ class OpenAIModel:
         return self._forwarder.forward(request, request_id, resume)
 
     async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        """See `LoadedModel.generate`. A token here is what the server sends at once; ids are -1, and resuming is by text."""
+        """See `LoadedModel.generate`. Each streamed chunk counts as a token. Only llama-server's /completion reports token ids."""
         if not prompt:
             raise InvalidField("prompt", "is empty; there is nothing to continue")
         if not self.is_open:
             raise self._ended()
-        ask = self._dialect.ask(prompt, sampling, resume)
-        if resume is not None and resume.first_index >= sampling.max_tokens:  # the last token was told, and not that it was the last
-            yield PrefillDone(0, ask.approximate_because)
+        request = self._dialect.build_request(prompt, sampling, resume)
+        if resume is not None and resume.first_index >= sampling.max_tokens:  # all tokens were sent, but not the final event
+            yield PrefillDone(0, request.approximate_because)
             yield Finished(FinishReason.LENGTH)
             return
-        left = self._left.take((sampling.request_id, prompt, sampling, 0 if resume is None else resume.first_index))
-        run = left if isinstance(left, _Run) else self._begin(ask, prompt, sampling, resume)
-        is_left = False
+        parked = self._parked.take((sampling.request_id, prompt, sampling, 0 if resume is None else resume.first_index))
+        run = parked if isinstance(parked, _Run) else self._begin(request, prompt, sampling, resume)
+        is_parked = False
         try:
             async with aclosing(self._events(run)) as events:
                 async for event in events:
-                    is_left = type(event) is Stalled  # if nobody wants more after that
+                    is_parked = type(event) is Stalled  # park the call if the caller stops here
                     yield event
-                    is_left = False
+                    is_parked = False
         finally:
-            if is_left:
-                self._left.put((sampling.request_id, prompt, sampling, run.told), run, run.call, self._now())
+            if is_parked:
+                self._parked.put((sampling.request_id, prompt, sampling, run.next_index), run, run.call, self._now())
             else:
                 await run.call.end()
 
     async def _events(self, run: _Run) -> AsyncGenerator[GenerationEvent, None]:
-        """What comes from now on. It can be left at a Stalled, and begun anew."""
-        has_begun, told_at = False, self._now()
-        while not run.answer.is_over:
+        """Yield the run's remaining events. The caller may stop at a `Stalled` and call this again."""
+        has_begun, reported_at = False, self._now()
+        while not run.parser.is_over:
             try:
                 chunk = await self._next_chunk(run)
             except _Silent:
-                yield Stalled(f"{self._server} takes requests and does not answer them")
+                yield Stalled(f"{self._server} accepts requests but does not respond to them")
                 continue
-            if chunk is _END and run.left is not None and not run.answer.is_complete:
-                yield run.left
+            if chunk is _END and run.exported is not None and not run.parser.is_complete:
+                yield run.exported
                 return
-            if chunk.of:
-                run.reads, run.uses_state = chunk.of, run.has_state and chunk.kept > chunk.of / 2
-                if self._now() - told_at >= PREFILL_PROGRESS_S:
-                    told_at = self._now()
-                    yield PrefillProgress(chunk.read, chunk.of)
+            if chunk.prefill_total:
+                run.prompt_tokens, run.uses_state = chunk.prefill_total, run.has_state and chunk.prefill_cached > chunk.prefill_total / 2
+                if self._now() - reported_at >= PREFILL_PROGRESS_S:
+                    reported_at = self._now()
+                    yield PrefillProgress(chunk.prefill_done, chunk.prefill_total)
                 continue
             if not has_begun:
                 has_begun = True
-                leave = run.leave if self._seats.can_be_left else None
-                yield PrefillDone(0, run.ask.approximate_because, run.uses_state, leave, run.ask.can_continue)
+                request_export = run.request_export if self._slots.can_export else None
+                yield PrefillDone(0, run.request.approximate_because, run.uses_state, request_export, run.request.can_continue)
             for token in run.new_tokens(chunk):
-                run.told += 1
+                run.next_index += 1
                 yield token
         yield run.finished()
-        if chunk.is_done:  # and not cut short here, where more would come: only then can the next request have the connection
+        if chunk.is_done:  # the server ended the stream itself, so its connection can be reused
             await run.call.finish(LAST_BYTES_S)
 
-    def _begin(self, ask: UpstreamRequest, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> _Run:
-        told = 0 if resume is None else resume.first_index
-        sent_prefix = None if resume is None or ask.can_continue or not told else SentPrefix(resume)
-        max_tokens = sampling.max_tokens - (told if sent_prefix is None else 0)
-        answer = ResponseParser(self._spec.name, replace(sampling, max_tokens=max_tokens), ask.told)
-        has_tools = isinstance(prompt, Chat) and "tools" in prompt.option_values()  # servers keep a call of one until it is whole
+    def _begin(self, request: UpstreamRequest, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> _Run:
+        next_index = 0 if resume is None else resume.first_index
+        sent_prefix = None if resume is None or request.can_continue or not next_index else SentPrefix(resume)
+        max_tokens = sampling.max_tokens - (next_index if sent_prefix is None else 0)
+        parser = ResponseParser(self._spec.name, replace(sampling, max_tokens=max_tokens), request.sent_text)
+        has_tools = isinstance(prompt, Chat) and "tools" in prompt.option_values()  # servers hold back a tool call until it is complete
         text = text_of_prompt(prompt)
-        run = _Run(text, ask, answer, resume, ServerCall(len(text), self._now(), is_whole=has_tools), told, sent_prefix)
+        run = _Run(text, request, parser, resume, ServerCall(len(text), self._now(), is_whole=has_tools), next_index, sent_prefix)
         run.call.begin(partial(self._read, run, sampling.request_id))
         return run
 
-    async def _read(self, run: _Run, request_id: str, tell: Callable[[Chunk], Awaitable[None]]) -> None:
-        seat = self._seats.take(run.text)
+    async def _read(self, run: _Run, request_id: str, emit: Callable[[Chunk], Awaitable[None]]) -> None:
+        slot = self._slots.take(run.text)
         try:
             state = () if run.resume is None or run.resume.state is None else run.resume.state.take(self.fingerprint)
-            run.has_state = bool(state) and await self._wait(seat.put_in(state))
-            await self._read_answer(replace(run.ask, body={**run.ask.body, **seat.asked}), run, request_id, tell)
+            run.has_state = bool(state) and await self._wait(slot.restore(state))
+            await self._read_response(replace(run.request, body={**run.request.body, **slot.request_fields}), run, request_id, emit)
             if run.most_bytes is not None:
-                left = await self._wait(seat.taken_out(run.reads + run.told, run.most_bytes))
-                run.left = Exported(KvCache(self.fingerprint, left) if left else None)
+                kv_cache = await self._wait(slot.export_kv_cache(run.prompt_tokens + run.next_index, run.most_bytes))
+                run.exported = Exported(KvCache(self.fingerprint, kv_cache) if kv_cache else None)
         finally:
-            seat.give_back()
+            slot.release()
 
-    async def _read_answer(self, ask: UpstreamRequest, run: _Run, request_id: str, tell: Callable[[Chunk], Awaitable[None]]) -> None:
-        """Up to its end, or until it is to leave."""
-        with self._watch.owing():
-            response = await self._begun(ask, request_id)
+    async def _read_response(self, request: UpstreamRequest, run: _Run, request_id: str, emit: Callable[[Chunk], Awaitable[None]]) -> None:
+        """Read the response until it ends or a migration is requested."""
+        with self._watch.pending_request():
+            response = await self._start_response(request, request_id)
             try:
-                with self._watch.answering():
-                    async with aclosing(chunks_of(response, self._watch.speaks)) as chunks:
+                with self._watch.streaming_response():
+                    async with aclosing(chunks_of(response, self._watch.record_output)) as chunks:
                         while run.most_bytes is None and (chunk := await self._wait(anext(chunks, None))) is not None:
-                            await tell(chunk)
+                            await emit(chunk)
             finally:
                 await response.aclose()
 
@@ -258,99 +258,103 @@ class OpenAIModel:
         """See `Embedder.embed`."""
         if not self.is_open:
             raise self._ended()
-        asked = request_id, embedding
-        left = self._left.take(asked)
-        call = left if isinstance(left, ServerCall) else self._begin_embedding(embedding, request_id)
-        is_left, text = False, None
+        key = request_id, embedding
+        parked = self._parked.take(key)
+        call = parked if isinstance(parked, ServerCall) else self._begin_embedding(embedding, request_id)
+        is_parked, text = False, None
         try:
             while text is None:
                 try:
                     text = await self._next(call) or ""
                 except _Silent:
-                    is_left = True  # if nobody wants more after that
-                    yield Stalled(f"{self._server} takes requests and does not answer them")
-                    is_left = False
+                    is_parked = True  # park the call if the caller stops here
+                    yield Stalled(f"{self._server} accepts requests but does not respond to them")
+                    is_parked = False
         finally:
-            if is_left:
-                self._left.put(asked, call, call, self._now())
+            if is_parked:
+                self._parked.put(key, call, call, self._now())
             else:
                 await call.end()
         try:
             tokens, prompt_tokens = read_embeddings(text, len(embedding.inputs))
         except ValueError as error:
-            raise EngineFailed(self._spec.name, f"what {self._server} sent cannot be read: {error}") from error
+            raise EngineFailed(self._spec.name, f"the response of {self._server} cannot be read: {error}") from error
         yield PrefillDone(prompt_tokens)
         for token in tokens:
             yield token
         yield Finished(FinishReason.STOP, completion_tokens=0)
 
     def _begin_embedding(self, embedding: Embedding, request_id: str) -> ServerCall[str]:
-        ask = UpstreamRequest(f"{self._server.base_url}/embeddings", embedding_body(self._server.model, embedding), lack=NO_EMBEDDINGS)
+        request = UpstreamRequest(
+            f"{self._server.base_url}/embeddings", embedding_body(self._server.model, embedding), unsupported_error=NO_EMBEDDINGS
+        )
         call: ServerCall[str] = ServerCall(sum(map(len, embedding.inputs)), self._now(), is_whole=True)
-        call.begin(partial(self._read_whole, ask, request_id))
+        call.begin(partial(self._read_whole, request, request_id))
         return call
 
-    async def _read_whole(self, ask: UpstreamRequest, request_id: str, tell: Callable[[str], Awaitable[None]]) -> None:
-        with self._watch.owing():
-            response = await self._begun(ask, request_id)
+    async def _read_whole(self, request: UpstreamRequest, request_id: str, emit: Callable[[str], Awaitable[None]]) -> None:
+        with self._watch.pending_request():
+            response = await self._start_response(request, request_id)
             try:
-                await tell(await self._wait(read_text(response, MAX_ANSWER_BYTES)))
-                self._watch.speaks()
+                await emit(await self._wait(read_text(response, MAX_EMBEDDINGS_BYTES)))
+                self._watch.record_output()
             finally:
                 await response.aclose()
 
-    async def _begun(self, ask: UpstreamRequest, request_id: str) -> httpx.Response:
-        """An answer that has begun. A server that refuses an option which changes no answer is asked without it from then on."""
-        taken = self._taken[ask.url]
-        body = taken.fitted(ask.body)
-        response = await self._wait(send(self._client, self._client.build_request("POST", ask.url, json=body, headers=naming(request_id))))
-        self._watch.hear()
+    async def _start_response(self, request: UpstreamRequest, request_id: str) -> httpx.Response:
+        """Send the request and return a successful response. If the server rejects a dispensable option, retry without it."""
+        options = self._rejected_options[request.url]
+        body = options.adapt(request.body)
+        response = await self._wait(
+            send(self._client, self._client.build_request("POST", request.url, json=body, headers=request_id_header(request_id)))
+        )
+        self._watch.record_activity()
         if response.is_success:
             return response
         try:
-            refused = await self._refusal(response)
+            rejected = await self._error_of(response)
         finally:
             await response.aclose()
-        if ask.lack and response.status_code in NO_SUCH_WAY:
-            raise InvalidField("input", ask.lack) from refused
-        if taken.learn(body, refused):
-            return await self._begun(ask, request_id)
-        raise refused
+        if request.unsupported_error and response.status_code in NO_SUCH_ROUTE:
+            raise InvalidField("input", request.unsupported_error) from rejected
+        if options.learn(body, rejected):
+            return await self._start_response(request, request_id)
+        raise rejected
 
     async def _next_chunk(self, run: _Run) -> Chunk:
-        """The next chunk, or _END: of the stream, or where it breaks once the answer is complete. Raises _Silent."""
+        """Return the next chunk, or _END if the stream ends, or breaks after the text is complete. Raises _Silent."""
         try:
-            if run.answer.is_complete:
-                return await run.call.next(LAST_WORD_S) or _END
+            if run.parser.is_complete:
+                return await run.call.next(USAGE_WAIT_S) or _END
             return await self._next(run.call) or _END
         except (EngineFailed, TimeoutError):
-            if not run.answer.is_complete:
+            if not run.parser.is_complete:
                 raise
             return _END
 
     async def _next(self, call: ServerCall[T]) -> T | None:
-        """What is said next. Raises _Silent where that takes longer than it should."""
-        first_words = self._first_words
-        if first_words is None:
+        """Return the call's next item. Raises _Silent if the server exceeds its TTFT limit."""
+        ttft = self._ttft
+        if ttft is None:
             return await call.next()
         while True:
-            silent_at = call.silent_at(first_words, self._watch.word_at, is_suspected=self._left.are_unanswered)
+            stall_deadline = call.stall_deadline(ttft, self._watch.last_output_at, is_suspected=self._parked.any_awaits_first_token)
             try:
-                said = await call.next(max(0.0, silent_at - self._now()))
+                item = await call.next(max(0.0, stall_deadline - self._now()))
             except TimeoutError:
-                if self._now() < call.silent_at(first_words, self._watch.word_at, is_suspected=self._left.are_unanswered):
-                    continue  # others were answered meanwhile
-                call.was_silent()
+                if self._now() < call.stall_deadline(ttft, self._watch.last_output_at, is_suspected=self._parked.any_awaits_first_token):
+                    continue  # the server sent output for other requests meanwhile
+                call.record_stall()
                 raise _Silent from None
-            call.first_word(first_words, self._now())
-            return said
+            call.record_ttft(ttft, self._now())
+            return item
 
-    async def _refusal(self, response: httpx.Response) -> RoostError:
-        said = await self._wait(sentence_of(response))
-        return refusal(self._spec, response.status_code, said, retry_after_s(response.headers))
+    async def _error_of(self, response: httpx.Response) -> RoostError:
+        item = await self._wait(error_message_of(response))
+        return error_for_status(self._spec, response.status_code, item, retry_after_s(response.headers))
 
     async def _wait(self, awaitable: Awaitable[T], longest_s: float = MAX_WAIT_S) -> T:
-        """The awaitable's value, or EngineFailed for every way in which a connection fails. Silence is the client's to notice."""
+        """Await a network operation and convert every connection failure to EngineFailed. The HTTP client enforces the read timeout."""
         name, url = self._spec.name, self._server
         self._waiting += 1
         try:
@@ -358,17 +362,17 @@ class OpenAIModel:
         except ScopeCancelled:
             raise self._ended() from None
         except (TimeoutError, httpx.ReadTimeout):
-            raise EngineFailed(name, f"{url} said nothing for {self._server.timeout_s:g} s") from None
+            raise EngineFailed(name, f"{url} sent nothing for {self._server.timeout_s:g} s (options.timeout_s)") from None
         except (httpx.ConnectError, httpx.ConnectTimeout) as error:
             why = f"{url} cannot be reached: {message_of(error)}"
-            is_lost = not self._watch.is_answering  # else it lives, and only takes no more for now
+            is_lost = not self._watch.is_streaming  # a server that is still streaming is only out of connections
             if is_lost:
                 self._watch.lose(why)
             raise EngineFailed(name, why, is_model_lost=is_lost) from error
         except httpx.HTTPError as error:
             raise EngineFailed(name, f"the connection to {url} broke: {message_of(error)}") from error
         except (NoEvents, EventTooLong) as error:
-            raise EngineFailed(name, f"what {url} sent cannot be read: {error}") from error
+            raise EngineFailed(name, f"the response of {url} cannot be read: {error}") from error
         finally:
             self._waiting -= 1
 
@@ -381,11 +385,11 @@ class OpenAIModel:
         return await self._watch.wait_lost(self._check_timeouts)
 
     def _check_timeouts(self) -> None:
-        self._left.tidy(self._now())
+        self._parked.expire(self._now())
         self._forwarder.check_timeouts()
 
-    def hang_up(self) -> None:
-        """Ends what runs. Idempotent."""
+    def abort(self) -> None:
+        """Abort all running requests. Idempotent."""
         self._lifeline.cancel()
         self._forwarder.abort(self._ended())
         if self._pool is not None:
@@ -395,11 +399,11 @@ class OpenAIModel:
         """See `LoadedModel.close`."""
         if not self.is_open:
             return
-        self.hang_up()
-        await self._left.close()
+        self.abort()
+        await self._parked.close()
         call = self._server.residency_call(is_wanted=False)
         if call is not None:
-            with contextlib.suppress(httpx.HTTPError):  # a server that is gone holds nothing
+            with contextlib.suppress(httpx.HTTPError):  # an unreachable server has nothing to unload
                 await self._client.post(call[0], json=call[1])
         await self._client.aclose()
 

@@ -1,4 +1,4 @@
-"""Which options a server takes, as its refusals tell: some turn a request away for one that changes nothing, or call it otherwise. Pure."""
+"""Learn from a server's errors which request options it rejects, and omit or rename those that do not affect the output. Pure."""
 
 from __future__ import annotations
 
@@ -8,49 +8,49 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField, RoostError
 
-# Each may be left out where it has that value (None: any), and the answer is the same: most only say what servers do anyway.
-_SPARE: Final[Mapping[str, object]] = {
-    "encoding_format": None,  # numbers are read as digits, too
-    "stream_options": None,  # tokens are then counted here
+# Each option can be omitted without changing the output if it has this value (None: any value).
+_DISPENSABLE: Final[Mapping[str, object]] = {
+    "encoding_format": None,  # float arrays are accepted too
+    "stream_options": None,  # Roost then counts the tokens itself
     "temperature": 1.0,
     "top_p": 1.0,
 }
-_OTHER_NAMES: Final = {"max_tokens": "max_completion_tokens"}  # OpenAI's younger models know the second only
-_TWICE: Final = ("repeat_penalty", "repetition_penalty")  # said by both names; a server that refuses one may know the other
+_OTHER_NAMES: Final = {"max_tokens": "max_completion_tokens"}  # newer OpenAI models accept only the second name
+_SYNONYMS: Final = ("repeat_penalty", "repetition_penalty")  # both are sent; a server that rejects one may accept the other
 
 
-class OptionsTaken:
-    """State: the options that a server has refused by name, at one of its addresses."""
+class RejectedOptions:
+    """The options that one URL of a server has rejected by name."""
 
     def __init__(self) -> None:
-        self._refused: set[str] = set()
+        self._rejected: set[str] = set()
 
-    def fitted(self, body: Mapping[str, object]) -> Mapping[str, object]:
-        """The same request, without what the server refuses."""
-        if not self._refused:
+    def adapt(self, body: Mapping[str, object]) -> Mapping[str, object]:
+        """Return the body with the rejected options omitted or renamed."""
+        if not self._rejected:
             return body
         return {
-            _OTHER_NAMES.get(name, name) if name in self._refused else name: value
+            _OTHER_NAMES.get(name, name) if name in self._rejected else name: value
             for name, value in body.items()
-            if not (name in self._refused and _is_spare(name, body, self._refused))
+            if not (name in self._rejected and _is_dispensable(name, body, self._rejected))
         }
 
-    def learn(self, body: Mapping[str, object], refusal: RoostError) -> bool:
-        """Whether the server would take the same request, asked otherwise. `body` is what it was sent."""
-        if not isinstance(refusal, InvalidField):
+    def learn(self, body: Mapping[str, object], error: RoostError) -> bool:
+        """Record the options of `body` that the error names. Return whether an adapted request is worth sending."""
+        if not isinstance(error, InvalidField):
             return False
-        named = {name for name in body.keys() - self._refused if re.search(rf"\b{name}\b", refusal.problem)}
-        learned = {name for name in named if _is_spare(name, body, named) or _is_called_otherwise(name, refusal.problem)}
-        self._refused |= learned
+        named = {name for name in body.keys() - self._rejected if re.search(rf"\b{name}\b", error.problem)}
+        learned = {name for name in named if _is_dispensable(name, body, named) or _recommends_other_name(name, error.problem)}
+        self._rejected |= learned
         return bool(learned)
 
 
-def _is_spare(name: str, body: Mapping[str, object], refused: set[str]) -> bool:
-    if name in _TWICE:
-        return any(one in body and one not in refused for one in _TWICE)
-    return name in _SPARE and _SPARE[name] in (None, body[name])
+def _is_dispensable(name: str, body: Mapping[str, object], rejected: set[str]) -> bool:
+    if name in _SYNONYMS:
+        return any(one in body and one not in rejected for one in _SYNONYMS)
+    return name in _DISPENSABLE and _DISPENSABLE[name] in (None, body[name])
 
 
-def _is_called_otherwise(name: str, problem: str) -> bool:
-    """Whether the server advises the other name. That both stand there is not enough: vLLM names them where a number is too large."""
+def _recommends_other_name(name: str, problem: str) -> bool:
+    """Return whether the error recommends the other name. A mention is not enough: vLLM names both when the value is too large."""
     return name in _OTHER_NAMES and re.search(rf"\buse\W+{_OTHER_NAMES[name]}\b", problem, re.IGNORECASE) is not None

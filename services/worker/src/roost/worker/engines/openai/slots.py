@@ -1,4 +1,4 @@
-"""Where a server has what it reads of a text, as far as whoever asks it can tell."""
+"""Interfaces for choosing a model server's slot and transferring its KV cache."""
 
 from __future__ import annotations
 
@@ -9,53 +9,53 @@ from roost.worker.engines.byte_chunks import ByteChunks
 
 
 class SlotLease(Protocol):
-    """Of one text, from before it is asked for until the server has ended it."""
+    """A server slot, held by one request until the server has finished it."""
 
     @property
-    def asked(self) -> Mapping[str, object]:
-        """What is said of it with the request."""
+    def request_fields(self) -> Mapping[str, object]:
+        """The request body fields that select this slot."""
 
-    async def put_in(self, state: ByteChunks) -> bool:
-        """Whether the server could read what was taken out of another one. Raises httpx.HTTPError."""
+    async def restore(self, kv_cache: ByteChunks) -> bool:
+        """Restore a KV cache that another server exported. Return whether that succeeded. Raises httpx.HTTPError."""
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:
-        """What is there after so many tokens; nothing where that is more than `most_bytes`, or cannot be had. Raises httpx.HTTPError."""
+    async def export_kv_cache(self, tokens: int, most_bytes: int) -> ByteChunks:
+        """Export the KV cache of about `tokens` tokens. Return () if that fails or it exceeds `most_bytes`. Raises httpx.HTTPError."""
 
-    def give_back(self) -> None:
-        """The next text can have it."""
+    def release(self) -> None:
+        """Free the slot."""
 
 
 class SlotPool(Protocol):
-    """Of a server's texts."""
+    """The slots of one server."""
 
     @property
-    def can_be_left(self) -> bool:
-        """Whether what was read can be had at all."""
+    def can_export(self) -> bool:
+        """Whether KV caches can be exported and restored."""
 
     def take(self, text: str) -> SlotLease:
-        """One that suits the text."""
+        """Take the best free slot for the prompt `text`."""
 
 
 class NoSlots:
-    """The `SlotPool`, and each `SlotLease`, of a server that tells nothing of them."""
+    """A no-op `SlotPool` and `SlotLease`, for a server whose slots Roost does not manage."""
 
-    asked: Final[Mapping[str, object]] = {}
-    can_be_left: Final = False
+    request_fields: Final[Mapping[str, object]] = {}
+    can_export: Final = False
 
-    async def put_in(self, state: ByteChunks) -> bool:  # noqa: ARG002
-        """See `SlotLease.put_in`."""
+    async def restore(self, kv_cache: ByteChunks) -> bool:  # noqa: ARG002
+        """See `SlotLease.restore`."""
         return False
 
-    async def taken_out(self, tokens: int, most_bytes: int) -> ByteChunks:  # noqa: ARG002
-        """See `SlotLease.taken_out`."""
+    async def export_kv_cache(self, tokens: int, most_bytes: int) -> ByteChunks:  # noqa: ARG002
+        """See `SlotLease.export_kv_cache`."""
         return ()
 
-    def give_back(self) -> None:
-        """See `SlotLease.give_back`."""
+    def release(self) -> None:
+        """See `SlotLease.release`."""
 
     def take(self, text: str) -> SlotLease:  # noqa: ARG002
         """See `SlotPool.take`."""
         return self
 
 
-NO_SEATS: Final = NoSlots()
+NO_SLOTS: Final = NoSlots()

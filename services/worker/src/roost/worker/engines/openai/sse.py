@@ -1,4 +1,4 @@
-"""What the events of a completion say, as OpenAI-compatible servers send them, and the bytes that need tidying before. Pure."""
+"""Normalize the SSE streams of OpenAI-compatible servers and parse their events. Pure."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from typing import Final
 from roost.worker.engines import logprobs
 
 DONE: Final = "[DONE]"
-MAX_EVENT_BYTES: Final = 4 * 1024 * 1024  # far beyond any token, and below what would hurt the worker
-MAX_TOKENS_TOLD: Final = 2**31 - 1  # what a count on the wire holds
-FEW_TOKENS: Final = 32
-LONGEST_READING_MS: Final = 3_600_000
+MAX_EVENT_BYTES: Final = 4 * 1024 * 1024  # far larger than any token event, and small enough to buffer
+MAX_TOKEN_COUNT: Final = 2**31 - 1  # the largest count that fits the protocol's fields
+MIN_TIMED_TOKENS: Final = 32
+MAX_PREFILL_MS: Final = 3_600_000
 
 _BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
-_ERROR_FIELD: Final = re.compile(rb"(?m)^error:")  # llama-server before autumn 2025; the standard would have it ignored
-_BARE_OBJECT: Final = re.compile(rb"(?m)^(?=\{)")  # a line of JSON without "data:", as servers of JSON lines and breaking ones send
+_ERROR_FIELD: Final = re.compile(rb"(?m)^error:")  # older llama-server versions send this; a standard SSE parser would ignore it
+_BARE_OBJECT: Final = re.compile(rb"(?m)^(?=\{)")  # a JSON line without "data:", from NDJSON servers and some error paths
 _EVENT_END: Final = re.compile(rb"\r\n\r\n|\n\n|\r\r|\n\r\n")
 _TEXT_EVENTS: Final = ("", "message", "completion")
-_LENGTH: Final = ("length", "max_tokens", "max_length", "model_length")  # reasons of various servers for an end by max_tokens
+_LENGTH: Final = ("length", "max_tokens", "max_length", "model_length")  # servers' finish reasons for reaching max_tokens
 _BROKEN: Final = (
     "error", "abort", "aborted", "cancelled", "canceled", "timeout", "network_error", "insufficient_system_resource", "unload",
-)  # fmt: skip  # reasons that say that the text is not whole
+)  # fmt: skip  # finish reasons of an incomplete response
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """What one event of a completion says; every part may be absent (-1: no count, no id). `error` is the server's own sentence.
+    """One parsed completion event. Every field is optional; -1 means no count or id. `error` is the server's message.
 
-    `read` of `of` tokens of the prompt have been read, where `of` is not 0, and `kept` of them were known before. `delta` is what a chat
-    API says beside the text, a JSON object. `prompt_token_s` is what reading one of them took, where the server keeps prompts' beginnings
-    and tells.
+    If `prefill_total` is not 0, the event reports prefill progress: `prefill_done` tokens are processed, `prefill_cached` of them from the
+    prefix cache. `delta` is a JSON object with a chat delta's fields other than the text. `prompt_token_s` is the prefill time per token,
+    if the server has a prefix cache and reports timings.
     """
 
     text: str = ""
@@ -43,22 +43,21 @@ class Chunk:
     completion_tokens: int = -1
     is_done: bool = False
     error: str = ""
-    read: int = 0
-    of: int = 0
-    kept: int = 0
+    prefill_done: int = 0
+    prefill_total: int = 0
+    prefill_cached: int = 0
     delta: str = ""
     prompt_token_s: float = 0.0
 
 
 class EventTooLong(ValueError):
-    """An event that does not end."""
+    """An event exceeds MAX_EVENT_BYTES."""
 
 
-class Tidy:
-    """Passes whole lines on, in the form in which a reader of server-sent events takes them; bounds what one event may take.
+class SseNormalizer:
+    """Turn a byte stream into complete, standard SSE lines, and limit the size of an event.
 
-    The mark that some editors and frameworks put at the beginning of a stream goes, "error:" lines become error events, and objects
-    that stand alone on a line become data.
+    It drops a leading byte order mark, turns "error:" lines into error events, and turns bare JSON lines into data lines.
     """
 
     def __init__(self) -> None:
@@ -67,7 +66,7 @@ class Tidy:
         self._has_begun = False
 
     def feed(self, block: bytes) -> bytes:
-        """The lines that became whole. Raises EventTooLong."""
+        """Return the lines that this block completes. Raises EventTooLong."""
         held = self._rest + block
         if not self._has_begun:
             if len(held) < len(_BYTE_ORDER_MARK) and _BYTE_ORDER_MARK.startswith(held):
@@ -77,11 +76,11 @@ class Tidy:
         end = max(held.rfind(b"\n"), held.rfind(b"\r")) + 1
         lines, self._rest = held[:end], held[end:]
         self._count(lines)
-        return _tidied(lines)
+        return _normalize_lines(lines)
 
     def end(self) -> bytes:
-        """What is left when the stream ends: the last event, also where its blank line is missing."""
-        return _tidied(self._rest) + b"\n\n"
+        """Return the remaining bytes as a final event, even if its blank line is missing."""
+        return _normalize_lines(self._rest) + b"\n\n"
 
     def _count(self, lines: bytes) -> None:
         ends = [found.end() for found in _EVENT_END.finditer(lines)]
@@ -90,19 +89,19 @@ class Tidy:
             raise EventTooLong(f"an event of more than {MAX_EVENT_BYTES} bytes")
 
 
-def _tidied(lines: bytes) -> bytes:
+def _normalize_lines(lines: bytes) -> bytes:
     return _BARE_OBJECT.sub(b"data: ", _ERROR_FIELD.sub(b"event: error\ndata:", lines))
 
 
-def read_event(name: str, said: str) -> tuple[Chunk, ...]:
-    """The chunks in one event named `name` ("" where it has no name); none where it says nothing of the text."""
-    data = said.strip()
+def read_event(name: str, payload: str) -> tuple[Chunk, ...]:
+    """Parse one event into chunks. `name` is the SSE event type, or "". Return () for an event without completion data."""
+    data = payload.strip()
     if not data:
         return ()
     if data == DONE:
         return (Chunk(is_done=True),)
     event = _json(data)
-    if event is None and "\n" in data:  # events that no blank line keeps apart: each line is one
+    if event is None and "\n" in data:  # several events without blank lines between them, one per line
         return tuple(chunk for line in data.split("\n") for chunk in read_event(name, line))
     if name == "error":
         return (Chunk(error=error_text(data if event is None else event)),)
@@ -114,7 +113,7 @@ def read_event(name: str, said: str) -> tuple[Chunk, ...]:
 
 def _json(data: str) -> object | None:
     try:
-        value: object = json.loads(data, parse_constant=lambda _: logprobs.MIN_LOGPROB)  # -Infinity, of a token that cannot come
+        value: object = json.loads(data, parse_constant=lambda _: logprobs.MIN_LOGPROB)  # -Infinity is the logprob of an impossible token
     except (ValueError, RecursionError):
         return None
     return value
@@ -124,19 +123,19 @@ def _chunk(event: Mapping[str, object]) -> Chunk:
     if event.get("error") or event.get("object") == "error" or event.get("error_code"):
         return Chunk(error=error_text(event))
     if isinstance(progress := event.get("prompt_progress"), dict):
-        read, of, kept = (max(0, _count(progress.get(name))) for name in ("processed", "total", "cache"))
-        return Chunk(read=read, of=of, kept=kept)
+        prefill_done, prefill_total, prefill_cached = (max(0, _count(progress.get(name))) for name in ("processed", "total", "cache"))
+        return Chunk(prefill_done=prefill_done, prefill_total=prefill_total, prefill_cached=prefill_cached)
     if "tokens_predicted" in event:
         return _llama_chunk(event)
-    if "choices" not in event and (event.get("message") or event.get("detail")):  # an error that does not call itself one
+    if "choices" not in event and (event.get("message") or event.get("detail")):  # an error without an "error" key
         return Chunk(error=error_text(event))
     choices = event.get("choices")
     choice = choices[0] if isinstance(choices, list) and choices and isinstance(choices[0], dict) else {}
     reason = choice.get("finish_reason")
     finish_reason = reason.lower() if isinstance(reason, str) else ""
-    text, delta = _said(choice)
+    text, delta = _text_and_delta(choice)
     if choice.get("error") or finish_reason in _BROKEN:
-        return Chunk(error=error_text(choice) if choice.get("error") else f'the text ended for the reason "{finish_reason}"')
+        return Chunk(error=error_text(choice) if choice.get("error") else f'the finish reason is "{finish_reason}"')
     usage = event.get("usage")
     counts = usage if isinstance(usage, dict) else {}
     return Chunk(
@@ -150,7 +149,7 @@ def _chunk(event: Mapping[str, object]) -> Chunk:
 
 
 def _llama_chunk(event: Mapping[str, object]) -> Chunk:
-    """An event of llama-server's own /completion, which tells ids: one token each, but for the last one, which repeats nothing."""
+    """Parse an event of llama-server's native /completion. Each has one token with its id, except the last, which has none."""
     ids, text = event.get("tokens"), event.get("content")
     is_last = event.get("stop") is True
     return Chunk(
@@ -166,48 +165,48 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
 
 
 def prompt_token_s(event: Mapping[str, object]) -> float:
-    """By llama-server's `timings`. A few tokens take as long as one, so they say nothing."""
+    """Return the prefill seconds per token from llama-server's `timings`, or 0.0. A short prefill is mostly overhead, so it is ignored."""
     timings = event.get("timings")
-    if not isinstance(timings, dict) or _count(timings.get("cache_n")) < 0 or _count(timings.get("prompt_n")) < FEW_TOKENS:
+    if not isinstance(timings, dict) or _count(timings.get("cache_n")) < 0 or _count(timings.get("prompt_n")) < MIN_TIMED_TOKENS:
         return 0.0
     milliseconds = timings.get("prompt_ms")
-    if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < LONGEST_READING_MS:
+    if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < MAX_PREFILL_MS:
         return 0.0
     return milliseconds / 1000 / _count(timings["prompt_n"])
 
 
-def _said(choice: Mapping[str, object]) -> tuple[str, str]:
-    """The text of a completion, or of a chat; and what a chat says beside it, as JSON. An answer that is no stream has a message."""
-    said, likely = choice["delta"] if "delta" in choice else choice.get("message"), choice.get("logprobs")
-    told = likely if isinstance(likely, dict) else {}
-    if not isinstance(said, dict):
+def _text_and_delta(choice: Mapping[str, object]) -> tuple[str, str]:
+    """Return a choice's text, and its other delta fields as JSON. A non-streaming response has `message` instead of `delta`."""
+    payload, logprob_fields = choice["delta"] if "delta" in choice else choice.get("message"), choice.get("logprobs")
+    reported = logprob_fields if isinstance(logprob_fields, dict) else {}
+    if not isinstance(payload, dict):
         text = choice.get("text")
         return text if isinstance(text, str) else "", logprobs.merge_delta(
-            {}, told.get("content") or logprobs.from_completion_logprobs(told)
+            {}, reported.get("content") or logprobs.from_completion_logprobs(reported)
         )
-    more = {name: value for name, value in said.items() if name not in ("role", "content") and value}
-    return _joined(said.get("content")), logprobs.merge_delta(more, told.get("content"))
+    more = {name: value for name, value in payload.items() if name not in ("role", "content") and value}
+    return _joined(payload.get("content")), logprobs.merge_delta(more, reported.get("content"))
 
 
 def _joined(content: object) -> str:
-    """The text of a content, which some servers send in parts."""
+    """Return the text of a `content` value, which some servers send as a list of parts."""
     parts = content if isinstance(content, list) else [{"text": content}]
     texts = [part.get("text") for part in parts if isinstance(part, dict)]
     return "".join(text for text in texts if isinstance(text, str))
 
 
 def _count(value: object) -> int:
-    """A count of tokens, or -1 for whatever is none."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= MAX_TOKENS_TOLD:
+    """Return the value as a token count, or -1 if it is not one."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= MAX_TOKEN_COUNT:
         return -1
     return int(value) if value == int(value) else -1
 
 
-def error_text(answer: object) -> str:
-    """The sentence in an error answer, whichever of the usual shapes it has."""
-    if isinstance(answer, dict):
-        inner = answer.get("error", answer)
+def error_text(response: object) -> str:
+    """Return the message of an error response in any of the common formats."""
+    if isinstance(response, dict):
+        inner = response.get("error", response)
         if isinstance(inner, dict):
             inner = inner.get("message") or inner.get("detail") or inner
         return str(inner)[:500]
-    return str(answer)[:500]
+    return str(response)[:500]

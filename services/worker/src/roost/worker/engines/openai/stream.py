@@ -1,4 +1,4 @@
-"""The chunks of one answer as they arrive: the connection's bytes, tidied, through httpx-sse."""
+"""Read an HTTP response as a stream of parsed chunks, using httpx-sse."""
 
 from __future__ import annotations
 
@@ -11,60 +11,62 @@ from typing import Final
 import httpx
 from httpx_sse import EventSource
 
-from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, Tidy, error_text, read_event
+from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, SseNormalizer, error_text, read_event
 
-_EVENTS: Final = {"content-type": "text/event-stream; charset=utf-8"}  # events are UTF-8, whatever a server says of its answers
+_EVENTS: Final = {"content-type": "text/event-stream; charset=utf-8"}  # SSE is always UTF-8, whatever charset the server declares
 MAX_ERROR_BYTES: Final = 64 * 1024
 
 
 class NoEvents(ValueError):
-    """The answer is of a kind that has no text for us. The message says of which."""
+    """The response is not a completion; the message describes it."""
 
 
-class _Tidied(httpx.AsyncByteStream):
-    """The lines of `begun` and of the blocks that follow it."""
+class _NormalizedStream(httpx.AsyncByteStream):
+    """The normalized SSE lines of `begun` and of the blocks that follow it."""
 
-    def __init__(self, begun: bytes, blocks: AsyncIterator[bytes], heard: Callable[[], object]) -> None:
+    def __init__(self, begun: bytes, blocks: AsyncIterator[bytes], on_data: Callable[[], object]) -> None:
         self._begun = begun
         self._blocks = blocks
-        self._heard = heard
+        self._on_data = on_data
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        tidy = Tidy()
-        if lines := tidy.feed(self._begun):
+        normalizer = SseNormalizer()
+        if lines := normalizer.feed(self._begun):
             yield lines
         async for block in self._blocks:
-            self._heard()
-            if lines := tidy.feed(block):
+            self._on_data()
+            if lines := normalizer.feed(block):
                 yield lines
-        yield tidy.end()
+        yield normalizer.end()
 
 
-async def chunks_of(response: httpx.Response, heard: Callable[[], object]) -> AsyncGenerator[Chunk, None]:
-    """Each chunk; `heard` is called for all bytes, comments included.
+async def chunks_of(response: httpx.Response, on_data: Callable[[], object]) -> AsyncGenerator[Chunk, None]:
+    """Yield the response's chunks. Call `on_data` for every block of bytes, including SSE comments.
 
-    A server that does not stream answers with one object, which is read as if it had. Raises httpx.HTTPError where the connection
-    breaks, NoEvents for an answer that is a page, EventTooLong.
+    A non-streaming JSON response is read as a stream of one event. Raises httpx.HTTPError if the connection breaks, NoEvents for an HTML
+    page, and EventTooLong.
     """
-    if is_page(response):
-        raise NoEvents(f"it is a page, not text: {(await read_text(response, 4096))[:120]}")
+    if is_html(response):
+        raise NoEvents(f"it is an HTML page: {(await read_text(response, 4096))[:120]}")
     blocks = response.aiter_bytes()
     begun = b""
-    if _kind(response) == "application/json":  # which some say of events, too
-        begun = await _beginning(blocks)
+    if _kind(response) == "application/json":  # some servers label SSE as JSON
+        begun = await _read_start(blocks)
         if begun.removeprefix(codecs.BOM_UTF8).lstrip()[:1] in (b"{", b""):
-            for chunk in (*read_event("", await _gathered(begun, blocks, MAX_EVENT_BYTES)), Chunk(is_done=True)):
+            for chunk in (*read_event("", await _read_rest(begun, blocks, MAX_EVENT_BYTES)), Chunk(is_done=True)):
                 yield chunk
             return
-    events = EventSource(httpx.Response(response.status_code, headers=_EVENTS, stream=_Tidied(begun, blocks, heard))).aiter_sse()
+    events = EventSource(
+        httpx.Response(response.status_code, headers=_EVENTS, stream=_NormalizedStream(begun, blocks, on_data))
+    ).aiter_sse()
     async with aclosing(events):
         async for event in events:
             for chunk in read_event(event.event, event.data):
                 yield chunk
 
 
-def is_page(response: httpx.Response) -> bool:
-    """Whether it is for people: a login, or whatever else stands at that address."""
+def is_html(response: httpx.Response) -> bool:
+    """Return whether the response is an HTML page, such as a login form."""
     return _kind(response) in ("text/html", "application/xhtml+xml")
 
 
@@ -73,28 +75,28 @@ def _kind(response: httpx.Response) -> str:
 
 
 async def read_text(response: httpx.Response, limit: int) -> str:
-    """The body as text; what goes beyond `limit` bytes is not read."""
-    return await _gathered(b"", response.aiter_bytes(), limit)
+    """Return the first `limit` bytes of the body as text."""
+    return await _read_rest(b"", response.aiter_bytes(), limit)
 
 
-async def sentence_of(response: httpx.Response) -> str:
-    """The server's sentence in an error answer, or the beginning of whatever it sent."""
+async def error_message_of(response: httpx.Response) -> str:
+    """Return the message of an error response, or the start of its body."""
     text = (await read_text(response, MAX_ERROR_BYTES)).strip()
     try:
         return error_text(json.loads(text))
     except (ValueError, RecursionError):
-        return text[:500] or (f"go to {response.headers['location'][:500]}" if "location" in response.headers else "")
+        return text[:500] or (f"redirected to {response.headers['location'][:500]}" if "location" in response.headers else "")
 
 
-async def _beginning(blocks: AsyncIterator[bytes]) -> bytes:
-    """What comes first, up to something that can be seen."""
+async def _read_start(blocks: AsyncIterator[bytes]) -> bytes:
+    """Read blocks until one contains more than whitespace, and return them."""
     begun = b""
     while not begun.strip() and (block := await anext(blocks, b"")):
         begun += block
     return begun
 
 
-async def _gathered(begun: bytes, blocks: AsyncIterator[bytes], limit: int) -> str:
+async def _read_rest(begun: bytes, blocks: AsyncIterator[bytes], limit: int) -> str:
     body = bytearray(begun)
     async for block in blocks:
         body += block
@@ -103,4 +105,4 @@ async def _gathered(begun: bytes, blocks: AsyncIterator[bytes], limit: int) -> s
     return body[:limit].decode("utf-8-sig", "replace")
 
 
-__all__ = ["EventTooLong", "NoEvents", "chunks_of", "is_page", "read_text", "sentence_of"]
+__all__ = ["EventTooLong", "NoEvents", "chunks_of", "error_message_of", "is_html", "read_text"]

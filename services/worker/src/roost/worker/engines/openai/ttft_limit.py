@@ -1,7 +1,7 @@
-"""How long a server may say nothing to a request before others may serve it sooner. Pure.
+"""Decide how long a server may be silent before a request tries another worker. Pure.
 
-A server that reads a long prompt, loads a model or has others before is as silent as one that hangs. So it is judged by its own first
-words, and as long as it has said none, by the length of the prompt.
+A long prefill, a model load or a queue looks like a hang. The limit therefore follows the server's recent TTFTs, or the prompt's length
+until there is one.
 """
 
 from __future__ import annotations
@@ -10,42 +10,39 @@ from typing import Final
 
 from roost.flow.config import SILENCE_S
 
-LEAST_S: Final = 1.0  # whatever was learned: a busy machine stands still for as long
-SUSPECTED_S: Final = 0.5  # of a server that owes others their first words already
-CHARACTER_S: Final = 0.004  # for each character of a prompt, on the slowest machines that serve people
-OVERHEAD: Final = 1_000  # characters whose reading takes as long as all else before a first word
-LATER: Final = 10  # times what it took lately
-KEPT: Final = 0.9  # of the slowest, with each first word since
-STOOD_STILL: Final = 1.5 / LATER  # what a first word counts for that came after others were asked: next time half as long again is enough
-LONGER: Final = 4  # times, before the same silence counts once more
+MIN_LIMIT_S: Final = 1.0  # lower bound; a busy machine can pause this long
+SUSPECTED_S: Final = 0.5  # for a server that has already stalled other requests
+CHARACTER_S: Final = 0.004  # prefill time per character on the slowest usable machines
+OVERHEAD_CHARACTERS: Final = 1_000  # the fixed part of a TTFT, in prompt characters
+TTFT_MULTIPLE: Final = 10  # the limit as a multiple of the recent TTFT
+DECAY: Final = 0.9  # share of the slowest TTFT that remains after each new sample
+STALLED_TTFT_WEIGHT: Final = 1.5 / TTFT_MULTIPLE  # weight of a TTFT that included a stall: the next limit is 1.5 times that TTFT
+STALL_BACKOFF: Final = 4  # the limit grows by this factor after each stall of a request
 
 
 class TtftLimit:
-    """State: what first words took lately, for each character of the prompt; 0.0 before there was one.
-
-    `silence_s`, as of a worker, is for a server of which nothing is known.
-    """
+    """Track a server's recent TTFT per prompt character. `silence_s` is the base limit until the first sample."""
 
     def __init__(self, silence_s: float = SILENCE_S) -> None:
         self._silence_s = silence_s
         self._character_s = 0.0
 
-    def first_word(self, characters: int, took_s: float) -> None:
-        """One came after so many seconds, to a prompt of so many characters."""
-        self._character_s = max(KEPT * self._character_s, took_s / (OVERHEAD + characters))
+    def record_ttft(self, characters: int, took_s: float) -> None:
+        """Record the TTFT, in seconds, of a prompt with this many characters."""
+        self._character_s = max(DECAY * self._character_s, took_s / (OVERHEAD_CHARACTERS + characters))
 
-    def until_first_word_s(self, characters: int, *, is_suspected: bool = False) -> float:
-        """For a prompt of so many characters. `is_suspected`: the server owes others their first words for too long already."""
+    def ttft_limit_s(self, characters: int, *, is_suspected: bool = False) -> float:
+        """Return the TTFT limit for a prompt of this length. `is_suspected` means that other requests have already stalled."""
         if is_suspected:
             return SUSPECTED_S
         if not self._character_s:
             return self._silence_s + CHARACTER_S * characters
-        return max(LEAST_S, LATER * self._character_s * (OVERHEAD + characters))
+        return max(MIN_LIMIT_S, TTFT_MULTIPLE * self._character_s * (OVERHEAD_CHARACTERS + characters))
 
     @staticmethod
-    def between_words_s(first_word_s: float) -> float:
-        """In an answer whose first word took so long: no later one takes more work."""
-        return max(SILENCE_S, LATER * first_word_s)
+    def token_gap_limit_s(ttft_s: float) -> float:
+        """Return the longest gap between tokens in a response with this TTFT. No later token takes more work than the first."""
+        return max(SILENCE_S, TTFT_MULTIPLE * ttft_s)
 
     def __repr__(self) -> str:
-        return f"<FirstWords {self._character_s * OVERHEAD:.3f} s for a short prompt>"
+        return f"<TtftLimit {self._character_s * OVERHEAD_CHARACTERS:.3f} s for a short prompt>"

@@ -1,4 +1,4 @@
-"""Whether a model server lives, by what is heard of it while it owes answers."""
+"""Detect a dead model server: probe it while it has pending requests and sends nothing."""
 
 from __future__ import annotations
 
@@ -9,94 +9,94 @@ from typing import Final
 
 import httpx
 
-from roost.worker.engines.openai.client import answer_to
+from roost.worker.engines.openai.client import open_response
 from roost.worker.engines.openai.wire import Server
 from roost.worker.timeouts import scaled_timeout
 
-PROBES: Final = 2  # in a row without any answer, and the server is gone: one may be lost to a stall
-LOOKS: Final = 10  # at a server, in the time that a listing of its models may take
+PROBES: Final = 2  # consecutive failed probes before the server is lost; a single one may be a brief pause
+CHECKS_PER_TIMEOUT: Final = 10  # checks per `check_timeout_s`
 
 
 class ServerWatch:
-    """State: how many answers the server owes and is giving, when it was heard last, and why it is lost, once it is."""
+    """Track a server's pending requests, its last activity, and whether it is lost."""
 
     def __init__(self, server: Server, client: httpx.AsyncClient) -> None:
         self._server = server
         self._client = client
         self._now = asyncio.get_running_loop().time
-        self._owed = 0
-        self._answering = 0
-        self._heard_at = 0.0  # whatever it was
-        self.word_at = 0.0  # of an answer; not to be written
+        self._pending = 0
+        self._streaming = 0
+        self._last_activity_at = 0.0  # time of any data from the server
+        self.last_output_at = 0.0  # time of the last response body data; read-only for callers
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     @property
-    def is_answering(self) -> bool:
-        """Whether an answer has begun that is not over."""
-        return self._answering > 0
+    def is_streaming(self) -> bool:
+        """Whether any response is being streamed."""
+        return self._streaming > 0
 
     @property
     def why_lost(self) -> str:
-        """Empty while it is not."""
+        """Why the server is lost, or ""."""
         return self._lost.result() if self._lost.done() else ""
 
     @contextlib.contextmanager
-    def owing(self) -> Iterator[None]:
-        """The server owes one more answer meanwhile."""
-        if not self._owed:  # its silence begins now
-            self._heard_at = self._now()
-        self._owed += 1
+    def pending_request(self) -> Iterator[None]:
+        """Count a pending request for the duration of the block."""
+        if not self._pending:  # silence is measured from here
+            self._last_activity_at = self._now()
+        self._pending += 1
         try:
             yield
         finally:
-            self._owed -= 1
+            self._pending -= 1
 
     @contextlib.contextmanager
-    def answering(self) -> Iterator[None]:
-        """It gives one more meanwhile."""
-        self._answering += 1
+    def streaming_response(self) -> Iterator[None]:
+        """Count a streaming response for the duration of the block."""
+        self._streaming += 1
         try:
             yield
         finally:
-            self._answering -= 1
+            self._streaming -= 1
 
-    def hear(self) -> None:
-        """Something came from the server, now."""
-        self._heard_at = self._now()
+    def record_activity(self) -> None:
+        """Record that the server sent something, such as response headers."""
+        self._last_activity_at = self._now()
 
-    def speaks(self) -> None:
-        """It was of an answer."""
-        self._heard_at = self.word_at = self._now()
+    def record_output(self) -> None:
+        """Record that the server sent response body data."""
+        self._last_activity_at = self.last_output_at = self._now()
 
     def lose(self, why: str) -> None:
-        """It is gone. The first reason counts."""
+        """Mark the server as lost. The first reason is kept."""
         if not self._lost.done():
             self._lost.set_result(why)
 
     async def wait_lost(self, meanwhile: Callable[[], None]) -> str:
-        """Why it is lost, once it is. While an answer is owed and nothing comes, it is asked whether it lives; `meanwhile` at each look."""
-        pause_s = self._server.check_timeout_s / LOOKS
-        unanswered = 0
+        """Wait until the server is lost and return why. Probe it while pending requests get nothing. Call `meanwhile` at each check."""
+        pause_s = self._server.check_timeout_s / CHECKS_PER_TIMEOUT
+        failed_probes = 0
         while not self._lost.done():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     return await asyncio.shield(self._lost)
             meanwhile()
-            unanswered = unanswered + 1 if self._is_silent(pause_s) and not await self._lives(2 * pause_s) else 0
-            if unanswered >= PROBES:
-                silent_s = self._now() - self._heard_at
-                self.lose(f"{self._server} takes requests and has answered nothing for {silent_s:.0f} s")
+            failed_probes = failed_probes + 1 if self._is_silent(pause_s) and not await self._responds(2 * pause_s) else 0
+            if failed_probes >= PROBES:
+                silent_s = self._now() - self._last_activity_at
+                self.lose(f"{self._server} accepts requests but has not responded for {silent_s:.0f} s")
         return self._lost.result()
 
     def _is_silent(self, for_s: float) -> bool:
-        return self._owed > 0 and self._now() - self._heard_at >= for_s
+        return self._pending > 0 and self._now() - self._last_activity_at >= for_s
 
-    async def _lives(self, within_s: float) -> bool:
-        """Whether the server answers anything at all."""
+    async def _responds(self, within_s: float) -> bool:
+        """Return whether the server responds to GET /models in time, with any status."""
         try:
             async with (
                 scaled_timeout(within_s),
-                answer_to(self._client, self._client.build_request("GET", f"{self._server.base_url}/models")),
+                open_response(self._client, self._client.build_request("GET", f"{self._server.base_url}/models")),
             ):
                 return True
         except (TimeoutError, httpx.HTTPError):
