@@ -276,6 +276,7 @@ class Flow(Generic[TargetT, DecisionT]):
             self._transcript.tokens.append(event)
             return Emit(event)
         if type(event) is HttpChunk:
+            self._expects_heartbeats = True
             if event.is_stream:
                 self._transcript.relayed_tokens = (self._transcript.relayed_tokens or 0) + event.tokens
             return Emit(event)

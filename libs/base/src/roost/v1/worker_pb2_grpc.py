@@ -90,7 +90,7 @@ class WorkerServicer:
 
     def Forward(self, request, context):
         """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-        arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+        arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

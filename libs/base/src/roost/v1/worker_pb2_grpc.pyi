@@ -37,7 +37,7 @@ class WorkerStub:
     """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
     Forward: _grpc.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]
     """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-    arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+    arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
     """
     LoadModel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]
     """Loads a model and returns when it is ready."""
@@ -63,7 +63,7 @@ class WorkerAsyncStub(WorkerStub):
     """Streams a new or resumed generation. Cancelling the call frees the slot within one token."""
     Forward: _aio.UnaryStreamMultiCallable[_worker_pb2.ForwardRequest, _worker_pb2.GenerateResponse]  # type: ignore[assignment]
     """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-    arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+    arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
     """
     LoadModel: _aio.UnaryUnaryMultiCallable[_worker_pb2.WorkerLoadModelRequest, _worker_pb2.WorkerLoadModelResponse]  # type: ignore[assignment]
     """Loads a model and returns when it is ready."""
@@ -98,7 +98,7 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_worker_pb2.GenerateResponse], _abc.AsyncIterator[_worker_pb2.GenerateResponse]]:
         """Relay an HTTP request to the model's server. Slots, priorities, cancellation and failover work as for Generate, and the response
-        arrives as http events. UNIMPLEMENTED: the model's engine has no HTTP server.
+        arrives as http events, with no accepted event before them. UNIMPLEMENTED: the model's engine has no HTTP server.
         """
 
     @_abc_1.abstractmethod

@@ -105,7 +105,8 @@ class WorkerCall:
                 while isinstance(response, worker_pb2.GenerateResponse):
                     step = _decode_event(response)
                     if type(step) is Completed:
-                        await _wait_for_end(call)
+                        if not call.done():
+                            await _wait_for_end(call)
                         yield step
                         return
                     if step is not None:

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from roost.service.auth.tenants import OTHERS
-from roost.service.telemetry.labels import BoundedLabels
+from roost.service.telemetry.labels import BoundedLabels, cache_children
 
 _TTFT_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _LATENCY_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
@@ -52,6 +52,7 @@ class GatewayMetrics:
         self._resumes = Counter(
             "roost_gateway_resumes", "Times that a generation resumed transparently on another worker.", registry=registry
         )
+        cache_children(self._first_token, self._seconds, self._requests, self._tenant_requests, self._tokens)
 
     def record_start(self) -> None:
         self._running.inc()

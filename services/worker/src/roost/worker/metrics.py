@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from roost.cluster.names import PRIORITIES
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
-from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels
+from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels, cache_children
 from roost.worker.core.effects import Close, Effect, Grant
 from roost.worker.requests.generation import CompletedEvent
 
@@ -71,6 +71,8 @@ class WorkerMetrics:
         self._state_bytes = counter("state_bytes_total", "KV cache bytes transferred between workers.", "direction")
         self._connected = gauge("decider_connected", "1 while the coordinator or the sidecar accepts this worker's reports.", "decider")
         self._draining = gauge("draining", "1 while the worker is draining and rejects new requests.")
+        cache_children(self._lookups, self._first_token, self._queue_wait, self._tokens, self._finished, self._prefill, self._per_token)
+        cache_children(self._prompt_tokens, self._completion_tokens, self._requests, self._duration)
 
     def init_series(self, models: Collection[str]) -> None:
         """Create the models' counter series at 0, so that `rate()` sees their first increment.

@@ -104,7 +104,8 @@ class Runtime:
         result = "failed"
         try:
             accepted = self._accepted(request, job, sampling, position)
-            yield accepted
+            if request.http is None:  # the caller of Forward needs nothing from this event, and it would cost both sides a wake-up
+                yield accepted
             await self._waiting[job]
             progress.granted(self._clock(), job.lease.residency.ready_at)
             model = self.host.model(job)

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
+
+from prometheus_client.metrics import MetricWrapperBase
 
 MAX_LABELS: Final = 64
 OTHER: Final = "other"
+
+
+def cache_children(*metrics: MetricWrapperBase) -> None:
+    """Make `labels` a table lookup, which saves its checks and its lock. Children must never be removed from these metrics."""
+    for metric in metrics:
+        vars(metric)["labels"] = cache(metric.labels)
 
 
 class BoundedLabels:

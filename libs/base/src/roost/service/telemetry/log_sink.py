@@ -10,6 +10,7 @@ import os
 import queue
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from roost.service.files import PRIVATE, open_file
 
 MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
 APPEND_FLAGS: Final = os.O_WRONLY | os.O_APPEND
+BATCH_S: Final = 0.02  # between writes; waking this thread for every line would take the GIL from the event loop
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
 
 
@@ -57,18 +59,21 @@ class LogSink:
 
     def _run(self) -> None:
         while True:
-            line = self._lines.get()
-            if isinstance(line, threading.Event):
-                line.set()
-            else:
-                self._write_out(f"{line}\n".encode("utf-8", "backslashreplace"))
+            items = [self._lines.get()]
+            items += [self._lines.get_nowait() for _ in range(self._lines.qsize())]
+            if lines := [f"{item}\n" for item in items if isinstance(item, str)]:
+                self._write_out("".join(lines).encode("utf-8", "backslashreplace"), len(lines))
+            for item in items:
+                if isinstance(item, threading.Event):
+                    item.set()
+            time.sleep(BATCH_S)
 
-    def _write_out(self, line: bytes) -> None:
+    def _write_out(self, line: bytes, count: int) -> None:
         try:
             self._reopen_if_rotated()
             _write_all(self._fd, line)
         except OSError as error:
-            self._failed_writes += 1
+            self._failed_writes += count
             self._report_failure_once(error)
             self._write_stderr(line)
         else:

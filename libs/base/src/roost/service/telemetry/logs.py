@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from pathlib import Path
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import structlog
 from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
@@ -16,6 +17,8 @@ from roost.service.telemetry.log_sink import LogSink
 
 Logger = FilteringBoundLogger
 _AUDIT: Final = "roost.audit"
+_NEEDS_FULL_RENDERER: Final = frozenset({"exc_info", "exception", "stack", "logger", "logger_name"})
+_NEEDS_QUOTES: Final = re.compile(r"[ \t=\r\n\"']")
 _CHATTY: Final = ("grpc", "asyncio", "httpx", "httpcore", "hpack")  # libraries with noisy debug logs
 
 
@@ -30,21 +33,23 @@ def configure(service: str, *, verbose: bool, log_format: str, log_file: Path | 
         )
     shared = _shared_processors(service)
     handler = _SinkHandler(sink)
+    renderers = _renderers(log_format, is_file=log_file is not None)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.add_logger_name, structlog.stdlib.ExtraAdder()],
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_renderers(log_format, is_file=log_file is not None)],
+            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
         )
     )
+    output = _SinkOutput(sink)
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.DEBUG if verbose else logging.INFO)
     for name in _CHATTY:
         logging.getLogger(name).setLevel(logging.WARNING)
     structlog.configure(
-        processors=[*shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
+        processors=[*shared, _guarded(renderers)],
         wrapper_class=structlog.make_filtering_bound_logger(root.level),
-        logger_factory=structlog.stdlib.LoggerFactory(),
+        logger_factory=lambda *_: output,
         cache_logger_on_first_use=False,  # loggers created before this call must pick up the configuration
     )
 
@@ -98,6 +103,44 @@ class _SinkHandler(logging.Handler):
         self.sink.write(line)
 
 
+class _SinkOutput:
+    """Where structlog sends rendered lines. Passing them through the standard library would triple their cost."""
+
+    def __init__(self, sink: LogSink) -> None:
+        self.debug = self.info = self.warning = self.error = self.critical = self.exception = self.msg = sink.write
+
+
+def _guarded(renderers: list[Processor]) -> Processor:
+    """Chain the renderers so that a value whose repr fails does not crash the caller."""
+
+    def render(logger: WrappedLogger, method: str, event: EventDict) -> str:
+        name, result = event.get("event"), cast("Any", event)
+        try:
+            for renderer in renderers:
+                result = renderer(logger, method, result)
+        except Exception as error:  # noqa: BLE001
+            return f"{method.upper()} a log line could not be written: {type(error).__name__} in {name}"
+        return cast("str", result)
+
+    return render
+
+
+def _plain_renderer(full: Processor) -> Processor:
+    """Render a line as `full` does without colours, but faster. Lines with a traceback or a logger name are left to `full`."""
+
+    def render(logger: WrappedLogger, method: str, event: EventDict) -> Any:
+        if not _NEEDS_FULL_RENDERER.isdisjoint(event):
+            return full(logger, method, event)
+        head = f"{event.pop('timestamp')} [{event.pop('level'):<9}] {event.pop('event', '')}"
+        fields = [
+            f" {key}={value}" if type(value) is str and not _NEEDS_QUOTES.search(value) else f" {key}={value!r}"
+            for key, value in sorted(event.items())
+        ]
+        return head + "".join(fields)
+
+    return render
+
+
 def _shared_processors(service: str) -> list[Processor]:
     def name_service(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
         event["service"] = service
@@ -121,4 +164,5 @@ def _renderers(log_format: str, *, is_file: bool) -> list[Processor]:
         ]
     colors = not is_file and sys.stderr.isatty()
     # plain_traceback: the richer ones print local variables, and those may hold prompts
-    return [structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=structlog.dev.plain_traceback, pad_event_to=0)]
+    full = structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=structlog.dev.plain_traceback, pad_event_to=0)
+    return [full if colors else _plain_renderer(full)]

@@ -54,7 +54,7 @@ class Backend:
         except InvalidField:
             return False
 
-    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:
+    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:  # noqa: C901
         """Run a request on `route`, with the call's own body or an adapter's. `path` is the call's path with `{model}` in it, if any.
 
         A stream consists of whole server-sent events and comments. A model server's rejection is a `Whole` with its status.

@@ -41,7 +41,7 @@ class AllowedOrigins:
 
 
 class _Pages(CORSMiddleware):
-    """Only the head of an answer passes through it: each token would pay a twentieth of its time for nothing."""
+    """CORS middleware that handles only the head of a response, so that it costs nothing per token."""
 
     async def simple_response(self, scope: Scope, receive: Receive, send: Send, request_headers: Headers) -> None:
         def sent(message: Message) -> Awaitable[None]:
@@ -56,7 +56,7 @@ def for_pages(application: ASGIApp, origins: AllowedOrigins) -> ASGIApp:
         application,
         allow_origins=("*",) if origins.allows_any else (),
         allow_origin_regex=".*",  # only allowed origins reach it
-        allow_methods=("GET", "POST"),
+        allow_methods=("GET", "POST", "DELETE"),
         allow_headers=("*",),
         allow_private_network=True,
         expose_headers=_READABLE,
@@ -64,7 +64,7 @@ def for_pages(application: ASGIApp, origins: AllowedOrigins) -> ASGIApp:
 
     async def routed(scope: Scope, receive: Receive, send: Send) -> None:
         origin = header(scope, b"origin")
-        await (application if origin and not origins.allows(origin) else with_cors)(scope, receive, send)
+        await (with_cors if origin and origins.allows(origin) else application)(scope, receive, send)
 
     return routed
 

@@ -55,7 +55,7 @@ class ServerCallTransport(asyncio.Protocol):
         """Send a call's response headers, unless they were already sent."""
 
     @abstractmethod
-    def send_message(self, stream_id: int, message: bytes) -> int:
+    def send_message(self, stream_id: int, message: bytes, *, may_batch: bool) -> int:
         """Queue a response message, and return its size with framing."""
 
     @abstractmethod
@@ -187,7 +187,7 @@ class NativeCall:
 
     async def write(self, message: object) -> None:
         """Send a response, waiting if too much output is unsent. Raises CallEnded if the call has ended."""
-        self._send(message)
+        self._send(message, may_batch=self.has_sent_headers)
         if self._unsent > UNSENT_BYTES:
             await self._wait_writable()
 
@@ -197,23 +197,24 @@ class NativeCall:
         The peer's window already limits the requests per loop iteration. Yielding would cap a stream at 4,500 decisions/s while 1,000
         workers report.
         """
-        self._send(message)
+        self._send(message, may_batch=False)
         if self._unsent > UNSENT_BYTES:
             self.connection.flush()
             self._unsent = self.connection.unsent_bytes(self.stream_id)
         return self._wait_writable if self._unsent > UNSENT_BYTES else None
 
-    def _send(self, message: object) -> None:
+    def _send(self, message: object, *, may_batch: bool) -> None:
         if self._has_ended:
             raise CallEnded("the call has ended")
         connection = self.connection
         if not self.has_sent_headers:
             connection.send_headers(self, ())
         # An upper bound: assumes that nothing was sent since the last check.
-        self._unsent += connection.send_message(self.stream_id, self._method.write(message)) + MESSAGE_OVERHEAD_BYTES
+        self._unsent += connection.send_message(self.stream_id, self._method.write(message), may_batch=may_batch) + MESSAGE_OVERHEAD_BYTES
 
     async def _wait_writable(self) -> None:
-        await asyncio.sleep(0)  # lets the connection flush and other calls run
+        self.connection.flush()
+        await asyncio.sleep(0)  # lets other calls run
         self._unsent = self.connection.unsent_bytes(self.stream_id)
         if self._unsent > UNSENT_BYTES and not self._has_ended:
             self._writable = self._writable or asyncio.Event()

@@ -27,6 +27,9 @@ from roost.service.rpc.receive_limit import ReceiveLimiter
 
 MAX_CALLS: Final = 10_000  # concurrent calls per connection; the client queues the rest
 STREAM_WINDOW_BYTES: Final = 64 * 1024  # unread bytes that a peer may send per call
+# On a connection with many calls, a stream's later messages wait this long for others: one write then carries the tokens of many streams.
+BATCH_S: Final = 0.003
+BATCH_MIN_CALLS: Final = 8
 CONNECTION_WINDOW_BYTES: Final = 2**31 - 1  # effectively unlimited, so that one slow call cannot block the others
 WRITE_CHUNK_BYTES: Final = 256 * 1024
 RESET_RATE_LIMIT: Final = (10_000, 1_000)  # stream reset limit (burst, per second); legitimate clients with short deadlines reset hundreds
@@ -34,6 +37,7 @@ _SETTINGS: Final = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: MAX_CALLS,
     ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
     ngh2.Setting.MAX_HEADER_LIST_SIZE: MAX_HEADERS_BYTES,
+    ngh2.Setting.MAX_FRAME_SIZE: STREAM_WINDOW_BYTES,  # one event for what the default splits into 4
 }
 _CONFIGURATION: Final = ngh2.Configuration(
     auto_window_update=False,
@@ -74,6 +78,7 @@ class NativeConnection(ServerCallTransport):
         self._calls: dict[int, NativeCall] = {}
         self._half_closed: set[int] = set()  # streams that the server has ended but the client has not
         self._is_flush_due = False
+        self._is_batch_due = False
         self._is_paused = False
         self._is_lost = False
         self._is_draining = False
@@ -197,12 +202,20 @@ class NativeConnection(ServerCallTransport):
             self._h2.send_response(call.stream_id, [*RESPONSE_HEADERS, *metadata_to_wire(metadata)])
         self._flush_soon()
 
-    def send_message(self, stream_id: int, message: bytes) -> int:
+    def send_message(self, stream_id: int, message: bytes, *, may_batch: bool) -> int:
         data = framed(message)
         if not self._is_lost:
             self._batching.send(stream_id, data)
-            self._flush_soon()
+            if not may_batch or len(self._calls) < BATCH_MIN_CALLS:
+                self._flush_soon()
+            elif not self._is_batch_due:
+                self._is_batch_due = True
+                self._loop.call_later(BATCH_S, self._flush_batch)
         return len(data)
+
+    def _flush_batch(self) -> None:
+        self._is_batch_due = False
+        self.flush()
 
     def send_unary_response(self, call: NativeCall, message: bytes) -> None:
         self._calls.pop(call.stream_id, None)
