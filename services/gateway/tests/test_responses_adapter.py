@@ -62,6 +62,15 @@ async def test_a_forwarded_response_is_unchanged_and_only_its_tenant_can_refer_t
     assert raised.value.code == "previous_response_not_found"
 
 
+async def test_an_item_is_found_by_the_id_that_it_was_streamed_with():
+    streamed = {**MESSAGE, "id": "msg_streamed"}
+    events = [{"type": "response.output_item.done", "item": streamed}, {"type": "response.completed", "response": NATIVE}]
+    backend = StandInBackend({RESPONSES: [StreamStart([]), *map(write_event, events)]})
+    await backend.create(stream=True)
+    await backend.create(input=[{"type": "item_reference", "id": "msg_streamed"}])
+    assert json.loads(backend.sent[1][1])["input"] == [streamed]
+
+
 @pytest.mark.parametrize("missing", [[Whole(404, [], [])], [StreamStart([]), b": loading\n\n", ApiError(501, "", "", "")]])
 async def test_a_missing_route_is_translated_and_tried_again_after_a_minute(missing):
     backend = StandInBackend({RESPONSES: missing, CHAT: CHAT_STREAM})

@@ -24,6 +24,7 @@ NOT_STORED: Final = "it is unknown, expired, was created with store=false, or is
 # A model server would keep this state for all tenants together, and the next request may reach another server.
 _SERVER_STATE: Final = ("background", "conversation", "prompt")
 _FINAL_EVENTS: Final = ("response.completed", "response.incomplete")
+_ITEM_DONE: Final = "response.output_item.done"
 _STRING: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
 
 
@@ -44,6 +45,7 @@ class ResponsesTurn:
     items: list[bytes | Raw] = field(repr=False)
     previous_id: str | None
     is_stored: bool
+    _streamed_by_id: dict[str, bytes] = field(default_factory=dict, repr=False)  # the final event may give the items other ids
 
     def record_body(self, body: bytes) -> bytes:
         """Store a successful response, and return it for the client."""
@@ -55,18 +57,21 @@ class ResponsesTurn:
             body = join_object({**response, "previous_response_id": raw(self.previous_id)})
         if self.is_stored and (response_id := value_of(response, "id", str)):
             output = [bytes(item) for item in value_of(response, "output", list[Raw]) or ()]
-            by_id = {item_id: item for item in output if (item_id := _head(item).id)}
+            by_id = self._streamed_by_id | {item_id: item for item in output if (item_id := _head(item).id)}
             self.store.put(self.tenant, response_id, StoredResponse(body, b",".join([*self.items, *output]), by_id))
         return body
 
     def record_events(self, events: bytes) -> bytes:
         """Store the response if these events end it, and return them for the client."""
-        if b'"response"' not in events or not (self.is_stored or self.previous_id):  # deltas are not parsed
+        is_delta = b'"response"' not in events and _ITEM_DONE.encode() not in events
+        if is_delta or not (self.is_stored or self.previous_id):
             return events
         return b"".join(self._record_event(event, data or {}) for event, data in split_events(events))
 
     def _record_event(self, event: bytes, data: dict[str, Any]) -> bytes:
-        response = data.get("response")
+        response, item = data.get("response"), data.get("item")
+        if data.get("type") == _ITEM_DONE and isinstance(item, dict) and isinstance(item.get("id"), str):
+            self._streamed_by_id[item["id"]] = repaired(json.dumps(item).encode())
         if not isinstance(response, dict):
             return event
         if data.get("type") in _FINAL_EVENTS:
@@ -121,7 +126,7 @@ def _separators(text: bytes) -> int:
 def _input_items(fields: Fields) -> list[bytes | Raw]:
     if not is_set(fields, "input"):
         return []
-    if memoryview(fields["input"])[:1] == b'"':
+    if bytes(memoryview(fields["input"])[:1]) == b'"':
         return [join_object({"role": raw("user"), "content": fields["input"]})]
     items = value_of(fields, "input", list[Raw])
     if items is None:
