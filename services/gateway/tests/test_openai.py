@@ -19,6 +19,7 @@ from openai.types.chat import ChatCompletionMessageParam
 from roost.cluster.errors import InvalidField, NoCapacity
 from roost.gateway.app import RunningGateway
 from roost.gateway.http_server import MAX_HEAD_BYTES
+from roost.relay.messages import MAX_BODY_BYTES
 from roost.service.process.startup import PortTaken
 from roost.v1 import worker_pb2
 
@@ -36,7 +37,7 @@ def progress(seconds: float) -> worker_pb2.GenerateResponse:
 async def test_the_models_are_those_of_the_cluster(client: openai.AsyncOpenAI) -> None:
     assert [model.id async for model in await client.models.list()] == ["llama-7b", "tiny", "small"]
     assert (await client.models.retrieve("tiny")).owned_by == "roost:llamacpp"
-    assert (await client.models.retrieve("small")).model_extra == {"root": "tiny"}
+    assert (await client.models.retrieve("small")).model_extra == {"root": "tiny", "loaded": False, "max_model_len": None}
     with pytest.raises(openai.NotFoundError, match="did you mean tiny"):
         await client.models.retrieve("tini")
 
@@ -386,7 +387,7 @@ async def test_a_body_without_end_is_not_read(running: RunningGateway) -> None:
 async def test_a_body_that_says_that_it_is_too_long_is_not_waited_for(running: RunningGateway) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", running.http_port)
     writer.write(b"POST /v1/completions HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 99999999999\r\n\r\n")
-    assert (await reader.readuntil(b"the most that is read")).startswith(b"HTTP/1.1 400 ")
+    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 413 ")
     writer.close()
 
 
@@ -455,7 +456,7 @@ async def test_another_method_is_told_which_one_it_is(running: RunningGateway) -
     async with httpx.AsyncClient() as client:
         answer = await client.get(f"{url_of(running)}/v1/completions")
     assert (answer.status_code, answer.headers["allow"]) == (405, "POST")
-    assert answer.json()["error"]["message"] == "/v1/completions is not asked by GET, but by POST"
+    assert answer.json()["error"]["code"] == "unknown_url"
 
 
 @pytest.mark.parametrize("at_once", [True, False])
@@ -507,20 +508,21 @@ async def test_a_body_may_come_packed(
 
 
 @pytest.mark.parametrize(
-    ("encoding", "body", "told"),
+    ("encoding", "body", "expected"),
     [
-        ("br", b"{}", "must be gzip or deflate"),
-        ("gzip", b"{}", "is no gzip"),
-        ("gzip", gzip.compress(b"{}")[:-9], "is cut"),
-        ("gzip", gzip.compress(b" " * 17 * 1024 * 1024), "when it is unpacked"),
+        ("br", b"{}", (400, "content-encoding")),
+        ("gzip", b"{}", (400, "body")),
+        ("gzip", gzip.compress(b"{}")[:-9], (400, "body")),
+        ("gzip", gzip.compress(b" " * (MAX_BODY_BYTES + 1), 1), (413, "body")),
     ],
     ids=["unknown", "no gzip", "cut", "too large"],  # gzip writes the time into what it packs
 )
-async def test_a_packed_body_that_cannot_be_read_is_told_why(running: RunningGateway, encoding: str, body: bytes, told: str) -> None:
+async def test_an_unreadable_compressed_body_is_rejected(
+    running: RunningGateway, encoding: str, body: bytes, expected: tuple[int, str]
+) -> None:
     async with httpx.AsyncClient(headers={"content-encoding": encoding}) as client:
         answer = await client.post(f"{url_of(running)}/v1/completions", content=body)
-    assert answer.status_code == 400
-    assert told in answer.json()["error"]["message"]
+    assert (answer.status_code, answer.json()["error"]["param"]) == expected
 
 
 async def test_parameters_of_other_servers_are_taken_where_they_change_nothing(running: RunningGateway, cluster: StandInCluster) -> None:
