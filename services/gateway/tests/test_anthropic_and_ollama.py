@@ -160,9 +160,11 @@ async def test_a_missing_route_is_remembered_and_no_field_is_added(claude, serve
     assert (message.usage.input_tokens, message.usage.cache_read_input_tokens, message.usage.output_tokens) == (6, 4, 3)
 
 
-async def test_a_stream_is_translated_after_keepalive_comments_have_started_it(url, server):
+async def test_a_stream_is_translated_after_keepalive_comments_have_started_it(stack, server):
     server.delay_s = QUIET_HEARTBEATS + 1.5
-    async with httpx.AsyncClient(timeout=30) as http:
+    # The worker reports the delay as a stall, so the request needs the time to return to it.
+    async with gateway_for(stack[0].address, patience_s=20) as running, httpx.AsyncClient(timeout=30) as http:
+        url = f"http://127.0.0.1:{running.http_port}"
         response = await http.post(url + MESSAGES, json={"model": "remote", "max_tokens": 9, "messages": HI, "stream": True})
     assert response.text.startswith(":")
     names = [line[7:] for line in response.text.splitlines() if line.startswith("event: ")]

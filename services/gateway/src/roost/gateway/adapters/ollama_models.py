@@ -15,6 +15,7 @@ from roost.gateway.adapters.to_chat import Json
 from roost.relay.routes import HTTP_ENGINES
 
 _UNKNOWN_TIME: Final = "0001-01-01T00:00:00Z"  # Go's zero time, which Ollama's CLI shows as "Never"
+_NO_EXPIRY: Final = "2200-01-01T00:00:00Z"  # shown as "Forever"; a past time would be shown as "Stopping"
 _FAMILY: Final = "roost"
 
 
@@ -25,7 +26,7 @@ def tags(models: Iterable[ModelSnapshot]) -> Json:
 
 def running(models: Iterable[ModelSnapshot]) -> Json:
     """List the models that are loaded on any worker."""
-    fixed = {"expires_at": _UNKNOWN_TIME, "size_vram": 0}
+    fixed = {"expires_at": _NO_EXPIRY, "size_vram": 0}
     loaded = [snapshot for snapshot in models if snapshot.ready_on]
     return {"models": [{**_entry(one, one.model.name), **fixed, "context_length": one.model.context_tokens} for one in loaded]}
 

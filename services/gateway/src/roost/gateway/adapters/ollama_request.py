@@ -129,7 +129,7 @@ def generation_body(request: OllamaChatBody | OllamaGenerateBody, others: Fields
     """Return the route and body to send. `engine` is the model's, or "" if unknown. Raises InvalidField."""
     if "n" in others:
         raise InvalidField("n", "is not part of Ollama's API; send 1 request per response")
-    route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request)
+    route, fields = (CHAT, _chat_fields(request)) if isinstance(request, OllamaChatBody) else _generate_fields(request, engine)
     fields |= _option_fields(request.options, engine) | stream_fields(is_stream=request.stream is not False)
     fields |= _format_fields(request.format, route, engine)
     if request.think is not None and route is CHAT:
@@ -147,11 +147,13 @@ def _chat_fields(request: OllamaChatBody) -> Json:
     return {"messages": messages, **prefill_fields(messages), **({"tools": tools} if tools else {})}
 
 
-def _generate_fields(request: OllamaGenerateBody) -> tuple[Route, Json]:
+def _generate_fields(request: OllamaGenerateBody, engine: str) -> tuple[Route, Json]:
     if request.template:
         raise InvalidField("template", "is not supported; apply the template yourself and set raw")
     if request.context:
         raise InvalidField("context", "is not supported; use /api/chat for a conversation")
+    if request.suffix and engine == LLAMA_SERVER:  # which ignores it
+        raise InvalidField("suffix", "is not supported by llama-server; write the model's fill-in-the-middle prompt and set raw")
     if not (request.raw or request.suffix):
         system = [_OllamaMessage("system", request.system)] if request.system else []
         return CHAT, {"messages": _messages([*system, _OllamaMessage("user", request.prompt, images=request.images)])}
