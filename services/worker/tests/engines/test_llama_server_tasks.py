@@ -74,7 +74,7 @@ def image(color: bytes) -> dict[str, object]:
 async def test_sampling_defaults_are_openais_whatever_the_file_suggests(served: Served, tmp_path: Path) -> None:
     await served.load(write_tiny_gguf(tmp_path / "tiny.gguf", top_k=1))
     request = {"prompt": "the cat", "max_tokens": 40, "seed": 3, "logit_bias": {str(token): False for token in range(259)}}
-    settings = ({}, {"temperature": 1, "top_p": 1, "top_k": 0, "min_p": 0}, {"top_k": 1})
+    settings: tuple[dict[str, int], ...] = ({}, {"temperature": 1, "top_p": 1, "top_k": 0, "min_p": 0}, {"top_k": 1})
     default, explicit, greedy = [(await served.post("/v1/completions", **request | one))["choices"][0]["text"] for one in settings]
     assert default == explicit != greedy
 
@@ -130,8 +130,9 @@ async def test_a_projector_beside_the_model_makes_the_reply_depend_on_the_image(
 
 @pytest.mark.parametrize("name", ["missing.gguf", "tiny.gguf", "~no such user/mmproj.gguf"])
 async def test_a_missing_or_wrong_projector_fails_the_check(served: Served, tiny_model: Path, name: str) -> None:
+    spec = ModelSpec("tiny", "llama-server", f"path:{tiny_model}", options={"mmproj": name})
     with pytest.raises(ModelLoadFailed, match=r"options\.mmproj"):
-        await served.engine.check(llama_server_spec(tiny_model, options={"mmproj": name}))
+        await served.engine.check(MemoryPlan(lambda _: tiny_model, 10**9)(spec))
 
 
 @pytest.mark.parametrize("name", ["hf:org/repo/mmproj.gguf", "mmproj", "a\0.gguf"])

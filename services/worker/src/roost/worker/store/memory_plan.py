@@ -36,7 +36,8 @@ class MemoryPlan:
             path = self._file_of(spec)
             if path is None:
                 return spec
-            spec = self._fit_context(_cap_to_trained_context(spec, path), path)
+            spec = _cap_to_trained_context(spec, path)  # kept even if the projector is missing
+            spec = self._fit_context(spec, path)
             return fit_to_budget(spec, estimate_file_memory(path, spec), self._budget_bytes)
         except (BadGguf, OSError):
             return spec
