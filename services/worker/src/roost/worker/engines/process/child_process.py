@@ -1,15 +1,16 @@
-"""The worker's end of a child process: frames, the tail of its stderr, and its exit. Uses callbacks, not tasks."""
+"""The worker's end of a child process: frames, the tail of its stderr, and its exit."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import signal
+import subprocess
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, encode
 
@@ -17,6 +18,7 @@ STDERR_LINES: Final = 12
 STDERR_LINE_CHARACTERS: Final = 300
 _ERROR_LINE: Final = re.compile(r"error|fail|abort|assert|terminate|what\(\)", re.IGNORECASE)
 EXIT_TIMEOUT_S: Final = 10.0  # a killed process exits in milliseconds unless the machine is stalled
+EXIT_POLL_S: Final = 0.005
 # The usual cause of each signal that the worker did not send.
 _SIGNAL_HINTS: Final = {
     "SIGBUS": " (was its file truncated or overwritten while it was in use?)",
@@ -25,16 +27,35 @@ _SIGNAL_HINTS: Final = {
 }
 
 
-class ChildProcess(asyncio.SubprocessProtocol):
-    """Owns one child process. Calls `receive` with each message, and `died` once with the cause when the process exits."""
+class _OutputPipe(asyncio.Protocol):
+    """Passes what the child writes to a callback, and sets `closed` at the end of the pipe."""
 
-    def __init__(self, receive: Callable[[Message], None], died: Callable[[str], None]) -> None:
+    def __init__(self, received: Callable[[bytes], None]) -> None:
+        self._received = received
+        self.closed = asyncio.Event()
+
+    def data_received(self, data: bytes) -> None:
+        self._received(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the signature is asyncio's
+        self.closed.set()
+
+
+class ChildProcess:
+    """Owns one child process. Calls `receive` with each message, and `died` once with the cause when the process exits.
+
+    It starts the process with `subprocess`, which uses vfork. uvloop's own `subprocess_exec` uses fork, which runs the fork
+    handlers of gRPC and other threaded libraries in the child, where they can crash.
+    """
+
+    def __init__(self, process: subprocess.Popen[bytes], receive: Callable[[Message], None], died: Callable[[str], None]) -> None:
+        self._process = process
         self._receive = receive
         self._died = died
         self._reader = FrameReader()
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
-        self._transport: asyncio.SubprocessTransport | None = None
-        self._gone = asyncio.get_running_loop().create_future()
+        self._stdin: asyncio.WriteTransport | None = None
+        self._watcher: asyncio.Task[None] | None = None
 
     @classmethod
     async def spawn(
@@ -50,33 +71,47 @@ class ChildProcess(asyncio.SubprocessProtocol):
 
         The child inherits only `environment` and the descriptors in `files`, which keep their numbers.
         """
-        loop = asyncio.get_running_loop()
-        _, child = await loop.subprocess_exec(
-            lambda: cls(receive, died), *command, env=environment, start_new_session=True, pass_fds=tuple(files)
+        pipe = subprocess.PIPE
+        process = subprocess.Popen(  # noqa: ASYNC220, S603 - returns after exec; no shell
+            command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0, env=environment, start_new_session=True, pass_fds=tuple(files)
         )
+        child = cls(process, receive, died)
+        try:
+            await child._connect()
+        except BaseException:
+            with process:  # closes the pipes and reaps the process
+                process.kill()
+            raise
         return child
+
+    async def _connect(self) -> None:
+        loop = asyncio.get_running_loop()
+        stdout, stderr = _OutputPipe(self._on_stdout), _OutputPipe(self._on_stderr)
+        with ExitStack() as on_failure:
+            self._stdin, _ = await loop.connect_write_pipe(asyncio.Protocol, self._process.stdin)
+            on_failure.callback(self._stdin.close)
+            transport, _ = await loop.connect_read_pipe(lambda: stderr, self._process.stderr)
+            on_failure.callback(transport.close)
+            await loop.connect_read_pipe(lambda: stdout, self._process.stdout)
+            on_failure.pop_all()
+        self._watcher = loop.create_task(self._report_exit(stdout, stderr))
 
     @property
     def pid(self) -> int:
-        return self._transport.get_pid() if self._transport else 0
+        return self._process.pid
 
     def send(self, message: Message) -> None:
         """Queue a message for the child. Drop it if the child has exited."""
-        if self._transport is None or self._gone.done():
-            return
-        stdin = cast("asyncio.WriteTransport | None", self._transport.get_pipe_transport(0))
-        if stdin is not None and not stdin.is_closing():
+        if self._stdin is not None and not self._stdin.is_closing():
             for piece in encode(message):
-                stdin.write(piece)
+                self._stdin.write(piece)
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. Idempotent."""
-        if self._transport is None:
-            return
-        if self._transport.get_returncode() is None:
-            self._transport.kill()
-        async with asyncio.timeout(EXIT_TIMEOUT_S):
-            await asyncio.shield(self._gone)
+        self._process.kill()
+        if self._watcher is not None:
+            async with asyncio.timeout(EXIT_TIMEOUT_S):
+                await asyncio.shield(self._watcher)
 
     def cpu_ticks(self) -> int | None:
         """Return the child's CPU time in 10 ms ticks. Return None if a thread is runnable, or if /proc is unavailable."""
@@ -101,40 +136,31 @@ class ChildProcess(asyncio.SubprocessProtocol):
         errors = [line for line in lines if _ERROR_LINE.search(line)]
         return "; ".join(errors[-3:] or lines[-2:])
 
-    # --- called by the event loop ---------------------------------------------------------------------
+    def _on_stderr(self, data: bytes) -> None:
+        lines = data.decode("utf-8", "replace").splitlines()
+        self._stderr.extend(line.strip()[:STDERR_LINE_CHARACTERS] for line in lines)
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.SubprocessTransport", transport)
-
-    def pipe_data_received(self, fd: int, data: bytes) -> None:
-        if fd == 2:
-            lines = data.decode("utf-8", "replace").splitlines()
-            self._stderr.extend(line.strip()[:STDERR_LINE_CHARACTERS] for line in lines)
-            return
+    def _on_stdout(self, data: bytes) -> None:
         try:
             for message in self._reader.feed(data):
                 self._receive(message)
         except BadFrame as error:
             self._stderr.append(f"sent {error}")
-            if self._transport is not None and self._transport.get_returncode() is None:
-                self._transport.kill()
+            self._process.kill()
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the signature is asyncio's
-        """Report the exit, once the process has ended and its pipes are drained."""
-        if self._gone.done():
-            return
-        self._gone.set_result(None)
-        code = None
-        if self._transport is not None:
-            code = self._transport.get_returncode()
-            self._transport.close()  # if the process exited by itself, `kill` may never be called
+    async def _report_exit(self, *pipes: _OutputPipe) -> None:
+        """Call `died` once the pipes are drained and the process has ended."""
+        for pipe in pipes:
+            await pipe.closed.wait()
+        while (code := self._process.poll()) is None:  # noqa: ASYNC110 - a process exits just after it closes its pipes
+            await asyncio.sleep(EXIT_POLL_S)
+        if self._stdin is not None and not self._stdin.is_closing():
+            self._stdin.abort()
         summary = self.stderr_summary()
         self._died(f"its process {_describe_exit(code)}{f': {summary}' if summary else ''}")
 
 
-def _describe_exit(code: int | None) -> str:
-    if code is None:
-        return "ended"
+def _describe_exit(code: int) -> str:
     if code >= 0:
         return f"exited with code {code}"
     try:
