@@ -32,6 +32,7 @@ _DUPLICATE_CLASS_NAMES = {
     "Action",  # the scheduler's, and the public roost.worker.Action
     "Decision",  # the scheduler's, and the client's public result
     "FinishReason",  # the client's, and the engine interface's
+    "Backoff",
     "Reported",  # a scheduler input, and the deprecated facade's result
     "ResumePolicy",  # the client's, and the engine interface's
 }

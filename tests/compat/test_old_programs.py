@@ -49,7 +49,7 @@ def test_old_modules_still_run(module, words, expected):
 
 def test_attempts_exclude_failed_workers_and_end():
     old = deprecated_import("roost.client.attempts")
-    attempts = old.Attempts(2, random.Random(1), old.Backoff())
+    attempts = old.Attempts(2, random.Random(1), old.Backoff(first_s=0.05, most_s=2.0, most_server_s=10.0))
     assert attempts.worker_failed("a", old.Setback.BUSY, server_wish_s=1.0) <= 0.05
     assert attempts.excluded == {"a"}
     assert attempts.scheduler_refused() >= 1.0

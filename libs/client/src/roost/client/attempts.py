@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
+from dataclasses import dataclass
 
-from roost.flow.backoff import Backoff
+from roost.flow import backoff as flow_backoff
 from roost.flow.worker_failures import FailureKind
 from roost.placement.request import MAX_EXCLUDED
 from roost.placement.rng import Rng
@@ -14,6 +15,20 @@ __all__ = ["Attempts", "Backoff", "Setback"]
 Setback = FailureKind  # the name that old programs import
 
 warnings.warn("roost.client.attempts is deprecated; RoostClient retries by itself", DeprecationWarning, stacklevel=2)
+
+
+@dataclass(frozen=True, slots=True)
+class Backoff:
+    """Exponential backoff with jitter, from `first_s` to `most_s`. A server's retry hint counts up to `most_server_s`."""
+
+    first_s: float = 0.05
+    most_s: float = 2.0
+    most_server_s: float = 10.0
+
+    def wait_s(self, retry: int, rng: Rng, *, server_wish_s: float = 0.0) -> float:
+        """Return the seconds to wait before retry number `retry`, counted from 0."""
+        current = flow_backoff.Backoff(self.first_s, self.most_s, early_s=0.0, max_hint_s=self.most_server_s)
+        return current.wait_s(retry, rng, retry_after_s=server_wish_s)
 
 
 class Attempts:
@@ -51,4 +66,4 @@ class Attempts:
         return None if self.made >= self._most else self._wait_s(self.made - 1, retry_s)
 
     def _wait_s(self, retry: int, retry_s: float) -> float:
-        return self._backoff.wait_s(retry, self._rng, age_s=self._backoff.early_s, retry_after_s=retry_s)
+        return self._backoff.wait_s(retry, self._rng, server_wish_s=retry_s)
