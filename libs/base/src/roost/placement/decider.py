@@ -324,20 +324,17 @@ class Decider:
         self._on_entry_changed(before, self.view.entries[event.node_id], now)
         return True
 
-    def _on_remote_demand(self, event: inputs.RemoteDemand, now: float) -> bool:
-        del now
+    def _on_remote_demand(self, event: inputs.RemoteDemand, now: float) -> bool:  # noqa: ARG002
         return self.placer.demand.set_remote_rates(event.node_id, event.rates)
 
-    def _on_forgotten(self, event: inputs.Forgotten, now: float) -> bool:
-        del now
+    def _on_forgotten(self, event: inputs.Forgotten, now: float) -> bool:  # noqa: ARG002
         self.placer.demand.set_remote_rates(event.node_id, ())
         is_changed = self.view.forget(event.node_id)
         if is_changed:
             self._effects.append(ChangedEffect(event.node_id, LivenessEffect.FORGOTTEN))
         return is_changed
 
-    def _on_tick(self, event: inputs.TimePassed, now: float) -> bool:
-        del event
+    def _on_tick(self, event: inputs.TimePassed, now: float) -> bool:  # noqa: ARG002
         self.placer.advance(now)
         self.planner.poll(self.dispatcher.models, now)
         return True
@@ -349,8 +346,7 @@ class Decider:
         self.planner.poll(self.dispatcher.models, now)
         return bool(changes)
 
-    def _on_catalogue(self, event: inputs.CatalogueChanged, now: float) -> bool:
-        del now
+    def _on_catalogue(self, event: inputs.CatalogueChanged, now: float) -> bool:  # noqa: ARG002
         return self.view.set_catalogue(event.catalogue)
 
     def _on_stopping(self, event: inputs.Stopping, now: float) -> bool:

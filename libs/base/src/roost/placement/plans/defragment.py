@@ -32,8 +32,7 @@ class Defragment(Plan):
     def __init__(self, context: PlanContext) -> None:
         self._context = context
 
-    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
-        del now
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:  # noqa: ARG002
         fleet = self._context.fleet
         for model in queued_models:
             if fleet.has_ready(model) or fleet.loading_on(model):

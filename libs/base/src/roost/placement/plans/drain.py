@@ -21,8 +21,7 @@ class DrainMigration(Plan):
     def __init__(self, context: PlanContext) -> None:
         self._context = context
 
-    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
-        del queued_models, now
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:  # noqa: ARG002
         promised = 0  # slots already assigned to an earlier model
         for node_id, entry in self._context.fleet.draining().items():
             for status in entry.state.models.values():

@@ -25,8 +25,7 @@ class Rebalance(Plan):
     def __init__(self, context: PlanContext) -> None:
         self._context = context
 
-    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
-        del queued_models, now
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:  # noqa: ARG002
         queues = [(each.state.queue_depth, each.node_id) for each in self._context.fleet.candidates() if each.state.queue_depth]
         if not queues:
             return

@@ -26,8 +26,7 @@ class EnforceReplicaBounds(Plan):
     def has_work(self) -> bool:
         return bool(self._context.fleet.bounded_models())
 
-    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:
-        del queued_models, now
+    def propose(self, queued_models: Collection[str], now: float) -> Iterator[PlannedAction]:  # noqa: ARG002
         fleet = self._context.fleet
         for model in fleet.bounded_models():
             replicas = fleet.replica_count(model.name)

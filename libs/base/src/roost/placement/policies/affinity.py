@@ -27,8 +27,7 @@ class Affinity(Policy):
         self._all_workers = IndexByGroup(fleet, load)
         self._pending_loads = PendingLoads(fleet)
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         holders = self._holders.get(request.model)
         ready = None if holders is None else pick_min((holders,), self._rng, request.excluded)
         chosen = ready or min(self._pending_loads.workers_for(request), key=load, default=None)

@@ -37,14 +37,12 @@ class ConsistentHash(Policy):
     name = "consistent-hash"
     because = "is the first on the hash ring below the load bound"
 
-    def __init__(self, fleet: Fleet, rng: Rng) -> None:
-        del rng  # not needed: 64-bit positions do not tie
+    def __init__(self, fleet: Fleet, rng: Rng) -> None:  # noqa: ARG002
         self._fleet = fleet
         self._ring: Ordered[tuple[int, str]] = ordered()
         fleet.subscribe(self)
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         groups = self._fleet.groups_for(request.model)
         excluded = [candidate for node_id in request.excluded if (candidate := self._fleet.get(node_id)) and candidate.group in groups]
         workers = sum(len(group.members) for group in groups) - len(excluded)

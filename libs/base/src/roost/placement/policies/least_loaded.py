@@ -22,7 +22,6 @@ class LeastLoaded(Policy):
         self._rng = rng
         self._all_workers = IndexByGroup(fleet, load)
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         chosen = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
         return None if chosen is None else unpriced_choice(chosen)

@@ -25,7 +25,6 @@ class PowerOfTwo(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         drawn = draw(self._fleet, request, self._rng, self._choices)
         return unpriced_choice(min(drawn, key=load)) if drawn else None  # a tie goes to the first drawn, which is random

@@ -31,8 +31,7 @@ class RoundRobin(Policy):
         self._last: str | None = None
         fleet.subscribe(self)
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         last = self._last
         if last is None and len(self._names):
             last = self._names[self._rng.randrange(len(self._names))]
@@ -45,8 +44,7 @@ class RoundRobin(Policy):
                 return unpriced_choice(candidate)
         return None
 
-    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
-        del request
+    def on_placed(self, request: PlacementRequest, choice: Choice) -> None:  # noqa: ARG002
         self._last = choice.candidate.node_id
 
     def _after(self, last: str | None) -> Iterator[str]:

@@ -21,7 +21,6 @@ class UniformRandom(Policy):
         self._fleet = fleet
         self._rng = rng
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         drawn = draw(self._fleet, request, self._rng, 1)
         return unpriced_choice(drawn[0]) if drawn else None

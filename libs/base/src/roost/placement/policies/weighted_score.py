@@ -42,8 +42,7 @@ class WeightedScore(Policy):
         self._holders = IndexByModel(fleet, lambda _model: _with_model)
         self._all_workers = IndexByGroup(fleet, _without_model)
 
-    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:
-        del queue_state
+    def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | None:  # noqa: ARG002
         holders = self._holders.get(request.model)
         if holders is None:
             best = pick_min(self._all_workers.for_model(request.model), self._rng, request.excluded)
