@@ -12,8 +12,6 @@ from collections.abc import Iterable
 from datetime import UTC, date, datetime
 from typing import Final
 
-from dateutil import parser as date_parser
-
 MAX_SECONDS: Final = 1e12
 MAX_COUNT: Final = 2**31 - 1
 
@@ -115,6 +113,8 @@ class Locale:
         return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() + (float(f"0.{fraction[1]}") if fraction else 0.0)
 
     def _local_timestamp(self, text: str) -> datetime:
+        from dateutil import parser as date_parser  # noqa: PLC0415 - only the `sim` extra has it; `roost.sim` imports without
+
         year_last = _YEAR_LAST.match(text)
         try:
             moment = date_parser.parse(text, default=_UNSET, dayfirst=bool(year_last and self._day_first), tzinfos=_zone)
