@@ -72,7 +72,7 @@ class ChildProcess:
         The child inherits only `environment` and the descriptors in `files`, which keep their numbers.
         """
         pipe = subprocess.PIPE
-        process = subprocess.Popen(  # noqa: ASYNC220, S603 - returns after exec; no shell
+        process = subprocess.Popen(  # noqa: ASYNC220 - returns after exec; no shell
             command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0, env=environment, start_new_session=True, pass_fds=tuple(files)
         )
         child = cls(process, receive, died)

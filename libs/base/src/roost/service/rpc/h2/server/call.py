@@ -336,7 +336,7 @@ class NativeCall:
     def _end_normally(self, response: object) -> None:
         if not (self._method.is_server_streaming or self._code):
             self.connection.send_headers(self, ())
-            self.connection.send_message(self.stream_id, self._method.write(response))
+            self.connection.send_message(self.stream_id, self._method.write(response), may_batch=False)
         self._end(self._code or 0, self._details, self._trailing)
 
     def _end(self, code: grpc.StatusCode | int, details: str = "", trailing: Metadata = ()) -> None:
