@@ -20,6 +20,9 @@ IDLE_S: Final = 1.5  # below the keep-alive timeout of common servers
 MAX_BUFFERED_BYTES: Final = 256 * 1024  # of a response; beyond it the server has to wait for the reader
 MAX_HEAD_BYTES: Final = 256 * 1024
 LAST_BYTES_S: Final = 0.5  # for the end of a response after its last event, so that the connection can be reused
+# With many responses in flight, the later small parts of a body wait this long for others, and their readers then run back to back.
+BATCH_S: Final = 0.005
+BATCH_MIN_RESPONSES: Final = 8
 _JOIN_BELOW_BYTES: Final = 32 * 1024
 
 
@@ -43,6 +46,7 @@ class Exchange:
         self.close: Callable[[], object] = lambda: None
         self.resume_reading: Callable[[], object] | None = None  # set while the connection is paused
         self.buffered_bytes = 0
+        self.was_read = False  # the reader has taken a part of the body
         self._chunks: list[bytes] = []
         self._waiter: asyncio.Future[None] | None = None
 
@@ -70,6 +74,7 @@ class Exchange:
     def take(self) -> bytes:
         """Return the buffered part of the body, which may be empty."""
         data, self._chunks, self.buffered_bytes = b"".join(self._chunks), [], 0
+        self.was_read = self.was_read or bool(data)
         if self.resume_reading is not None:
             self.resume_reading()
             self.resume_reading = None
@@ -106,6 +111,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        self._pool.connections += 1
 
     def data_received(self, data: bytes) -> None:
         exchange, self._resend = self.exchange, None
@@ -125,9 +131,13 @@ class _Connection(asyncio.Protocol):
         elif exchange.buffered_bytes > MAX_BUFFERED_BYTES and self.exchange is exchange and exchange.resume_reading is None:
             self.transport.pause_reading()
             exchange.resume_reading = self.transport.resume_reading
-        exchange.wake()
+        if exchange.was_read and not exchange.is_complete and exchange.buffered_bytes < _JOIN_BELOW_BYTES:
+            self._pool.wake_in_batch(exchange)
+        else:
+            exchange.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._pool.connections -= 1
         self._pool.forget(self)
         exchange, resend, self.exchange, self._resend = self.exchange, self._resend, None, None
         if exchange is None:
@@ -176,6 +186,22 @@ class ConnectionPool:
         self._fixed = _header_lines((("host", parts.netloc.rpartition("@")[2].encode("idna").decode()), *headers))
         self._loop = asyncio.get_running_loop()
         self._idle: list[_Connection] = []
+        self._batch: list[Exchange] = []
+        self.connections = 0  # open ones, idle or not
+
+    def wake_in_batch(self, exchange: Exchange) -> None:
+        """Wake the reader within BATCH_S, or at once if few responses are in flight."""
+        if self.connections - len(self._idle) < BATCH_MIN_RESPONSES:
+            exchange.wake()
+            return
+        if not self._batch:
+            self._loop.call_later(BATCH_S, self._wake_batch)
+        self._batch.append(exchange)
+
+    def _wake_batch(self) -> None:
+        batch, self._batch = self._batch, []
+        for exchange in batch:
+            exchange.wake()
 
     def send(self, method: str, path: str, headers: Headers, body: bytes, on_data: Callable[[], None]) -> Exchange:
         """Start a request. Every failure is reported through the exchange. `on_data` is called whenever the server sends bytes."""
