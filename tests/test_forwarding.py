@@ -204,7 +204,8 @@ def test_a_server_that_streams_unasked_still_gives_one_response(server, http):
 
 def test_large_bodies_cross_and_one_past_the_limit_gets_413(server, http):
     vector = [0.25] * 4096
-    server.script = lambda call: call.reply({"data": [{"embedding": vector}] * 512})
+    body = json.dumps({"data": [{"embedding": vector}] * 512}).encode()  # in advance: encoding would block the server's health route
+    server.script = lambda call: call.reply(body)
     response = http.post("/v1/embeddings", json={"model": "m", "input": "a" * 28_000_000, "encoding_format": "base64"})
     assert len(server.received[0].json["input"]) == 28_000_000
     assert response.json()["data"] == [{"embedding": base64.b64encode(struct.pack("<4096f", *vector)).decode()}] * 512

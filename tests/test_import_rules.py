@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 _CLAIM = re.compile(r"(^|\. |\n)Pure[.:]")
-PURE = frozenset({"core", "protocol", "placement", "cluster", "flow"})
+PURE = frozenset({"core", "protocol", "placement", "cluster", "flow", "relay"})
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = PROJECT["tool"]["importlinter"]["root_packages"]
 FORBIDDEN = next(each for each in PROJECT["tool"]["importlinter"]["contracts"] if each["name"].startswith("Pure code"))

@@ -142,7 +142,7 @@ async def test_a_bad_field_is_counted_and_told_to_the_decider(served: tuple[Runn
 async def test_a_message_over_grpcs_limit_is_refused_by_grpc_and_the_worker_lives_on(
     served: tuple[RunningWorker, worker_pb2_grpc.WorkerAsyncStub],
 ) -> None:
-    code, _, _ = await refused(served[1], prompt="x" * (20 << 20))
+    code, _, _ = await refused(served[1], prompt="x" * (81 << 20))
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert len(await events_of(served[1], max_tokens=1)) == 3
 

@@ -18,7 +18,9 @@ from roost.service.files import PRIVATE, open_file
 
 MAX_WAITING_LINES: Final = 10_000  # about 2 MB; a disk or pipe this far behind has stalled
 APPEND_FLAGS: Final = os.O_WRONLY | os.O_APPEND
-BATCH_S: Final = 0.02  # between writes; waking this thread for every line would take the GIL from the event loop
+# In a long burst, writes are BATCH_S apart: waking the thread for every line would take the GIL from the event loop.
+BATCH_S: Final = 0.02
+BURST_LINES: Final = 100  # without a pause of BATCH_S
 FLUSH_TIMEOUT_S: Final = 1.0  # how long shutdown waits for the last lines
 
 
@@ -58,15 +60,19 @@ class LogSink:
         return written.wait(timeout_s)
 
     def _run(self) -> None:
+        burst = 0
         while True:
+            idle_since = time.monotonic()
             items = [self._lines.get()]
             items += [self._lines.get_nowait() for _ in range(self._lines.qsize())]
+            burst = len(items) + (burst if time.monotonic() - idle_since < BATCH_S else 0)
             if lines := [f"{item}\n" for item in items if isinstance(item, str)]:
                 self._write_out("".join(lines).encode("utf-8", "backslashreplace"), len(lines))
             for item in items:
                 if isinstance(item, threading.Event):
                     item.set()
-            time.sleep(BATCH_S)
+            if burst > BURST_LINES:
+                time.sleep(BATCH_S)
 
     def _write_out(self, line: bytes, count: int) -> None:
         try:
