@@ -5,8 +5,8 @@ import json
 import httpx
 import pytest
 
-from roost.gateway.adapters.responses_to_chat import translate_request
 from roost.gateway.builtin.request import read_body, read_chat
+from roost.gateway.translation.responses_to_chat import translate_request
 
 HUGE = "9" * 400
 NUMBERS = ["temperature", "top_p", "presence_penalty", "frequency_penalty", "repeat_penalty", "top_k", "max_tokens", "n", "priority"]

@@ -13,14 +13,14 @@ from starlette.types import Receive, Scope, Send
 
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.names import nearest_names
-from roost.gateway.adapters.anthropic import anthropic_handlers
-from roost.gateway.adapters.ollama import ollama_handlers
-from roost.gateway.adapters.responses import responses_handlers
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.generations import Generations
 from roost.gateway.http.call import JSON, FullResponse, HttpCall, Reply
 from roost.gateway.http.endpoint import Handler, HttpEndpoint
 from roost.gateway.http.errors import ApiError, style_of
+from roost.gateway.translation.anthropic import anthropic_handlers
+from roost.gateway.translation.ollama import ollama_handlers
+from roost.gateway.translation.responses import responses_handlers
 from roost.relay.routes import ROUTES, Route, find_route
 from roost.service.telemetry.tracing import enter_trace
 

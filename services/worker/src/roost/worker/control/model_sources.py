@@ -24,9 +24,9 @@ from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.interface import Engine, ExternalEngine
 from roost.worker.engines.logs import ModelLogs
+from roost.worker.engines.managed.managed_server import ManagedServers
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.registry import build_engines
-from roost.worker.engines.residency.managed_server import ManagedServers
 from roost.worker.fetch.fetcher import Fetcher
 from roost.worker.fetch.file_server import FileServer
 from roost.worker.fetch.peer_copy import PeerCopier

@@ -18,7 +18,7 @@ from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_g
 from roost.worker.control.report_link import ReportPeer
 from roost.worker.control.server_claims import OwnerElection, PeerSurvey, WorkerClaim
 from roost.worker.control.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
-from roost.worker.engines.residency.managed_server import ManagedServer, ManagedServers
+from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers
 from roost.worker.requests.kv_transfer import SchedulerLink
 from roost.worker.settings import WorkerSettings
 from roost.worker.tasks import wait_at_most

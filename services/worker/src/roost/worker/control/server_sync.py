@@ -21,10 +21,10 @@ from roost.cluster.memory.victims import Victims
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.context import MemoryUse
 from roost.worker.engines.interface import UnloadFailed
+from roost.worker.engines.managed.control_api import ControlError
+from roost.worker.engines.managed.endpoints import ServerModelState
+from roost.worker.engines.managed.managed_server import ManagedServer, ManagedServers, endpoints_of
 from roost.worker.engines.openai.wire import Server
-from roost.worker.engines.residency.control_api import ControlError
-from roost.worker.engines.residency.endpoints import ServerModelState
-from roost.worker.engines.residency.managed_server import ManagedServer, ManagedServers, endpoints_of
 from roost.worker.runtime import Runtime
 from roost.worker.tasks import task_scope, wait_at_most
 

@@ -14,9 +14,9 @@ from roost.cluster.errors import EngineFailed, ModelLoadFailed
 from roost.cluster.model_spec import AdapterFile
 from roost.worker.engines.adapter_model import NO_ADAPTERS
 from roost.worker.engines.command.presets import AdapterEndpoints
+from roost.worker.engines.managed.control_api import ControlApi, ControlError
+from roost.worker.engines.managed.endpoints import ControlCall
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.residency.control_api import ControlApi, ControlError
-from roost.worker.engines.residency.endpoints import ControlCall
 from roost.worker.store.checksums import short_digest
 
 CALL_TIMEOUT_S: Final = 600.0  # the server may have to download the adapter

@@ -49,6 +49,8 @@ from roost.worker.engines.gguf.memory import estimate_server_memory
 from roost.worker.engines.http.pool import ConnectionPool
 from roost.worker.engines.http.ttft_limit import TtftLimit
 from roost.worker.engines.interface import UnloadFailed
+from roost.worker.engines.managed.control_api import ControlApi
+from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
 from roost.worker.engines.openai.client import authorization, new_client
 from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.listing import listed_model
@@ -57,8 +59,6 @@ from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continu
 from roost.worker.engines.openai.watch import ServerWatch
 from roost.worker.engines.openai.wire import ListedModel, Server
 from roost.worker.engines.process.model_process import expected_load_s
-from roost.worker.engines.residency.control_api import ControlApi
-from roost.worker.engines.residency.endpoints import SERVER_ENDPOINTS
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 from roost.worker.gpu.layouts import ALL_LAYERS
 from roost.worker.tasks import task_scope

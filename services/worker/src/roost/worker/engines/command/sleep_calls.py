@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from roost.cluster.errors import EngineFailed
-from roost.worker.engines.residency.control_api import ControlApi, ControlError
-from roost.worker.engines.residency.endpoints import ONLY_MODEL, ControlCall, ServerEndpoints
+from roost.worker.engines.managed.control_api import ControlApi, ControlError
+from roost.worker.engines.managed.endpoints import ONLY_MODEL, ControlCall, ServerEndpoints
 
 
 class SleepCalls:

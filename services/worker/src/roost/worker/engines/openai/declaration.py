@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from roost.cluster.model_spec import EngineKind, ModelSpec
 from roost.cluster.models.options import OptionRule
 from roost.cluster.models.sources import bad_source
-from roost.worker.engines.residency.endpoints import SERVER_ENDPOINTS
+from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
 
 SERVER_OPTIONS: Final = {
     "api_key_env": OptionRule(),

@@ -1,7 +1,7 @@
 """Serve models from a running OpenAI-compatible server, such as vLLM, Ollama or llama-server.
 
 Loading a model checks that the server responds and lists it. If `options.residency` names the server's type, the worker also makes the
-server load and unload the weights, and observes the result; see `roost.worker.engines.residency`.
+server load and unload the weights, and observes the result; see `roost.worker.engines.managed`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from roost.cluster.catalogue import ModelSpec
 from roost.worker.engines.context import EngineContext, MemoryUse
 from roost.worker.engines.http.ttft_limit import TtftLimit
 from roost.worker.engines.interface import UnloadFailed
+from roost.worker.engines.managed.managed_model import ManagedModel
+from roost.worker.engines.managed.managed_server import ManagedServers, endpoints_of
 from roost.worker.engines.openai.client import open_client, open_pool
 from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.openai.wire import Server
-from roost.worker.engines.residency.managed_model import ManagedModel
-from roost.worker.engines.residency.managed_server import ManagedServers, endpoints_of
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
 
 

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
-from roost.gateway.adapters.responses_store import ResponseStore, StoredResponse
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.errors import ApiError, failed_response_events
+from roost.gateway.translation.responses_store import ResponseStore, StoredResponse
 from roost.relay.json_fields import Fields, is_set, join_object, raw, repaired, split_object, value_of
 from roost.relay.routes import RESPONSES
 from roost.relay.sse import split_events, write_event

@@ -14,7 +14,8 @@ from msgspec import Meta, Raw, Struct
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, OPENAI
-from roost.gateway.adapters.to_chat import (
+from roost.gateway.forwarding.system_text import with_one_system_message
+from roost.gateway.translation.to_chat import (
     EMPTY_OBJECT,
     NULL,
     Json,
@@ -26,7 +27,6 @@ from roost.gateway.adapters.to_chat import (
     tool_call,
     without_none,
 )
-from roost.gateway.forwarding.system_text import with_one_system_message
 from roost.relay.json_fields import Fields, is_set, split_object, value_of
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from roost.relay.routes import CHAT, COMPLETIONS, EMBEDDINGS
-from roost.worker.engines.residency.endpoints import ControlCall
+from roost.worker.engines.managed.endpoints import ControlCall
 
 TEMPLATE_TOKENS: Final = 1024  # allowed for the chat template and a system prompt that is stored with the model
 SPECIAL_TOKENS: Final = 8  # that a tokenizer adds to an embedding input

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 import httpx
 
 from roost.cluster.errors import message_of
+from roost.worker.engines.managed.endpoints import ControlCall, Query, ServerModelState
 from roost.worker.engines.openai.client import open_response
 from roost.worker.engines.openai.listing import MAX_LISTING_BYTES
 from roost.worker.engines.openai.stream import error_message_of, read_text
 from roost.worker.engines.openai.wire import Server
-from roost.worker.engines.residency.endpoints import ControlCall, Query, ServerModelState
 from roost.worker.timeouts import scaled_timeout
 
 

@@ -6,9 +6,9 @@ import json
 from dataclasses import dataclass, field
 from typing import Final
 
-from roost.gateway.adapters.responses_tools import CUSTOM, CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
-from roost.gateway.adapters.to_chat import Json
 from roost.gateway.http.errors import ApiError, api_error_of_response
+from roost.gateway.translation.responses_tools import CUSTOM, CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
+from roost.gateway.translation.to_chat import Json
 from roost.relay.finish_reasons import is_failure
 from roost.relay.sse import split_events, write_event
 

@@ -18,12 +18,12 @@ from roost.relay.routes import CHAT, EMBEDDINGS, MESSAGES, RESPONSES
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import Resume, Sampling, UnloadFailed
+from roost.worker.engines.managed.control_api import ControlError
+from roost.worker.engines.managed.managed_server import ServerModelRef
+from roost.worker.engines.managed.ollama_context import may_overflow, probe_for
 from roost.worker.engines.openai.embedding import embedding_body
 from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.openai.wire import path_of, request_body
-from roost.worker.engines.residency.control_api import ControlError
-from roost.worker.engines.residency.managed_server import ServerModelRef
-from roost.worker.engines.residency.ollama_context import may_overflow, probe_for
 from roost.worker.engines.wrapped_model import Events, WrappedModel
 
 

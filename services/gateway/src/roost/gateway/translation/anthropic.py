@@ -11,15 +11,15 @@ from typing import Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.model_spec import LLAMA_SERVER
-from roost.gateway.adapters.anthropic_request import MessagesAsChat, offers_hosted_tools
-from roost.gateway.adapters.anthropic_response import MessageWriter, token_count
-from roost.gateway.adapters.from_chat import error_of, read_full_response, routing_headers
 from roost.gateway.forwarding.backend import Backend, is_route_missing, may_accept_translation
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.forwarding.system_text import with_plain_system_prompt
 from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, HttpCall, Reply, StreamStart
 from roost.gateway.http.endpoint import Handler
 from roost.gateway.http.errors import ApiError
+from roost.gateway.translation.anthropic_request import MessagesAsChat, offers_hosted_tools
+from roost.gateway.translation.anthropic_response import MessageWriter, token_count
+from roost.gateway.translation.from_chat import error_of, read_full_response, routing_headers
 from roost.relay.routes import CHAT, COUNT_TOKENS, MESSAGES, Route
 
 MISSING_ROUTE_S: Final = 60.0  # how long requests are translated without trying the server's own route
@@ -28,11 +28,11 @@ MAX_MISSING_ROUTES: Final = 4096
 
 def anthropic_handlers(backend: Backend, clock: Callable[[], float] = time.monotonic) -> dict[tuple[str, str], Handler]:
     """Return the handlers of Anthropic's Messages API, keyed by HTTP method and path."""
-    adapter = _MessagesAdapter(backend, clock)
-    return {(route.method, route.path): partial(adapter.serve, route=route) for route in (MESSAGES, COUNT_TOKENS)}
+    routes = _MessagesRoutes(backend, clock)
+    return {(route.method, route.path): partial(routes.serve, route=route) for route in (MESSAGES, COUNT_TOKENS)}
 
 
-class _MessagesAdapter:
+class _MessagesRoutes:
     def __init__(self, backend: Backend, clock: Callable[[], float]) -> None:
         self._backend = backend
         self._clock = clock

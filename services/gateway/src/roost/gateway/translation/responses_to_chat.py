@@ -13,9 +13,9 @@ import msgspec
 
 from roost.cluster.chat import check_messages
 from roost.cluster.errors import InvalidField
-from roost.gateway.adapters.responses_tools import CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
-from roost.gateway.adapters.to_chat import Json, optional, required, without_none
 from roost.gateway.forwarding.system_text import SYSTEM_ROLES, with_one_system_message
+from roost.gateway.translation.responses_tools import CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
+from roost.gateway.translation.to_chat import Json, optional, required, without_none
 
 RESPONSES_NAMES: Final = {  # of the chat fields that an engine's error may name
     "max_tokens": "max_output_tokens", "messages": "input", "reasoning_effort": "reasoning.effort", "response_format": "text.format",

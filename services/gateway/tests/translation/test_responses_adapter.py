@@ -5,10 +5,10 @@ import json
 import pytest
 
 from roost.cluster.errors import InvalidField
-from roost.gateway.adapters import responses
-from roost.gateway.adapters.responses_store import ResponseStore, ResponseStoreLimits, StoredResponse
 from roost.gateway.http.call import FullResponse, HttpCall, StreamStart
 from roost.gateway.http.errors import ApiError, style_of
+from roost.gateway.translation import responses
+from roost.gateway.translation.responses_store import ResponseStore, ResponseStoreLimits, StoredResponse
 from roost.relay.routes import CHAT, RESPONSES
 from roost.relay.sse import split_events, write_event
 

@@ -1,4 +1,4 @@
-"""Read a chat or completion response, whole or streamed, for the Anthropic and Ollama adapters."""
+"""Read a chat or completion response, whole or streamed, for the Anthropic and Ollama translations."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from roost.gateway.adapters.to_chat import Json
 from roost.gateway.http.call import FullResponse, RawHeaders, Reply
 from roost.gateway.http.errors import ApiError, api_error_of_response
+from roost.gateway.translation.to_chat import Json
 
 
 class BadServerOutput(ApiError):

@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 from msgspec import Raw, Struct
 
-from roost.gateway.adapters.from_chat import BadServerOutput, ChatOutput, TextPiece
-from roost.gateway.adapters.to_chat import Json
 from roost.gateway.http.call import FullResponse
+from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, TextPiece
+from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events
 
 _NO_TEXT: Final = TextPiece("", "", [])

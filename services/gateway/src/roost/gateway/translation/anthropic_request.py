@@ -14,7 +14,7 @@ from msgspec import Meta, Raw, Struct
 
 from roost.cluster.chat import MAX_MESSAGES
 from roost.cluster.errors import InvalidField
-from roost.gateway.adapters.to_chat import (
+from roost.gateway.translation.to_chat import (
     EMPTY_OBJECT,
     NULL,
     Json,

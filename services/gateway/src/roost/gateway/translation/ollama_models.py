@@ -11,7 +11,7 @@ from typing import Final
 
 from roost.client import ModelSnapshot
 from roost.cluster.model_spec import LLAMA_SERVER, LLAMACPP, may_have_http_server
-from roost.gateway.adapters.to_chat import Json
+from roost.gateway.translation.to_chat import Json
 
 _UNKNOWN_TIME: Final = "0001-01-01T00:00:00Z"  # Go's zero time, which Ollama's CLI shows as "Never"
 _NO_EXPIRY: Final = "2200-01-01T00:00:00Z"  # shown as "Forever"; a past time would be shown as "Stopping"

@@ -6,9 +6,9 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from roost.gateway.adapters.from_chat import BadServerOutput, ChatOutput, CollectedCall
-from roost.gateway.adapters.to_chat import Json
 from roost.gateway.http.call import FullResponse
+from roost.gateway.translation.from_chat import BadServerOutput, ChatOutput, CollectedCall
+from roost.gateway.translation.to_chat import Json
 from roost.relay.sse import split_events, write_event
 
 _STOP_REASONS: Final = {"length": "max_tokens", "content_filter": "refusal"}

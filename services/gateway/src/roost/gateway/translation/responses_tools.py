@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.errors import InvalidField
-from roost.gateway.adapters.to_chat import Json, optional, required, without_none
+from roost.gateway.translation.to_chat import Json, optional, required, without_none
 
 CUSTOM_ARGUMENT: Final = "input"
 FUNCTION: Final = "function"

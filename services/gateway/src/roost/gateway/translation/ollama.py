@@ -13,9 +13,14 @@ import msgspec
 from roost.client import ModelSnapshot
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.names import check_model_name, nearest_names
-from roost.gateway.adapters import ollama_models
-from roost.gateway.adapters.from_chat import error_of, read_full_response, routing_headers
-from roost.gateway.adapters.ollama_request import (
+from roost.gateway.forwarding.backend import Backend
+from roost.gateway.forwarding.truncation import embed_truncated
+from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
+from roost.gateway.http.endpoint import Handler
+from roost.gateway.http.errors import ApiError
+from roost.gateway.translation import ollama_models
+from roost.gateway.translation.from_chat import error_of, read_full_response, routing_headers
+from roost.gateway.translation.ollama_request import (
     OllamaBody,
     OllamaChatBody,
     OllamaEmbedBody,
@@ -23,13 +28,8 @@ from roost.gateway.adapters.ollama_request import (
     generation_body,
     only_loads,
 )
-from roost.gateway.adapters.ollama_response import OllamaWriter, embed_response, single_embedding_response
-from roost.gateway.adapters.to_chat import decode_body
-from roost.gateway.forwarding.backend import Backend
-from roost.gateway.forwarding.truncation import embed_truncated
-from roost.gateway.http.call import JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
-from roost.gateway.http.endpoint import Handler
-from roost.gateway.http.errors import ApiError
+from roost.gateway.translation.ollama_response import OllamaWriter, embed_response, single_embedding_response
+from roost.gateway.translation.to_chat import decode_body
 from roost.relay.routes import CHAT, EMBEDDINGS
 
 API_VERSION: Final = "0.12.11"  # clients enable features by Ollama's version, so this is not Roost's
@@ -39,21 +39,21 @@ _LATEST: Final = ":latest"
 
 def ollama_handlers(backend: Backend) -> dict[tuple[str, str], Handler]:
     """Return the handlers of Ollama's API, keyed by HTTP method and path."""
-    adapter = _OllamaAdapter(backend)
+    routes = _OllamaRoutes(backend)
     return {
-        ("POST", "/api/chat"): partial(adapter.generate, is_chat=True),
-        ("POST", "/api/generate"): partial(adapter.generate, is_chat=False),
-        ("POST", "/api/embed"): partial(adapter.embed, is_batch=True),
-        ("POST", "/api/embeddings"): partial(adapter.embed, is_batch=False),
-        ("POST", "/api/show"): adapter.show,
-        ("POST", "/api/pull"): adapter.pull,
-        ("GET", "/api/tags"): adapter.tags,
-        ("GET", "/api/ps"): adapter.running,
-        ("GET", "/api/version"): adapter.version,
+        ("POST", "/api/chat"): partial(routes.generate, is_chat=True),
+        ("POST", "/api/generate"): partial(routes.generate, is_chat=False),
+        ("POST", "/api/embed"): partial(routes.embed, is_batch=True),
+        ("POST", "/api/embeddings"): partial(routes.embed, is_batch=False),
+        ("POST", "/api/show"): routes.show,
+        ("POST", "/api/pull"): routes.pull,
+        ("GET", "/api/tags"): routes.tags,
+        ("GET", "/api/ps"): routes.running,
+        ("GET", "/api/version"): routes.version,
     }
 
 
-class _OllamaAdapter:
+class _OllamaRoutes:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
