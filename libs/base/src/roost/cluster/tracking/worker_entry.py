@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from roost.cluster.models.known_models import SharedCatalogue
+from roost.cluster.report_fields import visible_values
 from roost.cluster.values import value
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ReportDelta, WorkerState
 
@@ -128,17 +129,11 @@ def has_visible_change(before: WorkerEntry, after: WorkerEntry, delta: ReportDel
     old, new = before.state, after.state
     return (
         before.liveness is not after.liveness
-        or old.queue_depth != new.queue_depth
-        or old.gpu_utilization != new.gpu_utilization
-        or old.busy_slots != new.busy_slots
-        or old.memory_used_bytes != new.memory_used_bytes
-        or old.is_draining != new.is_draining
-        or old.epoch != new.epoch
+        or old.busy_slots != new.busy_slots  # the most frequent change, and cheaper than the next line
+        or visible_values(old) != visible_values(new)
         or before.catalogue is not after.catalogue
-        or (old.slots, old.address, old.memory_capacity_bytes, old.gpu_source, old.cache, old.queue_by_priority)
-        != (new.slots, new.address, new.memory_capacity_bytes, new.gpu_source, new.cache, new.queue_by_priority)
-        or old.http_address != new.http_address
-        or old.peer_address != new.peer_address
+        or old.gpu_source is not new.gpu_source
+        or old.cache != new.cache
         or old.failing != new.failing
         or old.pools != new.pools
         or (old.stored is not new.stored and old.stored != new.stored)

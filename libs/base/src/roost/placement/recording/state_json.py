@@ -1,7 +1,7 @@
 """Convert worker reports, model lists and requests to and from JSON for the scheduler's replay log, omitting unchanged values.
 
-Frequent records are stored as arrays (rows). Every key and position is explicit, so renaming or reordering Python fields cannot change the
-format. Add a new column at the end of its row, with a default for older files.
+Frequent records are stored as arrays (rows). Every key and position is explicit, here or in `roost.cluster.report_fields`, so reordering
+Python fields cannot change the format. Add a new column at the end of its row, with a default for older files.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
+from roost.cluster.report_fields import WIRE_NAMES, scalar_values
 from roost.cluster.worker_state import (
     NOTHING_FAILS,
     CacheCounters,
@@ -75,8 +76,8 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
     """Encode a worker's report as JSON, keeping only what changed since its previous report (`before`). Omits the catalogue."""
     known = before or _BLANK
     fields: Fields = {"node_id": state.node_id}
-    previous = _scalars(known)
-    fields.update({key: value for key, value in _scalars(state).items() if value != previous[key]})
+    scalars = zip(WIRE_NAMES, scalar_values(state), scalar_values(known), strict=True)
+    fields.update({key: value for key, value, previous in scalars if value != previous})
     if not _is_same(state.models, known.models):
         fields["models"] = [
             (
@@ -114,28 +115,10 @@ def state_to_json(state: WorkerState, before: WorkerState | None) -> Fields:
     return fields
 
 
-def _scalars(state: WorkerState) -> Fields:
-    return {
-        "queue_depth": state.queue_depth,
-        "gpu_utilization": state.gpu_utilization,
-        "timestamp": state.timestamp,
-        "epoch": state.epoch,
-        "sequence": state.sequence,
-        "address": state.address,
-        "http_address": state.http_address,
-        "peer_address": state.peer_address,
-        "memory_capacity_bytes": state.memory_capacity_bytes,
-        "memory_used_bytes": state.memory_used_bytes,
-        "slots": state.slots,
-        "busy_slots": state.busy_slots,
-        "queue_by_priority": state.queue_by_priority,
-        "is_draining": state.is_draining,
-    }
-
-
 def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple[CatalogueModel, ...] | None) -> WorkerState:
     known = before or _BLANK
-    given: dict[str, Any] = _scalars(known) | fields
+    scalars: dict[str, Any] = {key: fields.get(key, previous) for key, previous in zip(WIRE_NAMES, scalar_values(known), strict=True)}
+    scalars["queue_by_priority"] = tuple(scalars["queue_by_priority"])
     cache = fields.get("cache")
     models = _models(fields["models"]) if "models" in fields else known.models
     pools = _pools(fields["pools"]) if "pools" in fields else known.pools
@@ -145,21 +128,8 @@ def state_from_json(fields: Fields, before: WorkerState | None, catalogue: tuple
     if stored is not known.stored or len(pools) != len(known.pools):
         _check_footprints(stored, "stored.footprint", pools)
     return WorkerState(
-        node_id=given["node_id"],
-        queue_depth=given["queue_depth"],
-        gpu_utilization=given["gpu_utilization"],
-        timestamp=given["timestamp"],
-        epoch=given["epoch"],
-        sequence=given["sequence"],
-        address=given["address"],
-        http_address=given["http_address"],
-        peer_address=given["peer_address"],
-        memory_capacity_bytes=given["memory_capacity_bytes"],
-        memory_used_bytes=given["memory_used_bytes"],
-        slots=given["slots"],
-        busy_slots=given["busy_slots"],
-        queue_by_priority=tuple(given["queue_by_priority"]),
-        is_draining=given["is_draining"],
+        node_id=cast("str", fields["node_id"]),
+        **scalars,
         models=models,
         pools=pools,
         stored=stored,

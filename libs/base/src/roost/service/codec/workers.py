@@ -15,6 +15,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import MAX_REQUEST_ID, NAME_CACHE_SIZE, PRIORITIES, check_model_name
+from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
 from roost.cluster.sizes import MAX_SIZE_BYTES
 from roost.cluster.worker_state import (
     MAX_FAILING,
@@ -37,7 +38,7 @@ from roost.cluster.worker_state import (
 from roost.service.codec.memory_pools import footprint_from_wire, footprint_to_wire, pool_to_wire, pools_from_wire
 from roost.service.codec.storage import rates_from_wire, storage_to_wire, stored_from_wire
 from roost.service.process.addresses import is_wildcard_address
-from roost.v1 import scheduler_pb2, state_pb2
+from roost.v1 import gossip_pb2, scheduler_pb2, state_pb2
 
 MAX_CATALOGUE: Final = 10_000  # same as the limit on resident models
 MAX_TIMINGS: Final = 256
@@ -188,25 +189,10 @@ def state_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
 
 def common_fields_to_wire(state: WorkerState) -> state_pb2.WorkerLoadReport:
     """Encode the fields that every worker report has, whether full or incremental: all except models, timings and storage."""
-    wire = state_pb2.WorkerLoadReport(
-        node_id=state.node_id,
-        queue_depth=state.queue_depth,
-        gpu_utilization=state.gpu_utilization,
-        timestamp=state.timestamp,
-        epoch=state.epoch,
-        sequence=state.sequence,
-        address=state.address,
-        memory_capacity_bytes=state.memory_capacity_bytes,
-        memory_used_bytes=state.memory_used_bytes,
-        slots=state.slots,
-        busy_slots=state.busy_slots,
-        queue_by_priority=state.queue_by_priority,
-        draining=state.is_draining,
-        gpu_source=GPU_SOURCES[state.gpu_source],
-        outcomes=map(_outcome_to_wire, state.outcomes),
-        http_address=state.http_address,
-        peer_address=state.peer_address,
-    )
+    values = {name: value for name, value in zip(WIRE_NAMES.values(), scalar_values(state)) if value}  # noqa: B905  # `strict` is slow
+    wire = state_pb2.WorkerLoadReport(node_id=state.node_id, gpu_source=GPU_SOURCES[state.gpu_source], **values)
+    if state.outcomes:
+        wire.outcomes.extend([_outcome_to_wire(each) for each in state.outcomes])
     if state.pools:
         wire.pools.extend([pool_to_wire(pool) for pool in state.pools])
     if state.failing:
@@ -238,6 +224,13 @@ def state_from_wire(wire: state_pb2.WorkerLoadReport, last_stored: Mapping[str, 
     return build_state(wire, _resident_from_wire(wire, len(pools)), timings_from_wire(wire), None, pools, stored, rates)
 
 
+_copy_scalars: Final = state_copier(
+    *("models", "timings", "changes", "pools", "stored", "fetch_rates"),
+    *("slots", "queue_by_priority", "gpu_source", "catalogue", "outcomes", "cache", "failing"),
+    renamed=WIRE_NAMES,
+)
+
+
 def build_state(  # noqa: PLR0913, PLR0917
     wire: state_pb2.WorkerLoadReport,
     models: Mapping[str, ModelStatus],
@@ -248,33 +241,21 @@ def build_state(  # noqa: PLR0913, PLR0917
     rates: FetchRates,
 ) -> WorkerState:
     """Build a WorkerState from a worker's protobuf report and those of its fields that the caller has already decoded."""
-    return WorkerState(  # positional: keyword arguments take twice as long
-        wire.node_id,
+    return _copy_scalars(
+        wire,
         models,
-        wire.queue_depth,
-        wire.gpu_utilization,
-        wire.timestamp,
-        wire.epoch,
-        wire.sequence,
-        wire.address,
-        wire.memory_capacity_bytes,
-        wire.memory_used_bytes,
-        wire.slots or 1,
-        wire.busy_slots,
-        _depths_from_wire(wire),
         timings,
-        wire.draining,
-        GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
-        catalogue_from_wire(wire.catalogue) if wire.HasField("catalogue") else None,
-        tuple([_outcome_from_wire(each) for each in bounded_list("outcomes", wire.outcomes, MAX_OUTCOMES)]),
-        counters_from_wire(wire.cache) if wire.HasField("cache") else None,
-        _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
-        wire.http_address,
-        wire.peer_address,
         changes,
         pools,
         stored,
         rates,
+        wire.slots or 1,
+        _depths_from_wire(wire),
+        GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
+        catalogue_from_wire(wire.catalogue) if wire.HasField("catalogue") else None,
+        tuple([_outcome_from_wire(each) for each in bounded_list("outcomes", wire.outcomes, MAX_OUTCOMES)]) if wire.outcomes else (),
+        counters_from_wire(wire.cache) if wire.HasField("cache") else None,
+        _failing_from_wire(wire) if wire.failing else NOTHING_FAILS,
     )
 
 
@@ -290,8 +271,8 @@ def check_address(address: str, field: str = "address") -> None:
         raise InvalidField(field, f"is a wildcard address, which cannot be dialled; use one that clients can reach (got {address!r})")
 
 
-def check_addresses(wire: state_pb2.WorkerLoadReport) -> None:
-    """Validate all addresses in a report. Raises InvalidField."""
+def check_addresses(wire: state_pb2.WorkerLoadReport | gossip_pb2.WorkerRecord) -> None:
+    """Validate all addresses in a report or gossip record. Raises InvalidField."""
     check_address(wire.address)
     check_address(wire.http_address, "http_address")
     check_address(wire.peer_address, "peer_address")

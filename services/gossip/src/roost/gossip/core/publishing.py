@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.report_fields import gossiped_values
 from roost.cluster.worker_state import CacheCounters, CatalogueModel, Liveness, ModelTiming, WorkerState
 from roost.gossip.core.records import (
     CATALOGUE,
@@ -209,6 +210,6 @@ def _has_same_records(one: ReportWithLiveness, other: ReportWithLiveness) -> boo
         and before.failing == after.failing
         and (before.stored is after.stored or before.stored == after.stored)
         and before.fetch_rates == after.fetch_rates
-        and (before.address, before.http_address, before.peer_address) == (after.address, after.http_address, after.peer_address)
-        and (before.memory_capacity_bytes, before.slots, before.gpu_source) == (after.memory_capacity_bytes, after.slots, after.gpu_source)
+        and gossiped_values(before) == gossiped_values(after)
+        and before.gpu_source is after.gpu_source
     )

@@ -9,11 +9,12 @@ import heapq
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
+from roost.cluster.report_fields import gossiped_values
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
     ENOUGH_SAMPLES,
@@ -73,18 +74,14 @@ class SidecarRecord:
 class WorkerRecord:
     """The gossip record with a worker's liveness, addresses and capacity.
 
-    `catalogue_models` counts the models that it can serve (None if not gossiped). `pools` counts its memory pools: host RAM and each GPU.
+    `scalars` holds the values of `roost.cluster.report_fields.GOSSIPED`, in that order. `catalogue_models` counts the models that the
+    worker can serve (None if not gossiped). `pools` counts its memory pools: host RAM and each GPU.
     """
 
     presence: Liveness
-    epoch: int
-    address: str
-    memory_capacity_bytes: int
-    slots: int
+    scalars: tuple[Any, ...]
     gpu_source: GpuSource
     catalogue_models: int | None
-    http_address: str = ""
-    peer_address: str = ""
     pools: int = 0
 
 
@@ -138,16 +135,7 @@ def records_of(
     published = catalogue if catalogue is not None and len(catalogue) <= MAX_PUBLISHED_CATALOGUE else None
     records: dict[str, Record] = {
         WORKER: WorkerRecord(
-            liveness,
-            state.epoch,
-            state.address,
-            state.memory_capacity_bytes,
-            state.slots,
-            state.gpu_source,
-            None if published is None else len(published),
-            state.http_address,
-            state.peer_address,
-            len(state.pools),
+            liveness, gossiped_values(state), state.gpu_source, None if published is None else len(published), len(state.pools)
         )
     }
     records.update(pool_records(state.pools))

@@ -12,6 +12,7 @@ from roost.cluster.memory.pool_checks import MAX_POOLS, check_pools
 from roost.cluster.memory.pools import Footprint, FreeMemory, Holding, MemoryPool
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StorageTier, StoredModel
 from roost.cluster.names import check_model_name
+from roost.cluster.report_fields import GOSSIPED, state_copier
 from roost.cluster.values import value
 from roost.cluster.worker_state import (
     MAX_FAILING,
@@ -59,6 +60,7 @@ _KINDS: Final[dict[str, type]] = {
     STORED: StoredModel,
     RATES: FetchRates,
 }
+_with_load: Final = state_copier("models", "queue_depth", "busy_slots", "gpu_utilization", "is_draining", "timestamp", "catalogue")
 
 
 @value
@@ -82,31 +84,8 @@ class RemoteReport:
             models = _advance_loads(models, loading_for_s, blocked)
         elif blocked:
             models = _with_full_models(models, load.busy_slots, blocked)
-        return WorkerState(  # `replace` is 3 times slower
-            state.node_id,
-            models,
-            load.queue_depth,
-            load.gpu_utilization,
-            timestamp,
-            state.epoch,
-            state.sequence,
-            state.address,
-            state.memory_capacity_bytes,
-            state.memory_used_bytes,
-            state.slots,
-            load.busy_slots,
-            timings=state.timings,
-            is_draining=load.is_draining,
-            gpu_source=state.gpu_source,
-            catalogue=state.catalogue if has_catalogue else None,
-            cache=state.cache,
-            failing=state.failing,
-            http_address=state.http_address,
-            peer_address=state.peer_address,
-            pools=state.pools,
-            stored=state.stored,
-            fetch_rates=state.fetch_rates,
-        )
+        catalogue = state.catalogue if has_catalogue else None
+        return _with_load(state, models, load.queue_depth, load.busy_slots, load.gpu_utilization, load.is_draining, timestamp, catalogue)
 
 
 def _advance_loads(models: Mapping[str, ModelStatus], by_s: Mapping[str, float], waiting: int) -> Mapping[str, ModelStatus]:
@@ -235,13 +214,8 @@ class RemoteWorker:
         return WorkerState(
             self._node_id,
             placed,
-            epoch=worker.epoch,
-            address=worker.address,
-            http_address=worker.http_address,
-            peer_address=worker.peer_address,
-            memory_capacity_bytes=worker.memory_capacity_bytes,
+            **dict(zip(GOSSIPED, worker.scalars, strict=True)),
             memory_used_bytes=sum([model.size_bytes for model in in_memory]),
-            slots=worker.slots or 1,
             timings=cast("dict[str, ModelTiming]", self._tables[TIMING]),
             gpu_source=worker.gpu_source,
             catalogue=self._catalogue if is_complete else None,

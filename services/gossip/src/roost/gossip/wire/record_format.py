@@ -11,6 +11,7 @@ from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pool_checks import MAX_POOLS
 from roost.cluster.memory.pools import MemoryPool
 from roost.cluster.models.tiers import FetchRates, StoredModel
+from roost.cluster.report_fields import GOSSIPED, WIRE_NAMES
 from roost.cluster.worker_state import CatalogueModel, GpuSource, Liveness, ModelFailure, ModelStatus, ModelTiming
 from roost.gossip.core.records import (
     CATALOGUE,
@@ -38,7 +39,7 @@ from roost.service.codec.workers import (
     PHASES,
     catalogue_model_from_wire,
     catalogue_model_to_wire,
-    check_address,
+    check_addresses,
     counters_from_wire,
     counters_to_wire,
     model_from_wire,
@@ -51,6 +52,7 @@ PRESENCES: Final[Mapping[Liveness, gossip_pb2.WorkerPresence.ValueType]] = {
     Liveness.DEAD: gossip_pb2.WORKER_PRESENCE_GONE,
 }
 _LIVENESS_OF: Final = {presence: liveness for liveness, presence in PRESENCES.items()}
+_WORKER_SCALARS: Final = [WIRE_NAMES[name] for name in GOSSIPED]
 
 
 def record_to_bytes(record: Record) -> bytes:
@@ -100,16 +102,11 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
         case WorkerRecord():
             return gossip_pb2.WorkerRecord(
                 presence=PRESENCES[record.presence],
-                epoch=record.epoch,
-                address=record.address,
-                memory_capacity_bytes=record.memory_capacity_bytes,
-                slots=record.slots,
                 gpu_source=GPU_SOURCES[record.gpu_source],
                 catalogue_models=record.catalogue_models or 0,
                 has_catalogue=record.catalogue_models is not None,
-                http_address=record.http_address,
-                peer_address=record.peer_address,
                 pools=record.pools,
+                **dict(zip(_WORKER_SCALARS, record.scalars, strict=True)),
             )
 
 
@@ -190,19 +187,13 @@ def _worker(data: bytes, _name: str) -> WorkerRecord:
     presence = _LIVENESS_OF.get(wire.presence)
     if presence is None:
         raise InvalidField("presence", f"is unknown to this version (got {wire.presence})")
-    check_address(wire.address)
-    check_address(wire.http_address, "http_address")
-    check_address(wire.peer_address, "peer_address")
+    check_addresses(wire)
+    wire.slots = wire.slots or 1
     return WorkerRecord(
         presence,
-        wire.epoch,
-        wire.address,
-        wire.memory_capacity_bytes,
-        wire.slots,
+        tuple([getattr(wire, name) for name in _WORKER_SCALARS]),
         GPU_SOURCE_OF.get(wire.gpu_source, GpuSource.UNKNOWN),
         wire.catalogue_models if wire.has_catalogue else None,
-        wire.http_address,
-        wire.peer_address,
         wire.pools,
     )
 
