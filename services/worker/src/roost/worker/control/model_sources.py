@@ -120,7 +120,7 @@ class ModelSources:
         runtime.host.hides_gpus = self._hides_gpus
         if self.budgets.has_unified_memory and self._monitor is None:
             runtime.host.unified_bytes = self._sizes.allowed_bytes
-        runtime.contexts, runtime.files = self._contexts, self._replaced
+        runtime.preparation.contexts, runtime.preparation.files = self._contexts, self._replaced
         runtime.serve_adapters(self.catalogue, self._context.files)
         if self._monitor is not None and self._planner is not None:
             runtime.host.gpus = GpuLoads(self._monitor, self._planner, self._sizes, self.catalogue, self._context)

@@ -1,0 +1,121 @@
+"""Record what an engine sends for a request in the request's progress, the metrics and the worker's measured timings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from roost.cluster.chat import is_plain_text
+from roost.cluster.errors import (
+    EngineFailed,
+    HandedOver,
+)
+from roost.relay.messages import HttpChunk
+from roost.service.telemetry.logs import get_logger
+from roost.worker.core.jobs import Job
+from roost.worker.driver import EffectDriver
+from roost.worker.engines.interface import (
+    Exported,
+    Finished,
+    GeneratedToken,
+    PrefillDone,
+    PrefillProgress,
+    Stalled,
+)
+from roost.worker.metrics import WorkerMetrics
+from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken, StartedEvent
+from roost.worker.requests.progress import RequestProgress
+
+log = get_logger()
+
+
+class StreamRecorder:
+    """Records engine events and returns the events for the client. One instance serves all requests, whose state is `RequestProgress`."""
+
+    def __init__(self, driver: EffectDriver, metrics: WorkerMetrics, *, clock: Callable[[], float]) -> None:
+        self._driver = driver
+        self._core = driver.core
+        self._metrics = metrics
+        self._clock = clock
+
+    def handle_event(
+        self,
+        event: PrefillProgress | PrefillDone | Finished | Exported,
+        progress: RequestProgress,
+        accepted: AcceptedEvent,
+        fingerprint: str,
+    ) -> GenerationEvent | Exported | None:
+        """Update a request's progress from an engine event such as "prefill done". Return the event to send to the client, if any."""
+        match event:
+            case PrefillProgress(done, total):
+                progress.prefill_progress(done, total)
+            case PrefillDone():
+                progress.prefill_done(event)
+                if accepted.resumed_from and progress.job is not None:
+                    self._metrics.resumed(progress.job.model, is_exact=not event.approximate_because)
+                if accepted.resumed_from or accepted.fingerprint != fingerprint:
+                    return StartedEvent(fingerprint, progress.approximate_because)
+            case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s):
+                progress.finished(reason, prompt_tokens, completion_tokens)
+                if prompt_token_s and progress.job is not None:
+                    self._core.times.record_prefill(progress.job.model, prompt_token_s)
+            case Exported():
+                return event
+        return None
+
+    def handle_stall(self, request: GenerationRequest, job: Job, progress: RequestProgress, stall: Stalled) -> None:
+        """Report a hung engine to the schedulers.
+
+        If the request can fail over, raise HandedOver so that its client tries another worker.
+        """
+        log.warning("engine_silent", model=job.model, why=stall.why, request_id=request.request_id)
+        self._core.failures.stalled(job.model, EngineFailed(job.model, stall.why), self._clock())
+        self._driver.dispatch()
+        if request.can_fail_over_on_stall and progress.is_plain_text:
+            raise HandedOver(self._core.node_id)
+
+    def count_token(self, request: GenerationRequest, job: Job, progress: RequestProgress, token: GeneratedToken) -> NumberedToken:
+        """Record a generated token, and return it with its position in the output."""
+        if token.delta and progress.is_plain_text:
+            progress.is_plain_text = is_plain_text(token.delta)
+        return NumberedToken(self._record_tokens(request, job, progress, 1), token.id, token.text, token.delta)
+
+    def count_chunk(self, request: GenerationRequest, job: Job, progress: RequestProgress, chunk: HttpChunk) -> HttpChunk:
+        """Record the tokens in a chunk of a forwarded response, and return the chunk."""
+        progress.is_plain_text = chunk.is_plain_text
+        progress.is_rejected |= chunk.status >= 400
+        if chunk.tokens:
+            self._record_tokens(request, job, progress, chunk.tokens)
+        return chunk
+
+    def _record_tokens(self, request: GenerationRequest, job: Job, progress: RequestProgress, count: int) -> int:
+        """Record `count` new tokens in `progress` and the metrics. Return the position of the first of them in the request's output."""
+        index = progress.token(self._clock(), count)
+        before = request.generated
+        if before.handed_over_s is not None and index == before.first_index:
+            self._metrics.record_migration_pause(
+                job.model, before.handed_over_s + progress.first_token_s, used_kv_cache=progress.used_kv_cache
+            )
+        if index == 0:
+            self._metrics.first_token(job.model, job.cache_result, progress.first_token_s)
+        self._metrics.generated(job.model, count)
+        return index
+
+    def complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
+        """Record the end of a stream and return its last event. Raises EngineFailed if the engine gave no finish reason."""
+        if progress.reason is None:
+            raise EngineFailed(job.model, "the stream ended without a finish reason")
+        times = progress.times(self._clock())
+        if job.deadline is not None:
+            job.deadline.tokens = progress.tokens_here
+        self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # one chunk may carry several tokens
+        completed = CompletedEvent(
+            progress.reason,
+            progress.prompt_tokens,
+            progress.completion_tokens,
+            times,
+            job.cache_result,
+            resumes=request.generated.resumes + (request.resume is not None),
+            approximate_because=progress.approximate_because,
+        )
+        self._metrics.completed(job.model, completed, progress.tokens_here)
+        return completed
