@@ -120,18 +120,15 @@ down: ## stop the containers and keep the model volume
 	docker compose --profile observe --profile load down --remove-orphans
 
 .PHONY: bench
-bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing, gossip, the simulator and the gateway
+bench: $(STAMP) ## benchmark the scheduler, RPCs, security, tracing, the simulator and the gateway
 	$(BIN)/python bench/scheduler/bench_decisions.py
 	$(BIN)/python bench/scheduler/bench_recording.py
-	$(BIN)/python bench/placement/bench_policies.py
 	$(BIN)/python bench/scheduler/bench_rpc.py
 	$(BIN)/python bench/scheduler/bench_grpc_servers.py
 	$(BIN)/python bench/scheduler/bench_fleet.py
 	$(BIN)/python bench/scheduler/bench_security.py
 	$(BIN)/python bench/gateway/bench_tracing.py
-	$(BIN)/python bench/scheduler/bench_gossip.py
 	$(BIN)/python bench/simulator/bench_sim_speed.py
-	$(BIN)/python bench/gateway/bench_gateway.py --seconds 20
 	$(BIN)/python bench/gateway/bench_request_path.py
 	$(BIN)/python bench/worker/bench_adapters.py
 

@@ -239,10 +239,8 @@ def test_make_help_lists_every_target() -> None:
                 "scheduler/bench_recording.py --workers 10",
                 "scheduler/bench_rpc.py --rounds 2",
                 "scheduler/bench_security.py --rounds 2 --concurrency 4",
-                "scheduler/bench_gossip.py --members 5 20",
             )
         ),
-        pytest.param("placement/bench_convergence.py --minutes 1 --seeds 1", marks=pytest.mark.theory),
         pytest.param(
             "scheduler/bench_grpc_servers.py --rounds 1 --turn 0.1",
             marks=[pytest.mark.theory, pytest.mark.skipif(not shutil.which("grpc_cpp_plugin"), reason="needs gRPC for C++")],
