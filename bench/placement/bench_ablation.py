@@ -2,7 +2,7 @@
 
     python bench/placement/bench_ablation.py --regimes 200 --seed 1 --keep results.jsonl
 
-Each random cluster and load is simulated with the default scheduler, then once without each rule (`roost.sim.tournament.ablation`). The
+Each random cluster and load is simulated with the default scheduler, then once without each rule (`tournament.ablation`). The
 table shows how much removing the rule changes the mean TTFT, overall and by kind of regime, then the p95 TTFT and the model loads.
 Positive figures mean that the rule helps. The row `noise` changes only the random seed.
 
@@ -19,10 +19,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from tournament.ablation import FLOOR_S, KINDS, AblationCase, AblationScore, random_cases, relative_change
+
 from roost.cluster.errors import InvalidField
 from roost.placement.tuning.rules import RULES
 from roost.placement.tuning.values import Tuning
-from roost.sim.tournament.ablation import FLOOR_S, KINDS, AblationCase, AblationScore, random_cases, relative_change
 from roost.sim.traces import UnreadableTrace, read_trace
 
 DEFAULT, NOISE = "default", "noise"

@@ -2,7 +2,7 @@
 
     python bench/placement/bench_tournament.py --regimes 200 --seed 1 --jobs 2
 
-A regime is a cluster and a workload (`roost.sim.tournament.regimes`), simulated with the same requests for every policy. The report lists
+A regime is a cluster and a workload (`tournament.regimes`), simulated with the same requests for every policy. The report lists
 regimes in which the best baseline beats the default by over 10% in mean, p50, p95 or p99 TTFT, and counts the reverse case. A baseline with
 more failed requests than the default cannot win.
 
@@ -25,10 +25,8 @@ from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
-
-from roost.placement.registry import DEFAULT_POLICY
-from roost.sim.tournament.regimes import ALIKE, UNLIKE, Regime, random_regimes
-from roost.sim.tournament.scoring import (
+from tournament.regimes import ALIKE, UNLIKE, Regime, random_regimes
+from tournament.scoring import (
     Comparison,
     PolicyRun,
     PolicyScore,
@@ -39,6 +37,8 @@ from roost.sim.tournament.scoring import (
     simulate_policy,
     tallied,
 )
+
+from roost.placement.registry import DEFAULT_POLICY
 
 BASELINES = ("weighted-score", "affinity", "least-loaded", "power-of-two", "consistent-hash")
 Outcomes = dict[Regime, dict[str, PolicyScore]]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from roost.sim.tournament.regimes import DRIFTING, UNEQUAL, Regime
-from roost.sim.tournament.scoring import PolicyRun, simulate_policy
+from tournament.regimes import DRIFTING, UNEQUAL, Regime
+from tournament.scoring import PolicyRun, simulate_policy
 
 
 def test_workers_follow_a_popularity_that_changes_every_ten_seconds() -> None:

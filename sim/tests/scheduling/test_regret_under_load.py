@@ -3,10 +3,11 @@
 from contextlib import suppress
 from dataclasses import replace
 
+from tournament.regimes import Regime
+
 from roost.cluster.errors import RoostError
 from roost.placement.decider import Decider
 from roost.placement.explain.regret import regret_s
-from roost.sim.tournament.regimes import Regime
 
 
 def test_every_worker_has_a_regret_while_memory_is_full_and_requests_queue(monkeypatch):

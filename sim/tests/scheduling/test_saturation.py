@@ -10,11 +10,11 @@ from collections import Counter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tournament.regimes import BURST, UNEQUAL, Regime
+from tournament.scoring import PolicyRun, simulate_policy
 
 from roost.sim import Reports, Run, Simulation, exponential, flash_crowd, poisson, zipf
 from roost.sim.records import RequestRecord
-from roost.sim.tournament.regimes import BURST, UNEQUAL, Regime
-from roost.sim.tournament.scoring import PolicyRun, simulate_policy
 from roost.sim.workload import Ask
 
 SERVICE_S = 0.1

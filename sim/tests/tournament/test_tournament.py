@@ -7,9 +7,8 @@ from itertools import pairwise
 from statistics import fmean
 
 import pytest
-
-from roost.sim.tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, random_regimes
-from roost.sim.tournament.scoring import (
+from tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, random_regimes
+from tournament.scoring import (
     Comparison,
     PolicyRun,
     PolicyScore,

@@ -28,9 +28,9 @@ from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.tuning.values import Tuning
 from roost.sim.seeds import rng_for
 from roost.sim.summary import quantile
-from roost.sim.tournament.regimes import UNLIKE, Regime, endless_regimes
 from roost.sim.traces import TraceRow, models_of
 from roost.sim.workload import Ask
+from tournament.regimes import UNLIKE, Regime, endless_regimes
 
 PLAIN, SHORT, GOSSIP, HOT, TENANTS, TRACES = "plain", "short", "gossip", "hot", "tenants", "traces"
 KINDS = (PLAIN, SHORT, UNLIKE, GOSSIP, HOT, TENANTS, TRACES)

@@ -9,7 +9,7 @@ from statistics import fmean
 
 from roost.sim.run import Run
 from roost.sim.summary import jains_index, quantile
-from roost.sim.tournament.regimes import Regime
+from tournament.regimes import Regime
 
 MEASURES = ("mean", "p50", "p95", "p99")
 MARGIN = 1.1  # differences below 10% count as a tie

@@ -121,24 +121,10 @@ class Regime:
     def _time_scale(self, spec: ModelSpec) -> float:
         return self.load_s * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
 
-    def simulation(  # noqa: PLR0913
-        self,
-        policy: str,
-        seed: int,
-        plane: str = "central",
-        *,
-        reports: Reports = REPORTS,
-        entries: int = 0,
-        granted: tuple[str, ...] = (),
-        tuning: Tuning = DEFAULT_TUNING,
-        requests: Iterable[Ask] | None = None,
+    def simulation(
+        self, policy: str, seed: int, plane: str = "central", *, tuning: Tuning = DEFAULT_TUNING, requests: Iterable[Ask] | None = None
     ) -> Simulation:
-        """Build a simulation of this cluster configuration and workload, with the given routing policy and seed.
-
-        - `entries`: in gossip mode, how many of the per-worker schedulers receive client requests; 0 means all.
-        - `granted`: the kinds of state that those schedulers share instantly (see `roost.sim.planes.oracles`).
-        - `requests`: requests to replay instead of generating them.
-        """
+        """Build a simulation of this cluster and workload, with the given routing policy and seed. `requests` replaces the workload."""
         specs = self.specs()
         mean_bytes = equal_models(1, self.slots)[0].size_bytes
         memory_bytes = max(self.spaces * mean_bytes, *(spec.size_bytes for spec in specs))
@@ -154,9 +140,7 @@ class Regime:
             policy=policy,
             plane=plane,
             seed=seed,
-            reports=reports,
-            entries=entries,
-            granted=granted,
+            reports=REPORTS,
             delays=DELAYS,
             may_queue=True,
             tuning=tuning,
