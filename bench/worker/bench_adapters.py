@@ -31,7 +31,7 @@ import httpx
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.placement.registry import DEFAULT_POLICY
 from roost.v1 import worker_pb2
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("tests/support", "tests/support/models"))
 

@@ -29,7 +29,7 @@ from roost.worker.engines.interface import GeneratedToken, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerModel
 from roost.worker.engines.llamacpp.engine import LlamaCppModel
 from roost.worker.engines.registry import build_engines
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 sys.path.extend(str(Path(__file__).parents[2] / folder) for folder in ("bench/support", "tests/support"))
 from subprocesses import cpu_s

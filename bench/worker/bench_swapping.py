@@ -40,7 +40,7 @@ import psutil
 from roost.cluster.models.builtin_models import builtin_catalogue
 from roost.placement.registry import DEFAULT_POLICY
 from roost.v1 import worker_pb2
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 

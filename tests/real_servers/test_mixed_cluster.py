@@ -13,7 +13,7 @@ from installed_servers import create_in_ollama, descendants, missing, ollama, ps
 from whisper_model import write_whisper_tiny
 
 from roost.cluster.models.builtin_models import builtin_catalogue
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [pytest.mark.slow, ONE_AT_A_TIME, needs("llama-server", "ollama", "whisper-server", "espeak-ng")]
 SENTENCE = "The capital of France is Paris."

@@ -14,7 +14,7 @@ from stub_hub import stub_hub
 from roost.cluster.catalogue import parse_catalogue
 from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 SIZE = 100_000
 

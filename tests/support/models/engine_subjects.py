@@ -26,7 +26,7 @@ from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.openai.engine import OpenAIEngine
 from roost.worker.engines.simulated.engine import SimulatedEngine
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 API_KEY = "only-for-tests"
 SERVED_NAME = "tiny"

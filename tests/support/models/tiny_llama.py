@@ -10,7 +10,7 @@ import numpy as np
 from gguf.vocab import bytes_to_unicode
 from numpy.typing import NDArray
 
-from roost.worker.store.convert.pre_tokenizer import RULES
+from roost.worker.model_files.convert.pre_tokenizer import RULES
 
 WIDTH, INNER_WIDTH, LAYERS, HEADS, KEY_HEADS, HEAD_WIDTH = 64, 96, 2, 4, 2, 32
 BASE, EPSILON = 10_000.0, 1e-5

@@ -18,7 +18,7 @@ from roost.worker.engines.interface import Engine, Finished, GeneratedToken, Pre
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
 from roost.worker.engines.openai.engine import OpenAIEngine
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 CATS = Embedding(("the cat sat", "dog", "the cat sat"))
 

@@ -31,10 +31,10 @@ from roost.worker.app import worker
 from roost.worker.gpu.devices import GpuReader, GpuUnreadable
 from roost.worker.gpu.discovery import FoundGpus
 from roost.worker.gpu.monitor import SAMPLE_S, STEP_SHARE
+from roost.worker.model_files.store.model_store import ModelStore
 from roost.worker.requests.generation import GenerationRequest, NumberedToken
 from roost.worker.runtime import Runtime
 from roost.worker.settings import WorkerSettings
-from roost.worker.store.model_store import ModelStore
 
 DEFAULT_MODEL: Final = "smollm2-135m"
 PROMPT: Final = "Once upon a time"

@@ -19,7 +19,7 @@ from roost.service.process.startup import CannotStart
 
 if TYPE_CHECKING:
     from roost.cli.runner import Json
-    from roost.worker.store.inventory import StoredFile
+    from roost.worker.model_files.store.inventory import StoredFile
 
 DEFAULT_FOLDER = Path("~/.cache/roost/models")
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
@@ -62,7 +62,7 @@ def prune(
     """Remove fetched model files that no worker has in use, least recently used first. Your own files are never removed."""
 
     async def main() -> None:
-        from roost.worker.store.inventory import remove_file  # noqa: PLC0415 - as in _scan_files
+        from roost.worker.model_files.store.inventory import remove_file  # noqa: PLC0415 - as in _scan_files
 
         keep_bytes = parse_size(keep, "keep")
         found, names, named = _scan_files(folder.expanduser(), catalogue)
@@ -88,8 +88,8 @@ def prune(
 
 def _scan_files(folder: Path, catalogue_path: Path | None) -> tuple[list[StoredFile], dict[Path, list[str]], frozenset[Path]]:
     """Return the downloaded model files in `folder`, the model names that use each file, and the local paths set in models.toml."""
-    from roost.worker.store.inventory import stored_files  # noqa: PLC0415 - the worker's modules would slow every command's start
-    from roost.worker.store.model_store import ModelStore  # noqa: PLC0415
+    from roost.worker.model_files.store.inventory import stored_files  # noqa: PLC0415 - the worker's modules would slow every command's start
+    from roost.worker.model_files.store.model_store import ModelStore  # noqa: PLC0415
 
     try:
         catalogue = read_catalogue(catalogue_path, MODELS_VARIABLE)

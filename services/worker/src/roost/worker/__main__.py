@@ -21,8 +21,8 @@ from roost.service.process.startup import CannotStart, refuse_to_start
 from roost.service.settings import command_line, read_settings, warn_of_misspelt
 from roost.service.telemetry.logs import configure, get_logger
 from roost.worker.app import worker
+from roost.worker.model_files.store.model_store import prepare_models
 from roost.worker.settings import MODELS_VARIABLE, WorkerSettings
-from roost.worker.store.model_store import prepare_models
 from roost.worker.tasks import until
 
 PROGRAM = "python -m roost.worker"

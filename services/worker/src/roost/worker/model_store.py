@@ -1,5 +1,5 @@
-"""Deprecated alias of `roost.worker.store.model_store`."""
+"""Deprecated alias of `roost.worker.model_files.store.model_store`."""
 
-from roost.worker.store.model_store import ModelStore, prepare_models
+from roost.worker.model_files.store.model_store import ModelStore, prepare_models
 
 __all__ = ["ModelStore", "prepare_models"]

@@ -17,7 +17,7 @@ from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
 from roost.worker.control.log_reader import LogReader
 from roost.worker.control.reporter import Reporter
-from roost.worker.fetch.file_server import FileServer
+from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.delivery import Deliveries
 from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.memory import memory_of

@@ -22,8 +22,8 @@ from roost.service.settings import ServiceSettings
 from roost.service.tls import TlsFiles
 from roost.worker.core.concurrency import CPU_SLOTS, MAX_SLOTS
 from roost.worker.engines.openai.declaration import is_base_url
-from roost.worker.store.fetch_job import STALL_S
-from roost.worker.store.packages import BUILT_IN_PACKAGE, AllowedPackages
+from roost.worker.model_files.fetch_job import STALL_S
+from roost.worker.model_files.store.packages import BUILT_IN_PACKAGE, AllowedPackages
 
 MODELS_VARIABLE = "ROOST_WORKER_MODELS"
 

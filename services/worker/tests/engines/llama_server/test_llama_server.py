@@ -22,7 +22,7 @@ from roost.cluster.errors import EngineFailed, InvalidField
 from roost.worker.engines.interface import Finished, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine, LlamaServerModel
 from roost.worker.engines.openai.dialects import BATCHED, completion_body, remaining_sampling
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = needs_xllamacpp
 LONG = Sampling(max_tokens=200)

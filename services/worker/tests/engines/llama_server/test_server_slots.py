@@ -15,7 +15,7 @@ from roost.cluster.chat import Chat, ChatMessage
 from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llama_server.slots import FOLDER, ServerSlots, SlotMemory, common_prefix_length
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 SYSTEM = "You are a helpful assistant. "
 

@@ -26,7 +26,7 @@ from roost.cluster.fingerprints import difference
 from roost.worker.engines.interface import Finished, FinishReason, PrefillDone, Resume, ResumePolicy, Sampling
 from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.process.frames import Message, encode
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 pytestmark = [needs_cyllama, pytest.mark.slow]
 

@@ -15,7 +15,7 @@ from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.engines.llamacpp.engine import LlamaCppEngine
 from roost.worker.engines.process.sandbox import MAX_OPEN_FILES, filter_environment, sandboxed_command
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 OVER_FILES = 0b110
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what rights a process has")

@@ -21,7 +21,7 @@ from roost.lab.chaos.core.scenario import PROXY, SERVER, ChaosBackend, ChaosScen
 from roost.lab.chaos.leader_watch import coordinators_of
 from roost.lab.chaos.network import etcd_address_for, run_program
 from roost.placement.registry import DEFAULT_POLICY
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.model_store import ModelStore
 
 HOST: Final = "127.0.0.1"
 MODEL: Final = "chaos"

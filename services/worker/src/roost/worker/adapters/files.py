@@ -14,7 +14,7 @@ from roost.cluster.models.sources import hub_file, is_fetched, is_hub_repository
 from roost.worker.adapters.compatibility import why_mismatched, why_not_adapter
 from roost.worker.engines.context import FileSource
 from roost.worker.engines.gguf.header import BadGguf, Header, read_header, shards_of
-from roost.worker.store.checksums import FileVersion, short_digest, version_of
+from roost.worker.model_files.store.checksums import FileVersion, short_digest, version_of
 
 PEFT_CONFIG: Final = "adapter_config.json"
 PEFT_WEIGHTS: Final = ("adapter_model.safetensors", "adapter_model.bin")

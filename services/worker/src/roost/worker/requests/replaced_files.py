@@ -22,8 +22,8 @@ from roost.worker.core.cache.residency import Residency, Stage
 from roost.worker.core.effects import Effect, StartLoad
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.gguf.header import shards_of
-from roost.worker.store.checksums import FileVersion, version_of
-from roost.worker.store.model_store import ModelStore
+from roost.worker.model_files.store.checksums import FileVersion, version_of
+from roost.worker.model_files.store.model_store import ModelStore
 
 CHECK_S: Final = 0.5
 _WEIGHTS: Final = (".bin", ".gguf", ".joblib", ".onnx", ".pt", ".pth", ".safetensors")  # in a model's folder

@@ -17,7 +17,7 @@ from roost.worker.engines.command.presets import AdapterEndpoints
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ControlCall
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.store.checksums import short_digest
+from roost.worker.model_files.store.checksums import short_digest
 
 CALL_TIMEOUT_S: Final = 600.0  # the server may have to download the adapter
 

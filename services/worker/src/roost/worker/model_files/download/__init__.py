@@ -1,0 +1,1 @@
+"""Download model files from a URL or the Hugging Face Hub, in child processes."""

@@ -1,0 +1,55 @@
+"""The download process: `download_child SOURCE FOLDER`. SOURCE is "https://...", "hf:ORG/REPO/FILE.gguf", or "hf:ORG/REPO" to convert.
+
+Existing data is not downloaded again. It prints JSON lines to stdout: the size, then each file's path and expected sha256 ("" if unknown).
+On failure, the last line of stderr gives the cause.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Final
+
+import httpx
+
+from roost.cluster.errors import message_of
+from roost.cluster.models.sources import hub_file
+from roost.worker.model_files.download.http_download import DownloadFailed, Unconvertible, emit_json, fetch_file
+from roost.worker.model_files.fetch_job import UNCONVERTIBLE
+
+TIMEOUT_S: Final = 30.0
+
+
+def from_web(url: str, folder: Path) -> tuple[Path, str]:
+    """Download a URL into `folder`, and return (path, expected SHA-256). Raises DownloadFailed, OSError.
+
+    The hash is always "", because a plain URL provides none.
+    """
+    path = folder / "file"
+    with httpx.Client(follow_redirects=True, timeout=TIMEOUT_S) as client:
+        fetch_file(client, url, path)
+    return path, ""
+
+
+def _from_hub(source: str, folder: Path) -> list[tuple[Path, str]]:
+    from roost.worker.model_files.download.hub_download import from_hub  # noqa: PLC0415 - huggingface_hub takes 1 s to import
+
+    return from_hub(hub_file(source), folder)
+
+
+def main(source: str, folder: Path) -> int:
+    try:
+        fetched = _from_hub(source, folder) if source.startswith("hf:") else [from_web(source, folder)]
+    except (DownloadFailed, OSError, ValueError) as error:
+        sys.stderr.write(f"{message_of(error)}\n")
+        return UNCONVERTIBLE if isinstance(error, Unconvertible) else 1
+    except ImportError as error:
+        sys.stderr.write(f"{error} (huggingface_hub comes with the extra `llamacpp` of Roost)\n")
+        return 1
+    for path, sha256 in fetched:
+        emit_json(path=str(path), sha256=sha256)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], Path(sys.argv[2])))

@@ -1,0 +1,141 @@
+"""Download a model's weights into the Hugging Face cache before starting a server that would otherwise download them itself.
+
+The download then takes no GPU, evicts no model and is not limited by --load-timeout. The cache is the server's, so Roost never trims it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+from roost.cluster.errors import ModelLoadFailed
+from roost.cluster.model_spec import COMMAND, ModelSpec
+from roost.cluster.models.sources import hub_file, is_hub_repository
+from roost.service.telemetry.logs import get_logger
+from roost.worker.engines.command.command_line import server_kind, template_of
+from roost.worker.model_files.download.hub_weights import has_all_shards, weight_files
+from roost.worker.model_files.fetch_job import FetchAborted, FetchJob
+
+POLL_S: Final = 0.1
+_CHILD: Final = "roost.worker.model_files.download.hub_cache_child"
+# With any of these, the server takes other files or takes them from elsewhere.
+_OWN_FLAGS: Final = frozenset({"--config", "--load-format", "--ignore-patterns", "--hf-token"})
+_OWN_SWITCHES: Final = ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE", "VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE")
+
+log = get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class _Download:
+    """What a server would download, and to where."""
+
+    repository: str
+    revision: str
+    cache: Path
+    prefers_mistral: bool
+    environment: Mapping[str, str]
+
+
+class HubCache:
+    """Fetches the weights of the vLLM, SGLang and transformers models whose `source` is a hub repository."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._environment = environment
+        self._downloads: dict[str, _Download] = {}
+        self._left_to_server: set[str] = set()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._downloads
+
+    def set_catalogue(self, specs: list[ModelSpec]) -> None:
+        """Apply the model list from models.toml."""
+        self._downloads = {spec.name: found for spec in specs if (found := _download_of(spec, self._environment))}
+        self._left_to_server = set()
+
+    def size_on_disk(self, spec: ModelSpec) -> int | None:
+        """Return the bytes of the model's cached weights, or None if they must be fetched first. Blocks."""
+        if (download := self._downloads.get(spec.name)) is None:
+            return None
+        folder = download.cache / f"models--{download.repository.replace('/', '--')}"
+        with suppress(OSError, ValueError):
+            ref = folder / "refs" / download.revision
+            snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.exists() else download.revision)
+            names = [file.name for file in snapshot.iterdir()]
+            files = weight_files(names, lambda name: (snapshot / name).read_bytes(), prefers_mistral=download.prefers_mistral)
+            if has_all_shards(files):
+                return sum((snapshot / name).stat().st_size for name in files)
+        return 0 if spec.name in self._left_to_server else None
+
+    def fetch(self, spec: ModelSpec, job: FetchJob) -> None:
+        """Download the model's weights, resuming an earlier attempt. Blocks. Raises ModelLoadFailed, Cancelled.
+
+        If the transfer cannot even begin, as without access to the hub, leave it to the server, which may have means of its own.
+        """
+        if (download := self._downloads.get(spec.name)) is None:
+            return
+        why, first_bytes = "", None
+        try:
+            for line in _run_child(download, job):
+                why = line.get("error", why)
+                if "done" in line:
+                    first_bytes = line["done"] if first_bytes is None else first_bytes
+                    job.set_bytes(download.repository, line["done"], line["total"])
+                    job.hub_bytes = max(0, line["done"] - first_bytes)
+                else:
+                    job.step()
+        except (FetchAborted, OSError) as error:
+            why = why or str(error)
+        if why and first_bytes is not None:
+            raise ModelLoadFailed(spec.name, f"downloading {download.repository} failed: {why}")
+        if self.size_on_disk(spec) is None:
+            log.warning("model_fetch_left_to_server", model=spec.name, why=why or "the format of its weights is unknown")
+            self._left_to_server.add(spec.name)
+
+
+def _download_of(spec: ModelSpec, inherited: Mapping[str, str]) -> _Download | None:
+    if spec.engine != COMMAND or spec.base or not is_hub_repository(spec.source) or not (kind := server_kind(spec)):
+        return None
+    line, source = template_of(spec), hub_file(spec.source)
+    words = [part for word in line.command for part in (word.split("=", 1) if word.startswith("--") else (word,))]
+    flags = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+    own = {name: value for name, value in line.env.items() if not name.startswith(("PYTHON", "LD_"))}  # those are for another Python
+    environment = {name: value for name, value in inherited.items() if not name.startswith("ROOST_")} | own
+    is_off = any(environment.get(name, "").lower() in ("1", "true", "yes", "on") for name in _OWN_SWITCHES)
+    if is_off or not spec.options.get("prefetch", True) or spec.stop_command or _OWN_FLAGS & flags.keys():
+        return None
+    caches = environment.get("XDG_CACHE_HOME") or f"{environment.get('HOME', '~')}/.cache"
+    home = environment.get("HF_HOME") or f"{caches}/huggingface"
+    cache = flags.get("--download-dir") or environment.get("HF_HUB_CACHE") or environment.get("HUGGINGFACE_HUB_CACHE") or f"{home}/hub"
+    revision = flags.get("--revision", "{revision}").replace("{revision}", source.revision)
+    if "{" in cache:  # a placeholder, which has no value yet
+        return None
+    return _Download(source.repository, revision, Path(os.path.expandvars(cache)).expanduser(), kind == "vllm", environment)
+
+
+def _run_child(download: _Download, job: FetchJob) -> Iterator[dict[str, Any]]:
+    """Run the download process and yield its messages. Raises Cancelled, FetchAborted, OSError."""
+    arguments = (download.repository, download.revision, str(download.cache), "mistral" if download.prefers_mistral else "hf")
+    command, null, rest = [sys.executable, "-P", "-m", _CHILD, *arguments], subprocess.DEVNULL, b""
+    with subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null, env=download.environment, bufsize=0) as child:
+        assert child.stdout is not None  # noqa: S101
+        try:
+            while True:
+                job.check()
+                if select.select([child.stdout], [], [], POLL_S)[0]:
+                    if not (data := child.stdout.read(65536)):
+                        break
+                    *lines, rest = (rest + data).split(b"\n")
+                    yield from (json.loads(line) for line in lines if line.startswith(b"{"))
+            if code := child.wait():
+                raise FetchAborted(f"the download process exited with code {code}")
+        finally:
+            child.kill()

@@ -1,0 +1,205 @@
+"""Download from the Hugging Face Hub: a single file, or the files needed to convert a model to GGUF.
+
+huggingface_hub locates the files, and reads HF_TOKEN, HF_TOKEN_PATH, HF_ENDPOINT, HF_HUB_* and proxies from the environment. Roost does the
+transfers itself, because the library cannot resume after its process exits. Config files come first, so that no weights are downloaded for
+an unsupported model. A file in the user's Hugging Face cache is hard-linked or copied instead, and that cache is never changed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import httpx
+from httpx2 import TransportError
+from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
+from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, OfflineModeIsEnabled, RepositoryNotFoundError, RevisionNotFoundError
+from huggingface_hub.file_download import HfFileMetadata
+from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]  # it is public by the library's documents
+
+from roost.cluster.errors import message_of
+from roost.cluster.models.sources import HubFile
+from roost.cluster.values import Table, table
+from roost.worker.model_files.convert.llama_shape import llama_shape
+from roost.worker.model_files.convert.model_config import UnsupportedModel, parse_json_object
+from roost.worker.model_files.convert.pre_tokenizer import pre_tokenizer
+from roost.worker.model_files.download.http_download import (
+    DownloadFailed,
+    RateLimit,
+    Unconvertible,
+    check_disk_space,
+    emit_json,
+    fetch_file,
+)
+from roost.worker.model_files.store.checksums import hash_file, short_digest
+
+Fetched = tuple[Path, str]  # the path and its sha256, or "" if the Hub has none
+
+_NOT_FOUND: Final = 404
+_TOO_MANY_REQUESTS: Final = 429
+_SHA256: Final = re.compile(r"[0-9a-f]{64}")
+_WEIGHTS: Final = "model.safetensors"
+_PART: Final = re.compile(r"[\w.-]+\.safetensors")
+_Q8_SIZE_RATIO: Final = 17 / 32  # size of Q8_0 relative to 16-bit weights
+_WITHOUT_HUB: Final = (
+    "offline, use a local GGUF file (path:FILE.gguf) or gemma-3-270m, which is a Python package (make run MODEL=gemma-3-270m)"
+)
+
+
+def from_hub(file: HubFile, folder: Path) -> list[Fetched]:
+    """Download one Hub file, or a whole model if `file` has no path. Raises DownloadFailed, OSError, ValueError."""
+    with _hub_errors(file.repository):
+        if not file.path:
+            return _download_model(file, folder)
+        try:
+            metadata = _metadata(file)
+        except (TransportError, OfflineModeIsEnabled):
+            if (cached := _cached(file, file.revision)) is None:
+                raise
+            return [(_link(cached, folder / cached.name), _sha256_in(cached.resolve().name))]  # the cache names a blob after its digest
+        emit_json(size=metadata.size or 0)
+        return [_download(file, metadata, folder)]
+
+
+@contextmanager
+def _hub_errors(repository: str) -> Iterator[None]:
+    """Convert Hub and conversion errors to DownloadFailed, with a suggested fix."""
+    try:
+        yield
+    except GatedRepoError as error:
+        raise DownloadFailed(
+            f"{repository} is gated: accept its terms on the hub, and put a token in the file that HF_TOKEN_PATH names"
+        ) from error
+    except HfHubHTTPError as error:
+        raise DownloadFailed(str(error).replace("\n", " ")) from error
+    except TransportError as error:
+        raise DownloadFailed(f"the hub {constants.ENDPOINT} cannot be reached ({message_of(error)}); {_WITHOUT_HUB}") from error
+    except UnsupportedModel as error:
+        raise Unconvertible(f"it {error}") from error
+
+
+def _download_model(model: HubFile, folder: Path) -> list[Fetched]:
+    """Download a model's files from a single commit. Raises Hub errors, or UnsupportedModel before any weights are fetched."""
+    config = _metadata_or_none(replace(model, path="config.json"))
+    model = replace(model, revision=config.commit_hash or model.revision) if config else model
+    described = [
+        _download_required(model, "config.json", folder, llama_shape),
+        _download_required(model, "tokenizer.json", folder, pre_tokenizer),
+        *filter(None, (_download_optional(model, name, folder) for name in ("tokenizer_config.json", "chat_template.jinja"))),
+    ]
+    whole = _metadata_or_none(replace(model, path=_WEIGHTS))
+    weights = {_WEIGHTS: whole} if whole else {part: _metadata(replace(model, path=part)) for part in _shard_names(model, folder)}
+    size_bytes = sum(metadata.size or 0 for metadata in weights.values())
+    emit_json(size=size_bytes + sum(path.stat().st_size for path, _ in described))
+    existing_bytes = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    check_disk_space(folder, round(size_bytes * (1 + _Q8_SIZE_RATIO)), existing_bytes=existing_bytes)
+    return [*described, *(_download(replace(model, path=name), metadata, folder) for name, metadata in weights.items())]
+
+
+def _download_required(model: HubFile, name: str, folder: Path, check: Callable[[Table], object]) -> Fetched:
+    """Download a required JSON file and validate it with `check`. Raises UnsupportedModel if it is missing or invalid."""
+    fetched = _download_optional(model, name, folder)
+    if fetched is None:
+        raise UnsupportedModel(f"has no {name}, which a safetensors model needs")
+    check(parse_json_object(fetched[0].read_text("utf-8"), name))
+    return fetched
+
+
+def _download_optional(model: HubFile, name: str, folder: Path) -> Fetched | None:
+    file = replace(model, path=name)
+    metadata = _metadata_or_none(file)
+    return _download(file, metadata, folder) if metadata else None
+
+
+def _shard_names(model: HubFile, folder: Path) -> list[str]:
+    """Return the names of the weight shards, from the safetensors index. Raises UnsupportedModel if the index is invalid."""
+    names: set[object] = set()
+    _download_required(model, f"{_WEIGHTS}.index.json", folder, lambda index: names.update(table(index.get("weight_map")).values()))
+    parts = [name for name in names if isinstance(name, str) and _PART.fullmatch(name)]
+    if not parts or len(parts) < len(names):
+        raise UnsupportedModel(f"has a {_WEIGHTS}.index.json that does not list valid safetensors files")
+    return sorted(parts)
+
+
+def _metadata(file: HubFile) -> HfFileMetadata:
+    """Return a file's Hub metadata, waiting out the Hub's rate limit."""
+    rate_limit, pause_s = RateLimit(), 1
+    while True:
+        try:
+            return get_hf_file_metadata(hf_hub_url(file.repository, file.path, revision=file.revision))
+        except HfHubHTTPError as error:
+            if error.response.status_code != _TOO_MANY_REQUESTS:
+                raise
+            rate_limit.wait(error.response.headers, pause_s)
+            pause_s *= 2
+
+
+def _metadata_or_none(file: HubFile) -> HfFileMetadata | None:
+    """Return a file's Hub metadata, or None if the repository has no such file."""
+    try:
+        return _metadata(file)
+    except (RepositoryNotFoundError, RevisionNotFoundError):
+        raise
+    except HfHubHTTPError as error:
+        if error.response.status_code == _NOT_FOUND:
+            return None
+        raise
+
+
+def _download(file: HubFile, metadata: HfFileMetadata, folder: Path) -> Fetched:
+    """Download one file into a per-commit folder, so that partial files of different commits never mix."""
+    commit = metadata.commit_hash or file.revision
+    into = folder / short_digest(commit.encode())
+    into.mkdir(exist_ok=True)
+    path = into / file.path.rpartition("/")[2]
+    sha256 = _sha256_in(metadata.etag or "")
+    if (cached := _cached(file, commit) or _cached(file, file.revision, sha256 or "-")) and _is_intact(cached, metadata.size, sha256):
+        return _link(cached, path), sha256
+    if path.exists() and path.stat().st_nlink > 1:  # never write through a link into the user's cache
+        path.unlink()
+    if (metadata.size or 0) > constants.MAX_HTTP_DOWNLOAD_SIZE:  # the Hub serves such files only through its own library
+        path = Path(hf_hub_download(file.repository, file.path, revision=commit, local_dir=into))
+    else:
+        with httpx.Client(headers=build_hf_headers(), follow_redirects=True, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT) as client:
+            fetch_file(client, hf_hub_url(file.repository, file.path, revision=commit), path)
+    return path, sha256
+
+
+def _sha256_in(etag: str) -> str:
+    return etag if _SHA256.fullmatch(etag) else ""
+
+
+def _cached(file: HubFile, revision: str, blob: str = "") -> Path | None:
+    """Return the file's path in the user's Hugging Face cache, or None if it is absent. `blob` is an optional content hash to require."""
+    found = try_to_load_from_cache(file.repository, file.path, revision=revision)
+    return Path(found) if isinstance(found, str) and blob in ("", Path(found).resolve().name) else None
+
+
+def _is_intact(cached: Path, size_bytes: int | None, sha256: str) -> bool:
+    blocks = itertools.count()
+
+    def show_progress() -> bool:
+        if next(blocks) % 100 == 0:
+            emit_json(status="")
+        return False
+
+    return size_bytes in (None, cached.stat().st_size) and (not sha256 or hash_file(cached, show_progress) == sha256)
+
+
+def _link(cached: Path, path: Path) -> Path:
+    """Hard-link the file `cached` to `path`, or copy it if `path` is on another file system."""
+    emit_json(status=f"using {cached}")
+    path.unlink(missing_ok=True)
+    try:
+        os.link(cached.resolve(), path)
+    except OSError:
+        check_disk_space(path.parent, cached.stat().st_size)
+        shutil.copyfile(cached, path)
+    return path

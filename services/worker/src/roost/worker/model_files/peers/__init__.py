@@ -1,0 +1,1 @@
+"""Copy model files between workers, so that a cluster downloads each file once."""

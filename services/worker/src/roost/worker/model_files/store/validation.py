@@ -1,0 +1,109 @@
+"""Check that a model file on disk is complete, is supported by its engine, and matches its configuration."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.catalogue import ModelSpec
+from roost.cluster.errors import ModelLoadFailed
+from roost.worker.engines.gguf.architectures import is_known
+from roost.worker.engines.gguf.engine import projector_of
+from roost.worker.engines.gguf.header import BadGguf, Header, later_shard_number, read_header, shards_of
+from roost.worker.engines.gguf.installed import PACKAGES
+from roost.worker.model_files.store.checksums import FileVersion, version_of
+
+MAX_HEADERS: Final = 1024  # cached headers; each has a few dozen values
+MIN_HOLE_BYTES: Final = 1024 * 1024  # smaller holes are legitimate zeros in a sparse copy, such as unused token rows
+PROJECTOR_ARCHITECTURE: Final = "clip"  # of every multimodal projector in llama.cpp
+
+
+class FileValidator:
+    """Validates model files before they are loaded, and caches their GGUF headers. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._headers: dict[Path, tuple[FileVersion | None, Header]] = {}
+
+    def check_model(self, spec: ModelSpec, path: Path) -> None:
+        """Raise ModelLoadFailed if the file is incomplete, unsupported, or inconsistent with the catalogue entry."""
+        if not must_be_gguf(spec, path):
+            if not path.exists():
+                raise ModelLoadFailed(spec.name, f"{path} is missing")
+            return
+        if shard := later_shard_number(path):
+            raise ModelLoadFailed(spec.name, f"{path} is part {shard} of a model; name its first part")
+        for part in shards_of(path):
+            header = self._header_of(spec, part)
+            if part == path and header.metadata and not header.vocabulary and not spec.base:
+                raise ModelLoadFailed(spec.name, f"{path} has no vocabulary: it is a projector, or an adapter that needs a `base`")
+            architecture = str(header.metadata.get("general.architecture", ""))
+            if architecture and spec.engine in PACKAGES and not is_known(PACKAGES[spec.engine], architecture):
+                why = f"{path} has the architecture {architecture[:64]!r}, which the llama.cpp of {PACKAGES[spec.engine]} does not support"
+                raise ModelLoadFailed(spec.name, f"{why}; try a newer version or another engine")
+            trained = header.get_int("context_length")
+            if spec.has_file and 0 < trained < spec.context_tokens:
+                why = f"limits.context_tokens is {spec.context_tokens} but {part} was trained for {trained}"
+                raise ModelLoadFailed(spec.name, why)
+
+    def check_projector(self, spec: ModelSpec, model_path: Path) -> None:
+        """Raise ModelLoadFailed unless the file in `options.mmproj` is a complete multimodal projector."""
+        path = projector_of(spec, model_path) or model_path
+        try:
+            architecture = self._header_of(spec, path).metadata.get("general.architecture")
+        except ModelLoadFailed as error:
+            raise ModelLoadFailed(spec.name, f"options.mmproj: {error.why}") from error
+        if architecture != PROJECTOR_ARCHITECTURE:
+            raise ModelLoadFailed(spec.name, f"options.mmproj: {path} is not a multimodal projector; use the model's mmproj-*.gguf file")
+
+    def _header_of(self, spec: ModelSpec, path: Path) -> Header:
+        """Return the file's validated header, cached until the file changes."""
+        if not path.is_file():
+            raise ModelLoadFailed(spec.name, f"{path} is {'not a file' if path.exists() else 'missing'}")
+        version = version_of(path)
+        known = self._headers.get(path)
+        if known is None or known[0] != version:
+            known = (version, read_validated_header(spec, path))
+            if len(self._headers) >= MAX_HEADERS:
+                self._headers.clear()
+            self._headers[path] = known
+        return known[1]
+
+
+def must_be_gguf(spec: ModelSpec, path: Path) -> bool:
+    """Return whether the model's file must be valid GGUF. A model that runs in a custom server command may use any file or folder."""
+    return spec.has_file or spec.is_gguf_adapter or path.suffix == ".gguf"
+
+
+def read_validated_header(spec: ModelSpec, path: Path) -> Header:
+    """Read a GGUF header and check that the file is complete. Raises ModelLoadFailed otherwise."""
+    try:
+        header = read_header(path)
+    except BadGguf as error:
+        raise ModelLoadFailed(spec.name, f"{path}: {error}") from error
+    size_bytes = path.stat().st_size
+    if size_bytes < header.needed_bytes:
+        raise ModelLoadFailed(spec.name, f"{path}: the file is truncated: it has {size_bytes} of {header.needed_bytes} bytes")
+    if (begins_at := _find_hole(path, size_bytes)) < size_bytes:
+        raise ModelLoadFailed(spec.name, f"{path}: the file is incomplete: it has no data at byte {begins_at}")
+    return header
+
+
+def _find_hole(path: Path, size_bytes: int) -> int:
+    """Return the offset of the file's first large sparse region, or `size_bytes` if none. Such a hole suggests an unfinished download."""
+    with path.open("rb") as file:
+        begins_at = end = 0
+        while end < size_bytes:
+            begins_at = os.lseek(file.fileno(), end, os.SEEK_HOLE)
+            try:
+                end = os.lseek(file.fileno(), begins_at, os.SEEK_DATA)
+            except OSError:  # no data follows
+                end = size_bytes
+            if end - begins_at >= MIN_HOLE_BYTES:
+                return begins_at
+    return size_bytes
+
+
+def check_sha256(spec: ModelSpec, path: Path, found: str) -> None:
+    if found != spec.sha256:
+        raise ModelLoadFailed(spec.name, f"{path} has sha256 {found}; the catalogue specifies {spec.sha256}")

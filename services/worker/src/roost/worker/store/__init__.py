@@ -1,1 +1,0 @@
-"""Model files on disk: download, conversion, quantization and verification."""
