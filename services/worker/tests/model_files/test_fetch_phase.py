@@ -22,6 +22,7 @@ from roost.coordinator.app import coordinator
 from roost.coordinator.settings import CoordinatorSettings
 from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
 from roost.worker.model_files.store import model_store
+from roost.worker.model_files.store.disk_space import MIN_FREE_BYTES
 from roost.worker.model_files.store.inventory import stored_files
 from roost.worker.model_files.store.model_store import ModelStore
 
@@ -251,7 +252,7 @@ def test_a_file_in_the_hugging_face_cache_is_reused_and_left_unchanged(hub, tmp_
 def test_a_split_file_needs_disk_space_only_for_its_missing_parts(hub, tmp_path, monkeypatch):
     part = tiny_gguf.write_tiny_gguf(tmp_path / "made").read_bytes()
     hub.files |= {f"/m-0000{number}-of-00003.gguf": part for number in (1, 2, 3)}
-    disk = model_store.MIN_FREE_BYTES + 7 * len(part) // 2
+    disk = MIN_FREE_BYTES + 7 * len(part) // 2
     monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=disk - len(part) * len(list(tmp_path.rglob("*.gguf")))))
     output, spec = [], ModelSpec("m", "llama-server", f"{hub.address}/m-00001-of-00003.gguf", 3 * len(part))
     model_store.prepare_models(Catalogue([spec]), ["m"], tmp_path / "models", output.append)
@@ -266,6 +267,6 @@ def test_a_resumed_download_needs_disk_space_only_for_its_rest(hub, tmp_path, mo
     with pytest.raises(ModelLoadFailed):
         store.prepare(spec, print)
     assert [(file.size_bytes, file.is_complete) for file in stored_files(tmp_path / "models")] == [(half, False)]
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=model_store.MIN_FREE_BYTES + len(content) - half))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=MIN_FREE_BYTES + len(content) - half))
     assert store.prepare(spec, print).read_bytes() == content
     assert hub.sent_bytes == len(content)

@@ -22,7 +22,8 @@ from roost.worker.model_files.download.hub_cache import HubCache
 from roost.worker.model_files.fetch_job import PeerFiles
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.model_files.store.inventory import FileLease
-from roost.worker.model_files.store.model_store import ModelStore, is_built
+from roost.worker.model_files.store.model_store import ModelStore
+from roost.worker.model_files.store.paths import is_built
 
 MAX_RUNNING: Final = 4  # further fetches wait
 PROGRESS_S: Final = 0.5

@@ -1,0 +1,131 @@
+"""Say where each model's files are in the models folder, or will be, and whether a quantized file is out of date."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.errors import RoostError
+from roost.cluster.models.sources import file_name, is_fetched
+from roost.worker.engines.command.command_line import uses_store
+from roost.worker.engines.gguf.engine import downloads_projector, projector_of
+from roost.worker.engines.gguf.header import shards_of
+from roost.worker.model_files.store.checksums import (
+    has_stamp,
+    origin_note,
+    short_digest,
+)
+from roost.worker.model_files.store.inventory import FileLease
+
+_UNSAFE: Final = re.compile(r"[^A-Za-z0-9._-]+")
+
+
+class ModelPaths:
+    """Maps a model's configuration to paths in the models folder. Changes nothing on disk."""
+
+    def __init__(self, catalogue: Catalogue, models_dir: Path) -> None:
+        self._catalogue = catalogue
+        self._models_dir = models_dir
+
+    def path_of(self, spec: ModelSpec) -> Path:
+        """Return where the model's file is, or will be. Raises OSError."""
+        kind, _, rest = spec.source.partition(":")
+        if is_fetched(spec.source):
+            return self.fetched_path(spec.source)
+        if spec.quantized_from:
+            return self.quantized_path(spec, self._catalogue.get(spec.quantized_from[0]))
+        return self._models_dir / expand_home(rest) if kind == "path" else self.assembled_path(rest)
+
+    def files_of(self, spec: ModelSpec) -> list[Path]:
+        """Return where the model's file and its multimodal projector are, or will be. A split file is listed by its first part."""
+        if not has_files(spec):
+            return []
+        try:
+            path = self.path_of(spec)
+            return [path, *filter(None, [projector_of(spec, path) if spec.mmproj else None])]
+        except (OSError, RoostError):  # the load reports it
+            return []
+
+    def built_files(self, spec: ModelSpec) -> list[Path]:
+        """Return the model's file and, if Roost downloads that too, its multimodal projector."""
+        return self.files_of(spec)[: 1 + self.downloads_projector(spec)]
+
+    def downloads_projector(self, spec: ModelSpec) -> bool:
+        """Return whether Roost downloads the model's multimodal projector."""
+        return bool(spec.mmproj) and is_fetched(spec.source) and downloads_projector(spec, self.path_of(spec))
+
+    def lease(self, specs: Sequence[ModelSpec]) -> FileLease:
+        """Return a lock, not yet acquired, that protects these models' downloaded files (present or future) from disk cleanup."""
+        paths = (Path(os.path.realpath(path)) for spec in specs if not is_built(spec) for path in self.files_of(spec))
+        fetched = (self.built_files(spec) for spec in specs if is_built(spec))
+        return FileLease({*(path for each in fetched for path in each), *(path for path in paths if has_stamp(path))})
+
+    def assembled_path(self, package: str) -> Path:
+        """Return the path of the file that is assembled from a Python package."""
+        return self._models_dir / f"{package.removesuffix('-gguf')}.gguf"
+
+    def fetched_path(self, source: str) -> Path:
+        """Return the download path. Each remote directory gets its own folder, so that a model's shards keep their names."""
+        name = file_name(source)
+        return self._models_dir / f"fetched-{short_digest(source.removesuffix(name).encode())}" / name
+
+    def quantized_path(self, spec: ModelSpec, base: ModelSpec) -> Path:
+        """Return the path of the file that is quantized from the model `base`."""
+        quantization = (spec.quantized_from or ("", ""))[1]
+        return self._models_dir / f"{_UNSAFE.sub('_', base.name)}-{short_digest((base.source + base.sha256).encode())}.{quantization}.gguf"
+
+    def is_outdated(self, spec: ModelSpec, target: Path) -> bool:
+        """Return whether `target` was quantized from a file that has since been replaced."""
+        if not (spec.quantized_from and target.exists()):
+            return False
+        base_spec = self._catalogue.get(spec.quantized_from[0])
+        if self.is_outdated(base_spec, base := self.path_of(base_spec)):
+            return True
+        if not base.is_file():
+            return False
+        with contextlib.suppress(FileNotFoundError):  # earlier releases wrote none
+            if origin_note(target).read_text() != origin_of(base_spec, base):
+                return True
+        return modified_ns(target) != modified_ns(base)
+
+
+def has_files(spec: ModelSpec) -> bool:
+    """Return whether the model has files that the store provides."""
+    return spec.has_file or spec.is_gguf_adapter or uses_store(spec)
+
+
+def is_built(spec: ModelSpec) -> bool:
+    """Return whether Roost downloads or builds the model's file, as opposed to reading a file of the user's or needing none."""
+    is_made = is_fetched(spec.source) or spec.source.startswith(("package:", "quantize:"))
+    return is_made and has_files(spec)
+
+
+def expand_home(raw: str) -> Path:
+    """Expand `~` in a path. Raises OSError if the home directory is unknown."""
+    try:
+        return Path(raw.strip()).expanduser()
+    except RuntimeError as error:
+        raise FileNotFoundError(errno.ENOENT, str(error), raw) from error
+
+
+def modified_ns(path: Path) -> int:
+    """Return the file's mtime in nanoseconds. Raises OSError."""
+    return path.stat().st_mtime_ns
+
+
+def origin_of(base_spec: ModelSpec, base: Path) -> str:
+    """Describe the version of the user's file that a model is quantized from. Roost's own files are known by their mtime alone."""
+    parts = [part.stat() for part in shards_of(base)] if base_spec.source.startswith("path:") else []
+    return json.dumps({"version": 1, "parts": [(part.st_size, part.st_mtime_ns, part.st_ctime_ns) for part in parts]})
+
+
+def key_of(path: Path) -> str:
+    """Return a downloaded file's path relative to the models folder, which is the same on every worker."""
+    return f"{path.parent.name}/{path.name}"
