@@ -15,7 +15,7 @@ _REQUIREMENTS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = MappingProxyTy
         "roost.coordinator": ("coordinator", _SERVICE),
         "roost.gossip": ("gossip", (*_SERVICE, "cryptography")),
         "roost.gateway": ("gateway", (*_SERVICE, "httptools", "msgspec", "starlette", "uvicorn", "uvloop")),
-        "roost.worker": ("worker", (*_SERVICE, "httptools", "httpx", "httpx_sse", "msgspec", "pynvml", "uvloop")),
+        "roost.worker": ("worker", (*_SERVICE, "httptools", "httpx", "msgspec", "pynvml", "uvloop")),
         "roost.worker.engines.llama_server": ("llamacpp", ("gguf", "huggingface_hub", "xllamacpp")),
         "roost.cli.simulate": ("sim", ("matplotlib", "scipy")),
         "roost.lab.experiments": ("sim", ("matplotlib", "scipy")),

@@ -27,7 +27,7 @@ async def numbers(engine: Engine, spec: object, embedding: Embedding = CATS) -> 
     """Return the embeddings and their prompt token count."""
     try:
         model = await engine.load(spec)  # type: ignore[arg-type]  # a ModelSpec
-        async with aclosing(boundary.generate(model, "tiny", embedding, Sampling(1))) as events:
+        async with aclosing(boundary.start(model, embedding, Sampling(1))) as events:
             received = [event async for event in events if not isinstance(event, PrefillProgress)]
     finally:
         await engine.close()

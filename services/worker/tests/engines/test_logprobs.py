@@ -6,13 +6,13 @@ import json
 import math
 
 import pytest
+from completion_events import read_event
 from hypothesis import given
 from hypothesis import strategies as st
 
 from roost.worker.engines.interface import Sampling
 from roost.worker.engines.logprobs import logprobs_delta, top_logprobs
 from roost.worker.engines.openai.dialects import completion_body
-from roost.worker.engines.openai.sse import read_event
 from roost.worker.engines.openai.wire import request_body
 
 LETTERS = "abcdefgh"
@@ -48,7 +48,7 @@ def test_a_token_carries_its_more_likely_alternatives() -> None:
     ids=["a chat", "llama-server's completion", "OpenAI's completion", "llama-server's own"],
 )
 def test_every_servers_logprob_format_is_parsed(event: dict[str, object]) -> None:
-    (chunk,) = read_event("", json.dumps(event))
+    (chunk,) = read_event(json.dumps(event))
     assert (chunk.text, json.loads(chunk.delta)) == (" hi", {"logprobs": [LIKELY]})
 
 
@@ -56,7 +56,7 @@ def test_every_servers_logprob_format_is_parsed(event: dict[str, object]) -> Non
     "entries", [None, {}, 3, {"tokens": [" hi"], "token_logprobs": []}, {"tokens": 1, "token_logprobs": 2}, {"content": None}]
 )
 def test_invalid_logprobs_are_omitted(entries: object) -> None:
-    (chunk,) = read_event("", json.dumps({"choices": [{"text": " hi", "logprobs": entries}]}))
+    (chunk,) = read_event(json.dumps({"choices": [{"text": " hi", "logprobs": entries}]}))
     assert (chunk.text, chunk.delta) == (" hi", "")
 
 
@@ -68,5 +68,5 @@ def test_logprobs_are_requested_only_when_the_client_requests_them() -> None:
 
 
 def test_a_zero_probability_token_is_valid_json() -> None:
-    (chunk,) = read_event("", '{"choices": [{"delta": {"content": "a"}, "logprobs": {"content": [{"token": "a", "logprob": -Infinity}]}}]}')
+    (chunk,) = read_event('{"choices": [{"delta": {"content": "a"}, "logprobs": {"content": [{"token": "a", "logprob": -Infinity}]}}]}')
     assert json.loads(chunk.delta)["logprobs"] == [{"token": "a", "logprob": -9999.0}]

@@ -13,8 +13,8 @@ from unique_ports import free_port
 from roost.cluster.errors import EngineFailed, HandedOver
 from roost.relay.messages import HttpChunk, HttpRequest
 from roost.worker.engines.command import engine, model
-from roost.worker.engines.openai import wire
-from roost.worker.requests.generation import GenerationRequest
+from roost.worker.engines.upstream import server as upstream_server
+from roost.worker.requests.generation import CompletedEvent, GenerationRequest
 
 pytestmark = pytest.mark.slow
 QUICK_CHECKS = "options.check_timeout_s = 2\noptions.stop_timeout_s = 0.1"
@@ -46,29 +46,44 @@ async def serving(folder, kind):
 
 
 async def forward(running, prompt, *, is_stream=True, may_move=True):
-    """Return the response's body. With `may_move`, a stall raises HandedOver."""
     body = json.dumps({"model": "a", "prompt": prompt, "stream": is_stream}).encode()
     http = HttpRequest("/v1/completions", body, is_stream=is_stream, can_continue=True)
-    events = running.runtime.generate(GenerationRequest(model="a", http=http, generation_id=os.urandom(16) if may_move else b""))
-    return b"".join([event.body async for event in events if isinstance(event, HttpChunk)])
+    return await completes(running, may_move, http=http)
+
+
+async def generate(running, prompt, *, is_stream=True, may_move=True):
+    assert is_stream
+    return await completes(running, may_move, prompt=prompt)
+
+
+async def completes(running, may_move, **fields):
+    request = GenerationRequest(model="a", generation_id=os.urandom(16) if may_move else b"", **fields)
+    events = [event async for event in running.runtime.generate(request)]
+    return isinstance(events[-1], CompletedEvent) and not any(isinstance(event, HttpChunk) and event.status >= 400 for event in events)
+
+
+@pytest.fixture(params=[forward, generate])
+def ask(request):
+    """A function that returns whether a request was completed. With `may_move`, a stall raises HandedOver."""
+    return request.param
 
 
 @pytest.mark.parametrize("prompt", ["freeze", "freeze midway"])
-async def test_a_stream_leaves_a_frozen_server_which_is_then_replaced(tmp_path, prompt):
+async def test_a_stream_leaves_a_frozen_server_which_is_then_replaced(ask, tmp_path, prompt):
     async with worker_with(tmp_path, stand_in("a", tmp_path, "owner=vllm", more=QUICK_CHECKS)) as running:
-        await forward(running, "hello", may_move=False)
+        await ask(running, "hello", may_move=False)
         [frozen] = processes_of(tmp_path)
         with pytest.raises((HandedOver, EngineFailed)):  # the restart may come first
-            await forward(running, prompt)
+            await ask(running, prompt)
         await eventually(lambda: frozen not in processes_of(tmp_path))
         assert await complete(running, "a")
 
 
 @pytest.mark.parametrize("prompt", ["freeze", "freeze midway"])
-async def test_a_stream_leaves_a_frozen_server_without_waiting_for_its_restart(tmp_path, prompt):
+async def test_a_stream_leaves_a_frozen_server_without_waiting_for_its_restart(ask, tmp_path, prompt):
     async with worker_with(tmp_path, stand_in("a", tmp_path, "owner=vllm", more="options.check_timeout_s = 20")) as running:
         with pytest.raises(HandedOver):
-            await forward(running, prompt)
+            await ask(running, prompt)
 
 
 async def test_a_request_that_is_not_streamed_finds_a_frozen_server_too(tmp_path):
@@ -79,11 +94,11 @@ async def test_a_request_that_is_not_streamed_finds_a_frozen_server_too(tmp_path
         assert await complete(running, "a")
 
 
-async def test_the_headers_that_a_frozen_server_sends_to_new_requests_do_not_hide_a_stall(tmp_path):
+async def test_the_headers_that_a_frozen_server_sends_to_new_requests_do_not_hide_a_stall(ask, tmp_path):
     async with serving(tmp_path, "url") as running:
-        stream, others = asyncio.create_task(forward(running, "freeze midway")), []
+        stream, others = asyncio.create_task(ask(running, "freeze midway")), []
         while not (await asyncio.wait({stream}, timeout=0.5))[0]:
-            others.append(asyncio.create_task(forward(running, "freeze", may_move=False)))
+            others.append(asyncio.create_task(ask(running, "freeze", may_move=False)))
             if len(others) > 2:  # stay below every concurrency limit
                 others[-3].cancel()
         assert isinstance(stream.exception(), HandedOver)
@@ -93,31 +108,29 @@ async def test_the_headers_that_a_frozen_server_sends_to_new_requests_do_not_hid
 
 
 @pytest.mark.parametrize("kind", ["started", "url"])
-@pytest.mark.parametrize("is_stream", [True, False])
-async def test_a_long_prefill_stalls_neither_itself_nor_the_streams_that_it_holds_up(tmp_path, kind, is_stream):
+@pytest.mark.parametrize(("ask", "is_stream"), [(forward, True), (forward, False), (generate, True)])
+async def test_a_long_prefill_stalls_neither_itself_nor_the_streams_that_it_holds_up(ask, tmp_path, kind, is_stream):
     async with serving(tmp_path, kind) as running:
         long_prompt = "word " * 30_000
-        await forward(running, long_prompt, may_move=False)  # as fast as from a prefix cache
-        responses = await asyncio.gather(
-            forward(running, f"prefill=5 {long_prompt}", is_stream=is_stream), forward(running, "after prefill")
-        )
-        assert all(b"stop" in response for response in responses)
+        await ask(running, long_prompt, may_move=False)  # as fast as from a prefix cache
+        responses = await asyncio.gather(ask(running, f"prefill=5 {long_prompt}", is_stream=is_stream), ask(running, "after prefill"))
+        assert all(responses)
 
 
-async def test_a_started_server_that_computes_is_not_frozen(tmp_path):
+async def test_a_started_server_that_computes_is_not_frozen(ask, tmp_path):
     async with serving(tmp_path, "started") as running:
-        await forward(running, "hello", may_move=False)
+        await ask(running, "hello", may_move=False)
         first = processes_of(tmp_path)
-        assert b"[DONE]" in await forward(running, "compute=4", may_move=False)
+        assert await ask(running, "compute=4", may_move=False)
         assert processes_of(tmp_path) == first
 
 
 async def test_a_response_that_is_not_streamed_may_take_longer_than_a_gap_in_a_stream(tmp_path, monkeypatch):
-    monkeypatch.setattr(wire, "DEFAULT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(upstream_server, "DEFAULT_TIMEOUT_S", 1.0)
     async with serving(tmp_path, "url") as running:
-        assert b"stop" in await forward(running, "wait=3", is_stream=False)
+        assert await forward(running, "wait=3", is_stream=False)
 
 
-async def test_a_started_server_that_waits_for_another_machine_is_not_frozen(tmp_path):
+async def test_a_started_server_that_waits_for_another_machine_is_not_frozen(ask, tmp_path):
     async with worker_with(tmp_path, stand_in("a", tmp_path, more="options.check_timeout_s = 6")) as running:
-        assert b"stop" in await forward(running, "wait=9", is_stream=False)
+        assert await ask(running, "wait=9", is_stream=ask is generate, may_move=False)

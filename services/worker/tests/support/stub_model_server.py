@@ -29,6 +29,7 @@ class StubServer:
     is_silent_after: bool = False
     silent_paths: set[str] = field(default_factory=set)
     held: asyncio.Event | None = None
+    rest: asyncio.Queue[str] | None = None  # gives the end of a response
     places: dict[str, str] = field(default_factory=dict)
     keeps_open: bool = False
     knows_counts: bool = True
@@ -55,6 +56,8 @@ class StubServer:
             status, headers = 307, f"{headers}Location: {self.places[path]}\r\n"
         writer.write(f"HTTP/1.1 {status} stub\r\nServer: stub\r\n{headers}\r\n{text}".encode())
         await writer.drain()
+        if self.rest is not None:
+            writer.write((await self.rest.get()).encode())
         if self.keeps_open:  # until it is used again
             await reader.read(1)
         if self.is_silent_after and path == "/v1/completions":

@@ -3,47 +3,26 @@
 import json
 
 import pytest
-from engine_subjects import events_of, text_in
+from both_rpcs import forward, generate, text_of
 from stub_model_server import CHUNK, FINISH, WHOLE, spec_of
 
 from roost.cluster.errors import EngineFailed
 from roost.relay.messages import HttpChunk, HttpRequest
-from roost.relay.sse import split_events
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.interface import Finished, Sampling
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 JSON = "Content-Type: application/json\r\n"
 DONE = "data: [DONE]\n\n"
 FAILURES = ["error", "abort", "aborted", "cancelled", "canceled", "timeout", "network_error", "insufficient_system_resource", "unload"]
 
 
-async def generate(model, spec):
-    events = await events_of(model, "x", Sampling(max_tokens=5))
-    assert isinstance(events[-1], Finished)
-    return text_in(events)
-
-
-async def forward(model, spec, *, is_stream=True):
-    body = json.dumps({"prompt": "x", "max_tokens": 5, "stream": is_stream}).encode()
-    request = UpstreamBody(HttpRequest("/v1/completions", body, is_stream=is_stream), "tiny", spec)
-    events = [event async for event in model.forward(request, "", None)]
-    assert isinstance(events[-1], Finished)
-    chunks = [event for event in events if isinstance(event, HttpChunk)]
-    sent = b"".join(chunk.body for chunk in chunks)
-    if chunks[0].status >= 500:
-        raise EngineFailed("tiny", sent.decode())
-    responses = [data for _, data in split_events(sent) if data] if chunks[0].is_stream else [json.loads(sent)]
-    return "".join(choice["text"] for response in responses for choice in response["choices"])
-
-
-@pytest.fixture(params=[generate, forward])
-def complete(request, stub, engine):
+@pytest.fixture
+def complete(rpc, stub, engine):
     """A function that has the server send a response, and returns the text that the caller gets."""
 
     async def run(headers, sent):
         model = await engine.load(spec_of(stub))
         stub.responses["/v1/completions"], stub.headers = (200, sent), headers
-        return await request.param(model, spec_of(stub))
+        return await text_of(rpc(model))
 
     return run
 
@@ -63,6 +42,11 @@ UNUSUAL = {
     "cr": ("", (CHUNK + FINISH).replace("\n", "\r"), " a"),
     "json-lines": ("Content-Type: application/x-ndjson\r\n", (CHUNK + FINISH).replace("data: ", ""), " a"),
     "pings": ("", ": waiting\n\nevent: ping\ndata: now\n\n" + CHUNK + FINISH + "data: [DONE]", " a"),
+    "empty-data": ("", "data:\n\n" + CHUNK + FINISH, " a"),
+    "reason-on-every-chunk": ("", ending(text="a", finish_reason="stop") + ending(text="b", finish_reason="stop"), "ab"),
+    "error-after-the-end": ("", CHUNK + FINISH + 'data: {"error": "late"}\n\n', " a"),
+    "impossible-token": ("", 'data: {"choices": [{"text": " a", "logprobs": {"token_logprobs": [-Infinity]}}]}\n\n' + FINISH, " a"),
+    "many-events": ("", ('data: {"choices": [], "padding": "%s"}\n\n' % ("x" * 1_000_000)) * 16 + CHUNK + FINISH, " a"),
     "unknown-reason": ("", CHUNK + ending(finish_reason="eos_token"), " a"),
 }
 
@@ -81,9 +65,18 @@ MALFORMED = {
     "error-code": ("", CHUNK + 'data: {"text": "no memory", "error_code": 50002}\n\n' + FINISH, "no memory"),
     "error-detail": ("", CHUNK + 'data: {"detail": "no memory"}\n\n' + FINISH, "no memory"),
     "error-in-choice": ("", CHUNK + ending(finish_reason="stop", error={"message": "no memory"}), "no memory"),
+    "error-object": ("", CHUNK + 'data: {"object": "error", "message": "no memory"}\n\n' + FINISH, "no memory"),
+    "error-message": ("", CHUNK + 'data: {"code": 500, "message": "no memory"}\n\n' + FINISH, "no memory"),
+    "error-in-words": ("", CHUNK + "event: error\ndata: no memory\n\n" + FINISH, "no memory"),
+    "error-after-early-reasons": ("", ending(text="a", finish_reason="stop") * 2 + 'data: {"error": "no memory"}\n\n', "no memory"),
+    "list": ("", CHUNK + "data: [1]\n\n" + FINISH, "JSON"),
+    "half-an-event": ("", CHUNK + "event: message\ndata: {half\n\n" + FINISH, "JSON"),
+    "deep": ("", "data: " + "[" * 100_000 + "\n\n", "JSON"),
+    "endless-lines": ("", ("data: " + "x" * 1_000_000 + "\n") * 16, r"\d+ bytes"),
+    "broken-off": ("Content-Length: 9999\r\n", CHUNK, "closed the connection"),
     "early-end": ("", CHUNK + DONE, "complete"),
     "endless": ("", "data: " + "x" * 15_000_000, r"\d+ bytes"),
-    "no-number": ("Content-Length: 1e9\r\n", "", "broke|failed"),
+    "no-number": ("Content-Length: 1e9\r\n", "", "failed"),
     **{reason: ("", CHUNK + ending(finish_reason=reason) + DONE, reason) for reason in FAILURES},
     "upper-case-reason": ("", CHUNK + ending(finish_reason="TIMEOUT") + DONE, "(?i)timeout"),
 }
@@ -99,7 +92,7 @@ async def test_an_object_that_is_neither_a_completion_nor_an_error_fails_only_wh
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"], stub.headers = (200, "{}"), JSON
     with pytest.raises(EngineFailed):
-        await generate(model, spec_of(stub))
+        await text_of(generate(model))
     request = UpstreamBody(HttpRequest("/v1/completions", b"{}"), "tiny", spec_of(stub))
     assert [(event.status, event.body) async for event in model.forward(request, "", None) if type(event) is HttpChunk] == [(200, b"{}")]
 
@@ -109,4 +102,4 @@ async def test_a_failed_generation_is_an_error_without_streaming_too(stub, engin
     model = await engine.load(spec_of(stub))
     stub.responses["/v1/completions"], stub.headers = (200, WHOLE.replace("stop", reason)), JSON
     with pytest.raises(EngineFailed, match=reason):
-        await forward(model, spec_of(stub), is_stream=False)
+        await text_of(forward(model, is_stream=False))

@@ -5,13 +5,16 @@ from __future__ import annotations
 import itertools
 
 import pytest
+from completion_events import read_event
 from engine_subjects import openai_spec
 
 from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity
 from roost.flow.config import DEFAULT_TIMEOUT_S
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
-from roost.worker.engines.openai.sse import MAX_EVENT_BYTES, Chunk, EventTooLong, SseNormalizer, error_text, read_event
-from roost.worker.engines.openai.wire import ResponseParser, Server, error_for_status, listed_models, request_body, retry_after_s
+from roost.worker.engines.openai.chunks import Chunk, ChunkParser
+from roost.worker.engines.openai.wire import ResponseParser, listed_models, request_body
+from roost.worker.engines.upstream.errors import error_for_status, error_text, retry_after_s
+from roost.worker.engines.upstream.server import Server
 
 SPEC = openai_spec("http://10.0.0.1:8000")
 
@@ -24,87 +27,49 @@ def read(events: list[str], sampling: Sampling) -> tuple[str, Finished]:
     result = ResponseParser("remote", sampling)
     text = ""
     for event in [*events, "[DONE]"]:
-        for read_chunk in read_event("", event):
+        for read_chunk in read_event(event):
             if not result.is_over:
                 text += "".join(token.text for token in result.take(read_chunk))
     return text, result.finished()
 
 
 @pytest.mark.parametrize(
-    ("name", "data", "expected"),
+    ("data", "expected"),
     [
-        ("", "", []),
-        ("", "[DONE]", [Chunk(is_done=True)]),
-        ("message", " [DONE] ", [Chunk(is_done=True)]),
-        ("", chunk(" hi"), [Chunk(text=" hi")]),
-        ("", chunk("", '"length"'), [Chunk(finish_reason="length")]),
-        ("", '{"choices": []}', [Chunk()]),
-        ("", '{"choices": [], "usage": {"prompt_tokens": 9, "completion_tokens": 2}}', [Chunk(prompt_tokens=9, completion_tokens=2)]),
-        ("", '{"choices": [{"text": null}], "usage": null}', [Chunk()]),
-        ("", '{"choices": 3}', [Chunk()]),
-        ("", chunk("", '"MAX_TOKENS"'), [Chunk(finish_reason="length")]),
-        ("", chunk("", '""'), [Chunk()]),
-        ("", chunk("", "7"), [Chunk()]),
-        ("", '{"choices": [{"delta": {"role": "assistant", "content": " hi"}}]}', [Chunk(text=" hi")]),
-        ("", '{"choices": [{"message": {"content": " hi"}, "finish_reason": "stop"}]}', [Chunk(text=" hi", finish_reason="stop")]),
-        ("", '{"choices": [{"delta": {}, "message": {"content": "all of it"}}]}', [Chunk()]),
-        ("", '{"choices": [{"delta": {"content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}}]}', [Chunk(text="ab")]),
-        ("", '{"detail": "out of memory"}', [Chunk(error="out of memory")]),
-        ("", '{"code": 500, "message": "out of memory"}', [Chunk(error="out of memory")]),
-        ("", "{}", [Chunk()]),
-        ("", '{"error": {"message": "out of memory"}}', [Chunk(error="out of memory")]),
-        ("", '{"object": "error", "message": "out of memory"}', [Chunk(error="out of memory")]),
-        ("", '{"choices": [{"text": "", "finish_reason": "error", "error": {"message": "gone"}}]}', [Chunk(error="gone")]),
-        ("", chunk("", '"abort"'), [Chunk(error='the finish reason is "abort"')]),
-        ("", chunk("", '"timeout"'), [Chunk(error='the finish reason is "timeout"')]),
-        ("error", '{"message": "out of memory", "code": 500}', [Chunk(error="out of memory")]),
-        ("error", "out of memory", [Chunk(error="out of memory")]),
-        ("ping", "2026-11-30 10:00:00", []),
-        ("", "[1]", [Chunk(error="an event that is not an object: [1]")]),
-        ("", "{half", [Chunk(error="an event that is not JSON: {half")]),
-        ("", "[" * 100_000, [Chunk(error="an event that is not JSON: " + "[" * 120)]),
-        ("", f"{chunk('a')}\n{chunk('b')}", [Chunk(text="a"), Chunk(text="b")]),
-        ("", '{"choices": [{"text": "a",\n "finish_reason": null}]}', [Chunk(text="a")]),
+        (chunk(" hi"), [Chunk(text=" hi")]),
+        (chunk("", '"length"'), [Chunk(finish_reason="length")]),
+        ('{"choices": []}', [Chunk()]),
+        ('{"choices": [], "usage": {"prompt_tokens": 9, "completion_tokens": 2}}', [Chunk(prompt_tokens=9, completion_tokens=2)]),
+        ('{"choices": [{"text": null}], "usage": null}', [Chunk()]),
+        ('{"choices": 3}', [Chunk()]),
+        (chunk("", '"MAX_TOKENS"'), [Chunk(finish_reason="length")]),
+        (chunk("", '""'), [Chunk()]),
+        (chunk("", "7"), [Chunk()]),
+        ('{"choices": [{"delta": {"role": "assistant", "content": " hi"}}]}', [Chunk(text=" hi")]),
+        ('{"choices": [{"message": {"content": " hi"}, "finish_reason": "stop"}]}', [Chunk(text=" hi", finish_reason="stop")]),
+        ('{"choices": [{"delta": {}, "message": {"content": "all of it"}}]}', [Chunk()]),
+        ('{"choices": [{"delta": {"content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}}]}', [Chunk(text="ab")]),
+        ("{}", [Chunk()]),
     ],
 )
-def test_an_event_of_the_stream_is_read(name: str, data: str, expected: list[Chunk]) -> None:
-    assert list(read_event(name, data)) == expected
+def test_an_event_of_the_stream_is_read(data: str, expected: list[Chunk]) -> None:
+    assert list(read_event(data)) == expected
 
 
 @pytest.mark.parametrize("count", ["-1", "true", '"7"', "1.5", "NaN", "Infinity", "1e400", "99999999999999999999", "null", "[]"])
 def test_an_invalid_token_count_is_ignored(count: str) -> None:
-    (chunk_read,) = read_event("", f'{{"choices": [], "usage": {{"prompt_tokens": {count}, "completion_tokens": {count}}}}}')
+    (chunk_read,) = read_event(f'{{"choices": [], "usage": {{"prompt_tokens": {count}, "completion_tokens": {count}}}}}')
     assert (chunk_read.prompt_tokens, chunk_read.completion_tokens) == (-1, -1)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
-@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
-def test_lines_are_passed_on_whole_however_they_arrive(size: int, end: bytes) -> None:
-    sent = b"\xef\xbb\xbf" + end.join([b"data: {1}", b"", "data: \u2028é".encode(), b"", b"data: last"])
-    normalizer = SseNormalizer()
-    passed = [normalizer.feed(sent[at : at + size]) for at in range(0, len(sent), size)]
-    assert b"".join(passed) + normalizer.end() == sent.removeprefix(b"\xef\xbb\xbf") + b"\n\n"
-    assert all(lines.endswith((b"\n", b"\r")) for lines in passed if lines)
-
-
-def test_an_error_line_becomes_an_error_event() -> None:
-    assert SseNormalizer().feed(b'data: 1\n\nerror: {"code": 500}\n\n') == b'data: 1\n\nevent: error\ndata: {"code": 500}\n\n'
-
-
-@pytest.mark.parametrize("filler", [b"x", b"data: x\n"])
-def test_an_unterminated_event_is_not_buffered_without_limit(filler: bytes) -> None:
-    block = filler * (MAX_EVENT_BYTES // len(filler))
-    normalizer = SseNormalizer()
-    normalizer.feed(block)
-    with pytest.raises(EventTooLong):
-        normalizer.feed(filler * 2)
-
-
-def test_the_size_limit_applies_per_event() -> None:
-    normalizer = SseNormalizer()
-    block = b"data: x\n\n" * 100_000
-    for _ in range(MAX_EVENT_BYTES // len(block) + 2):
-        assert normalizer.feed(block) == block
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_events_are_read_however_their_bytes_arrive(size: int, end: str) -> None:
+    lines = [f"data: {chunk('a')}", "", 'data: {"choices":', 'data: [{"text": "\u2028é"}]}', "", f"data: {chunk('last')}"]
+    sent, parser = ("\ufeff" + end.join(lines)).encode(), ChunkParser()
+    for at in range(0, len(sent) + size, size):
+        parser.feed(sent[at : at + size])
+    assert (parser.broken, [one.text for one in parser.take()]) == (None, ["a", "\u2028é", "last"])
 
 
 def test_text_usage_and_reason_are_read_in_any_order() -> None:
@@ -116,8 +81,6 @@ def test_a_finish_reason_on_every_chunk_loses_no_text() -> None:
     events = [chunk(text, '"stop"') for text in ("a ", "b ", "c ", "d")]
     assert read(events, Sampling(max_tokens=9)) == ("a b c d", Finished(FinishReason.STOP))
     assert read(events, Sampling(max_tokens=9, stop=("c d",)))[0] == "a b "
-    with pytest.raises(EngineFailed, match="out of memory"):
-        read([*events, '{"error": "out of memory"}'], Sampling(max_tokens=9))
 
 
 def test_a_stream_that_ends_with_all_its_tokens_and_no_reason_ended_by_length() -> None:
@@ -206,18 +169,9 @@ def test_filtered_output_finishes_with_the_content_filter_reason() -> None:
     assert read([chunk("a"), chunk("", '"content_filter"')], Sampling(max_tokens=9)) == ("a", Finished(FinishReason.CONTENT_FILTER))
 
 
-def test_an_error_after_the_complete_output_is_ignored() -> None:
-    assert read([chunk("a", '"stop"'), '{"error": "late"}'], Sampling(max_tokens=9)) == ("a", Finished(FinishReason.STOP))
-
-
 def test_output_is_cut_at_stop_strings_that_the_server_ignores() -> None:
     sampling = Sampling(max_tokens=9, stop=("b c",))
     assert read([chunk("a "), chunk("b "), chunk("c "), chunk("d", '"length"')], sampling) == ("a ", Finished(FinishReason.STOP))
-
-
-def test_an_error_in_the_stream_is_propagated() -> None:
-    with pytest.raises(EngineFailed, match="out of memory"):
-        read([chunk("a"), '{"error": "out of memory"}'], Sampling(max_tokens=2))
 
 
 @pytest.mark.parametrize(
@@ -328,7 +282,7 @@ def test_llama_server_tokens_have_ids_unless_it_omits_them() -> None:
         '{"content": "\U0001f600", "tokens": [8], "stop": false, "tokens_predicted": 4, "tokens_evaluated": 9}',
         '{"content": "", "tokens": [], "stop": true, "stop_type": "limit", "tokens_predicted": 4, "tokens_evaluated": 9}',
     ]
-    (progress,), *chunks = (read_event("", event) for event in events)
+    (progress,), *chunks = (read_event(event) for event in events)
     assert (progress.prefill_done, progress.prefill_total) == (4, 9)
     result = ResponseParser("remote", Sampling(max_tokens=4))
     tokens = [(token.id, token.text) for (read_chunk,) in chunks for token in result.take(read_chunk)]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
+from completion_events import read_event
 
 from roost.worker.engines.interface import Finished, FinishReason, Sampling
-from roost.worker.engines.openai.sse import read_event
 from roost.worker.engines.openai.tool_calls import ToolCalls
 from roost.worker.engines.openai.wire import ResponseParser
 
@@ -31,7 +31,7 @@ def calls_of(pieces: list[list[dict[str, object]]], reason: str = "tool_calls") 
     calls: dict[int, dict[str, object]] = {}
     events = [json.dumps({"choices": [{"delta": {"tool_calls": calls}}]}) for calls in pieces]
     for event in [*events, json.dumps({"choices": [{"delta": {}, "finish_reason": reason}]}), "[DONE]"]:
-        for token in [token for chunk in read_event("", event) for token in parser.take(chunk) if token.delta]:
+        for token in [token for chunk in read_event(event) for token in parser.take(chunk) if token.delta]:
             for call in json.loads(token.delta)["tool_calls"]:
                 known = calls.setdefault(call["index"], {"index": call["index"], "type": "", "id": "", "function": func("", "")})
                 for whole, part in ((known, call), (known["function"], call["function"])):

@@ -27,6 +27,7 @@ from roost.relay.messages import PRIVATE_REQUEST_HEADERS, HttpChunk, HttpRequest
 from roost.relay.priority import scheduled_priority
 from roost.relay.routes import ModelIn, Route, model_in_path
 from roost.relay.sse import DONE
+from roost.relay.stream_rules import continues_at_stop_strings
 from roost.service.errors import status_of
 
 FORWARDED_HEADERS: Final = ("accept", "anthropic-beta", "anthropic-version", "inference-header-content-length", "openai-beta")
@@ -88,9 +89,8 @@ class Backend:
             self._generations.log_rejection(call.protocol, call.request_id, error)
             raise
         has_started = False
-        # vLLM holds back a number of characters for a stop string, so its text may end inside a token. llama.cpp holds back whole tokens.
         if summary.can_continue and summary.has_long_stop:
-            summary.can_continue = await self.models.engine_of(summary.model) == LLAMA_SERVER
+            summary.can_continue = continues_at_stop_strings(await self.models.engine_of(summary.model))
         # llama.cpp returns a completion's logprobs in the format of chats, which OpenAI's SDKs do not read.
         needs_generate = summary.has_logprobs and await self.models.engine_of(summary.model) == LLAMA_SERVER
         if not needs_generate and await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES):

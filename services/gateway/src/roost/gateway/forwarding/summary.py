@@ -15,21 +15,13 @@ from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS
 from roost.relay.json_fields import Fields, is_set, repaired, split_object, value_of
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, Route
+from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
 
 MAX_INT32: Final = 2**31 - 1
 _PREFIX_BYTES: Final = BLOCK_BYTES * MAX_BLOCKS
 # Clients move these markers to the newest messages on every turn. They do not reach the prompt.
 _CACHE_CONTROL: Final = re.compile(rb',\s*"cache_control"\s*:\s*\{[^{}]*\}|"cache_control"\s*:\s*\{[^{}]*\}\s*,\s*')
 _GZIP: Final = b"\x1f\x8b"
-# Fields that keep no state across a response. With any other, such as a grammar or tools, a continuation may be wrong.
-_CONTINUABLE: Final = frozenset(
-    {
-        "cache_prompt", "cache_salt", "frequency_penalty", "ignore_eos", "logit_bias", "max_completion_tokens", "max_tokens", "messages",
-        "metadata", "min_p", "model", "n", "presence_penalty", "priority", "prompt", "prompt_cache_key", "repeat_penalty",
-        "repetition_penalty", "safety_identifier", "seed", "service_tier", "stop", "stop_token_ids", "store", "stream", "stream_options",
-        "temperature", "top_k", "top_p", "user",
-    }
-)  # fmt: skip
 _MAX_STOP_BYTES: Final = 1024  # a longer field is not parsed
 _MAX_MESSAGES_BYTES: Final = 4 * 1024 * 1024  # listing more to find the last one could take many times their size
 
@@ -115,13 +107,14 @@ def _has_long_stop(stop: Raw) -> bool:
 
 
 def _can_continue(route: Route, fields: Fields) -> bool:
-    if any(is_set(fields, name) for name in fields.keys() - _CONTINUABLE) or value_of(fields, "n", int) not in (None, 1):
+    names = {name for name in fields.keys() - REWRITTEN_FIELDS if is_set(fields, name)}
+    if not request_continues(names) or value_of(fields, "n", int) not in (None, 1):
         return False
     if route is COMPLETIONS:  # without max_tokens, the server's default would count from the continuation's start
         return bytes(memoryview(fields.get("prompt", Raw()))[:1]) == b'"' and is_set(fields, "max_tokens")
     if route is not CHAT or len(fields.get("messages", Raw())) > _MAX_MESSAGES_BYTES:
         return False
     try:
-        return _MESSAGES.decode(fields["messages"])[-1].role != "assistant"  # else the request continues a message already
+        return request_continues(names, _MESSAGES.decode(fields["messages"])[-1].role)
     except (msgspec.DecodeError, UnicodeDecodeError, LookupError):
         return False

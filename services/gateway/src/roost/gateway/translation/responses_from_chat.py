@@ -9,8 +9,8 @@ from typing import Final
 from roost.gateway.http.errors import ApiError, api_error_of_response
 from roost.gateway.translation.responses_tools import CUSTOM, CUSTOM_ARGUMENT, FUNCTION, TOOL_SEARCH, ToolTable
 from roost.gateway.translation.to_chat import Json
-from roost.relay.finish_reasons import is_failure
 from roost.relay.sse import split_events, write_event
+from roost.relay.stream_rules import is_failure
 
 _INCOMPLETE_REASONS: Final = {"content_filter": "content_filter", "length": "max_output_tokens"}
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # raised by JSON of an unexpected shape

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from roost.cluster.chat import Chat, text_of_prompt
 from roost.cluster.embedding import Embedding, Input
 from roost.relay.routes import COMPLETIONS, Task
-from roost.worker.engines.http.request_rewrite import UpstreamBody
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 BYTES_PER_TOKEN: Final = 4  # English prose
 DENSE_FACTOR: Final = 1.5  # code, JSON and other languages have up to this many more tokens per byte

@@ -14,8 +14,8 @@ from roost.relay.messages import HttpChunk
 from roost.worker.context.demand import ContextDemand, demand_of
 from roost.worker.context.growth import ContextGrowth
 from roost.worker.context.overflow import lowered_max_tokens, rejected_prompt_tokens, with_context
-from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import FinishReason, Sampling
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 MAX_ERROR_BYTES: Final = 8192  # of a response that are searched; some servers repeat the prompt
 

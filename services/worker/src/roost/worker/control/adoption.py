@@ -15,8 +15,8 @@ from roost.cluster.names import MAX_ALIASES
 from roost.service.telemetry.logs import get_logger
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ONLY_MODEL, SERVER_ENDPOINTS, ControlCall, Query, ServerModelState
-from roost.worker.engines.openai.client import open_client
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.connections import open_client
+from roost.worker.engines.upstream.server import Server
 
 LIST_S: Final = 5.0
 SMALL_BATCH: Final = 16  # further requests are better queued in Roost, which can send them to another worker

@@ -9,24 +9,17 @@ from typing import Final
 
 from roost.cluster.model_spec import AdapterFile
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.wrapped_model import Events, WrappedModel
+from roost.worker.engines.wrapped_model import WrappedModel
 
 NO_ADAPTERS: Final[Mapping[str, AdapterFile]] = MappingProxyType({})
 
 
 class AdapterModel(WrappedModel):
-    """One request's handle to a loaded LoRA adapter. Call `release` when the request ends.
+    """One request's handle to a loaded LoRA adapter. Call `release` when the request ends."""
 
-    `relay` wraps the response stream in the base model's checks for a hung or crashed server.
-    """
-
-    def __init__(self, upstream: OpenAIModel, relay: Callable[[Callable[[], Events]], Events], release: Callable[[], None]) -> None:
+    def __init__(self, upstream: OpenAIModel, release: Callable[[], None] = lambda: None) -> None:
         super().__init__(upstream)
-        self._base_relay = relay
         self.release = release
-
-    def _relay(self, send: Callable[[], Events]) -> Events:
-        return self._base_relay(send)
 
 
 class ServesAdapters(ABC):

@@ -6,16 +6,14 @@ Expected errors pass through; others are logged once with their traceback and wr
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from typing import Protocol, cast
+from typing import Protocol, TypeGuard
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Embedding, Input
-from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, RoostError, message_of
+from roost.cluster.errors import EngineFailed, InvalidField, ModelLoadFailed, NotServedHere, message_of
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.interface import NO_EMBEDDINGS, Embedder, Engine, GenerationEvent, LoadedModel, Resume, Sampling, UnloadFailed
+from roost.worker.engines.interface import NO_EMBEDDINGS, Embedder, Engine, Events, Forwarding, LoadedModel, Resume, Sampling, UnloadFailed
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.wrapped_model import WrappedModel
 
 log = get_logger()
@@ -25,13 +23,6 @@ class Closable(Protocol):
     """Something that the worker must close to free its resources: a loaded model or an engine."""
 
     async def close(self) -> None: ...
-
-
-class Forwarding(Protocol):
-    """A loaded model whose engine can forward HTTP requests to a model server."""
-
-    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
-        """Forward an HTTP request to the model's server and yield the response as events."""
 
 
 async def load(engine: Engine, spec: ModelSpec) -> LoadedModel:
@@ -60,31 +51,27 @@ async def check(engine: Engine, spec: ModelSpec) -> None:
         raise ModelLoadFailed(spec.name, _describe(error)) from error
 
 
-async def generate(
-    model: LoadedModel | WrappedModel, name: str, prompt: Input | UpstreamBody, sampling: Sampling, resume: Resume | None = None
-) -> AsyncGenerator[GenerationEvent, None]:
-    """Run a generation, embedding or forwarded request on a model, converting unexpected errors to EngineFailed."""
-    try:
-        if isinstance(prompt, UpstreamBody):
-            source = cast("Forwarding", model).forward(prompt, sampling.request_id, resume)
-        elif isinstance(prompt, Embedding):
-            source = _embed(model, prompt, sampling.request_id)
-        else:
-            source = model.generate(prompt, sampling, resume)
-        async with aclosing(source) as events:
-            async for event in events:
-                yield event
-    except RoostError:
-        raise
-    except Exception as error:
-        log.exception("generation_broke", model=name)
-        raise EngineFailed(name, _describe(error)) from error
-
-
-def _embed(model: LoadedModel | WrappedModel, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
+def start(model: LoadedModel | WrappedModel, prompt: Input | UpstreamBody, sampling: Sampling, resume: Resume | None = None) -> Events:
+    """Start a generation, embedding or forwarded request on a model. Pass any unexpected error of its events to `failure`."""
+    if isinstance(prompt, UpstreamBody):
+        if not _forwards(model):
+            raise NotServedHere("the model's engine has no HTTP server", "call Generate")
+        return model.forward(prompt, sampling.request_id, resume)
+    if not isinstance(prompt, Embedding):
+        return model.generate(prompt, sampling, resume)
     if not isinstance(model, Embedder):
         raise InvalidField("input", NO_EMBEDDINGS)
-    return model.embed(embedding, request_id)
+    return model.embed(prompt, sampling.request_id)
+
+
+def _forwards(model: object) -> TypeGuard[Forwarding]:
+    return issubclass(type(model), Forwarding)  # cached, unlike `isinstance` with a protocol
+
+
+def failure(name: str, error: Exception) -> EngineFailed:
+    """Log an unexpected error of a request to the model `name`, and return it as EngineFailed."""
+    log.error("generation_broke", model=name, exc_info=error)
+    return EngineFailed(name, _describe(error))
 
 
 async def wait_lost(model: LoadedModel, name: str) -> str:

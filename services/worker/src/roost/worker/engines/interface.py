@@ -16,6 +16,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.relay.messages import HttpChunk
 from roost.worker.engines.byte_chunks import ByteChunks
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
@@ -190,6 +191,7 @@ class Exported:
 
 
 GenerationEvent = PrefillProgress | Stalled | PrefillDone | GeneratedToken | HttpChunk | Finished | Exported
+Events = AsyncGenerator[GenerationEvent, None]
 
 
 class UnloadFailed(Exception):
@@ -234,6 +236,17 @@ class Embedder(Protocol):
 
     def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
         """Compute embeddings. Yield `PrefillDone`, one `GeneratedToken` per input with the vector in `delta`, then `Finished`."""
+
+
+@runtime_checkable
+class Forwarding(Protocol):
+    """A loaded model that has an HTTP server. Its engine's `EngineKind.routes` says which routes that serves."""
+
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
+        """Proxy an HTTP request. Yield `PrefillDone` for a stream, the response as `HttpChunk`s, then `Finished` or `Exported`.
+
+        Raises NotServedHere if the caller should translate the request, and the errors of `LoadedModel.generate`.
+        """
 
 
 class Engine(Protocol):

@@ -14,7 +14,7 @@ from roost.worker.adapters.manager import AdapterManager
 from roost.worker.context.demand import demand_of
 from roost.worker.context.growth import ContextGrowth
 from roost.worker.driver import EffectDriver
-from roost.worker.engines.http.request_rewrite import UpstreamBody
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.requests.preflight import PreflightChecks
 from roost.worker.requests.replaced_files import ReplacedFiles
 

@@ -27,7 +27,6 @@ from roost.worker.core.request_status import RequestStatus, waiting_status
 from roost.worker.driver import EffectDriver
 from roost.worker.engines import boundary
 from roost.worker.engines.adapter_model import AdapterModel
-from roost.worker.engines.http.request_rewrite import UpstreamBody
 from roost.worker.engines.interface import (
     Exported,
     GeneratedToken,
@@ -35,6 +34,7 @@ from roost.worker.engines.interface import (
     Sampling,
     Stalled,
 )
+from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.execution.preparation import ModelPreparation
 from roost.worker.execution.stream_recorder import StreamRecorder
 from roost.worker.execution.waiters import Waiters
@@ -121,7 +121,7 @@ class RequestRunner:
                 model, loaded, remedy = adapter or self._host.model(job), self._host.loaded_spec(job), None
                 resume = await _attach_kv_cache(request.resume, state)
                 try:
-                    async with aclosing(boundary.generate(model, job.model, engine_input, fit.sampling, resume)) as events:
+                    async with aclosing(boundary.start(model, engine_input, fit.sampling, resume)) as events:
                         async for event in events:
                             if isinstance(event, HttpChunk):
                                 chunk = event if event.status < 400 else fit.after_response(loaded, event)
@@ -139,6 +139,10 @@ class RequestRunner:
                     if progress.tokens_here:
                         raise
                     remedy = fit.after_error(loaded, error)
+                except RoostError:
+                    raise
+                except Exception as error:
+                    raise boundary.failure(job.model, error) from error
             fit.finished(loaded, progress.reason, progress.prompt_tokens, progress.completion_tokens)
             completed = self._recorder.complete(request, job, progress)
             result = "refused" if progress.is_rejected else "ok"

@@ -119,7 +119,7 @@ class AdapterCalls:
         if adapter.upstream is not None:
             upstream, adapter.upstream = adapter.upstream, None
             self._publish()
-            await self._base.drop_adapter(upstream)
+            self._base.drop_adapter(upstream)
         try:
             await self._api.send(ControlCall(self._endpoints.unload_path, {"lora_name": adapter.served_name}), CALL_TIMEOUT_S)
         except ControlError as error:

@@ -23,6 +23,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.model_spec import GpuSetup
 from roost.cluster.models.sources import hub_file
+from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.command_line import (
     CommandLine,
@@ -46,20 +47,20 @@ from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.engine import keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import estimate_server_memory
-from roost.worker.engines.http.pool import ConnectionPool
-from roost.worker.engines.http.ttft_limit import TtftLimit
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
-from roost.worker.engines.openai.client import authorization, new_client
 from roost.worker.engines.openai.dialects import Completions
 from roost.worker.engines.openai.listing import listed_model
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.openai.resume_rules import CONTINUES_BY_OWNER, Continues
-from roost.worker.engines.openai.watch import ServerWatch
-from roost.worker.engines.openai.wire import ListedModel, Server
+from roost.worker.engines.openai.wire import ListedModel
 from roost.worker.engines.process.model_process import expected_load_s
 from roost.worker.engines.text import MAX_CHARACTERS_PER_TOKEN
+from roost.worker.engines.upstream.connections import authorization, new_client
+from roost.worker.engines.upstream.pool import ConnectionPool
+from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.ttft_limit import TtftLimit
+from roost.worker.engines.upstream.watch import ServerWatch
 from roost.worker.gpu.layouts import ALL_LAYERS
 from roost.worker.tasks import task_scope
 
@@ -145,15 +146,14 @@ class CommandEngine:
                 raise
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
-            ttft = TtftLimit()
-            watch = ServerWatch(server, client, ttft, MIN_STALL_S)
+            watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
             started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls)
         self._context.on_context(spec, listed.context_tokens)
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={spec.source or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()))
         batched = replace(spec, max_parallel=batch_size(spec, line))
-        upstream = OpenAIModel(batched, replace(server, owner=listed.owner), client, dialect, ttft, pool=pool, watch=watch)
+        upstream = OpenAIModel(batched, replace(server, owner=listed.owner), client, dialect, pool=pool, watch=watch)
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
             calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, _max_adapters(spec))
             started = replace(started, adapter_calls=calls)

@@ -15,9 +15,9 @@ from typing import Final
 import httpx
 
 from roost.worker.engines.command.server_process import ProcessUse
-from roost.worker.engines.openai.client import open_response
-from roost.worker.engines.openai.watch import CHECKS_PER_TIMEOUT, ServerWatch
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.connections import open_response
+from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.watch import CHECKS_PER_TIMEOUT, ServerWatch
 from roost.worker.timeouts import cpu_slowdown, scaled_timeout
 
 BUSY_CPU_SHARE: Final = 0.05  # of one core; an idle server's timers use less

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
-from roost.cluster.errors import EngineFailed
+from roost.cluster.errors import EngineFailed, RoostError
 from roost.cluster.model_spec import AdapterFile
-from roost.relay.messages import HttpChunk
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.freeze_check import FreezeCheck
@@ -20,7 +19,8 @@ from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.context import RUN_ENDED, MemoryUse
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.wrapped_model import Events, WrappedModel
+from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.wrapped_model import WrappedModel
 from roost.worker.tasks import task_scope, wait_at_most
 
 MEASURE_S: Final = 2.0
@@ -39,7 +39,7 @@ class StartedServer:
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
 
 
-class CommandModel(WrappedModel, ServesAdapters):
+class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
     """A loaded model that is served by a child process of the worker, such as vLLM.
 
     `on_memory` receives each measurement of that server's memory. `on_end` is called once, with why it crashed, or "" after a normal stop.
@@ -54,6 +54,7 @@ class CommandModel(WrappedModel, ServesAdapters):
         on_end: Callable[[str], None],
     ) -> None:
         super().__init__(upstream)
+        upstream.set_owner(self)
         self._spec = spec
         self._server = server
         self._process = server.process
@@ -97,7 +98,7 @@ class CommandModel(WrappedModel, ServesAdapters):
             return None
         adapter = await calls.acquire(file)
         assert adapter.upstream is not None  # noqa: S101  # an adapter in use stays loaded
-        return AdapterModel(adapter.upstream, self._relay, lambda: calls.release(adapter))
+        return AdapterModel(adapter.upstream, lambda: calls.release(adapter))
 
     async def unload_adapter(self, name: str) -> bool:
         return self._server.adapter_calls is not None and await self._server.adapter_calls.unload(name)
@@ -106,21 +107,15 @@ class CommandModel(WrappedModel, ServesAdapters):
         """Return whether the model server runs in the worker's process tree, where its memory can be measured. False for a container."""
         return not self._spec.stop_command and await asyncio.to_thread(self._process.listens_on, self._server.port)
 
-    async def _relay(self, send: Callable[[], Events]) -> Events:
-        is_ok = True
-        try:
-            async with aclosing(send()) as events:
-                async for event in events:
-                    is_ok = is_ok and not (type(event) is HttpChunk and event.status >= 400)
-                    yield event
-        except EngineFailed as error:
-            if self.is_open or self._why_lost:
-                await asyncio.wait({self._process.ended}, timeout=EXIT_NOTICE_S)
-                if self._process.ended.done() or error.is_model_lost:
-                    raise EngineFailed(self._spec.name, self._mark_lost(error.why), is_model_lost=True) from error
-            raise
-        if is_ok:
-            self._has_served.set()
+    async def diagnose(self, error: RoostError | None) -> None:
+        """Raise an error that marks the model as crashed, if its server has exited or is lost."""
+        if isinstance(error, EngineFailed) and (self.is_open or self._why_lost):
+            await asyncio.wait({self._process.ended}, timeout=EXIT_NOTICE_S)
+            if self._process.ended.done() or error.is_model_lost:
+                raise EngineFailed(self._spec.name, self._mark_lost(error.why), is_model_lost=True) from error
+
+    def record_success(self) -> None:
+        self._has_served.set()
 
     async def wait_lost(self) -> str:
         """Wait until the server exits or hangs, and return why. Its memory is measured meanwhile."""

@@ -9,8 +9,7 @@ import asyncio
 import json
 import secrets
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import aclosing
+from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -20,7 +19,7 @@ import httpx
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
-from roost.cluster.errors import EngineFailed, ModelLoadFailed, NotServedHere
+from roost.cluster.errors import EngineFailed, ModelLoadFailed, NotServedHere, RoostError
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, MESSAGES
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
@@ -29,21 +28,24 @@ from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import token_bytes
-from roost.worker.engines.http.pool import ConnectionPool
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.interface import GenerationEvent, Resume, Sampling
+from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.llama_server.pooling import choose_pooling
 from roost.worker.engines.llama_server.slots import FOLDER, AdapterSlots, SlotMemory
 from roost.worker.engines.logs import ModelLogs
-from roost.worker.engines.openai.client import CONNECT_TIMEOUT_S
 from roost.worker.engines.openai.dialects import LlamaServer
-from roost.worker.engines.openai.model import MAX_WAIT_S, OpenAIModel
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.openai.model import OpenAIModel
 from roost.worker.engines.process.frames import Message, get_str
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess
+from roost.worker.engines.process.stall_detection import CHECK_S
+from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.slots import SlotPool
 
 KEY_BYTES: Final = 32
+MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
 
 _CHILD: Final = "roost.worker.engines.llama_server.child"
 # A load makes millions of small allocations for the vocabulary, and zeroes the KV cache. These settings make it a quarter faster.
@@ -58,7 +60,7 @@ def adapter_fields(index: int | None) -> Mapping[str, object]:
     return {"lora": [{"id": index or 0, "scale": 0.0 if index is None else 1.0}]}
 
 
-class LlamaServerModel(GgufModel, ServesAdapters):
+class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client."""
 
     def __init__(self, spec: ModelSpec, *, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher) -> None:
@@ -96,26 +98,25 @@ class LlamaServerModel(GgufModel, ServesAdapters):
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
-            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),  # long: the stall detector handles hangs
+            timeout=httpx.Timeout(MAX_WAIT_S, connect=CONNECT_TIMEOUT_S),
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=self._spec.max_parallel),
             trust_env=False,  # never use a proxy to reach the child
             verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # the child uses no TLS, and reading the default CA certificates takes 20 ms
         )
         server = replace(Server.of(self._spec, source=f"{address}/v1#{self._spec.name}"), timeout_s=MAX_WAIT_S)
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
-        dialect = LlamaServer(address, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
+        dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
         memory.connect(self._client, address, token_bytes(header, cache_types_of(self._spec)), get_str(ready, "files").split())
         pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),))
-        if not (files := self._spec.adapter_files):
-            self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=memory, pool=pool)
-            return
-        fields = adapter_fields(None)
-        slots = AdapterSlots(memory, chr(0), fields)
-        self._upstream = OpenAIModel(self._spec, replace(server, fields=fields), self._client, dialect, slots=slots, pool=pool)
+        slots: SlotPool = memory
+        if files := self._spec.adapter_files:
+            server, slots = replace(server, fields=adapter_fields(None)), AdapterSlots(memory, chr(0), adapter_fields(None))
+        self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool)
+        self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
             self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, AdapterSlots(memory, chr(index + 1), fields))
-        self._loaded_adapters = {file.name: file for file in files}
+        self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
 
     @property
     def loaded_adapters(self) -> Mapping[str, AdapterFile]:
@@ -129,7 +130,7 @@ class LlamaServerModel(GgufModel, ServesAdapters):
             return None
         if file.name not in self._loaded_adapters:
             self._loaded_adapters = {**self._loaded_adapters, file.name: file}
-        return AdapterModel(upstream, lambda send: self._relay(lambda _: send()), lambda: None)
+        return AdapterModel(upstream)
 
     async def unload_adapter(self, name: str) -> bool:
         """Stop reporting a LoRA adapter as loaded, and return whether it was. llama.cpp frees its memory only when the server exits."""
@@ -137,33 +138,26 @@ class LlamaServerModel(GgufModel, ServesAdapters):
         self._loaded_adapters = {other: file for other, file in before.items() if other != name}
         return name in before
 
-    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> AsyncGenerator[GenerationEvent, None]:
-        return self._relay(lambda upstream: upstream.generate(prompt, sampling, resume))
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
+        return self._running().generate(prompt, sampling, resume)
 
-    def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
-        return self._relay(lambda upstream: upstream.embed(embedding, request_id))
+    def embed(self, embedding: Embedding, request_id: str) -> Events:
+        return self._running().embed(embedding, request_id)
 
-    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+    def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> Events:
         if self._adapter_models and request.route is MESSAGES:  # the catalogue may no longer list the adapters that this server has
             raise NotServedHere(f"llama.cpp cannot select a LoRA adapter on {MESSAGES.path}", f"forward to {CHAT.path}")
-        return self._relay(lambda upstream: upstream.forward(request, request_id, resume))
+        return self._running().forward(request, request_id, resume)
 
-    async def _relay(self, call: Callable[[OpenAIModel], AsyncGenerator[GenerationEvent, None]]) -> AsyncGenerator[GenerationEvent, None]:
-        """Send a request to llama-server and yield its response events, each of which shows that the server is not hung.
-
-        If the server process has died, raise an error that marks the model as crashed.
-        """
-        if self._upstream is None or not self.is_open:
+    def _running(self) -> OpenAIModel:
+        if self._upstream is None:
             raise self._process.failure()
-        try:
-            async with aclosing(call(self._upstream)) as events:
-                async for event in events:
-                    self._process.activity += 1
-                    yield event
-        except EngineFailed as error:
-            if await self._process.is_gone():
-                raise self._process.failure() from error
-            raise
+        return self._upstream
+
+    async def diagnose(self, error: RoostError | None) -> None:
+        """Raise an error that marks the model as crashed, if its process has died."""
+        if isinstance(error, EngineFailed) and await self._process.is_gone():
+            raise self._process.failure() from error
 
     async def close(self) -> None:
         await super().close()
@@ -175,7 +169,7 @@ class LlamaServerModel(GgufModel, ServesAdapters):
     # --- ProcessClient ---
 
     def has_pending(self) -> bool:
-        return self._upstream is not None and self._upstream.is_waiting
+        return self._upstream is not None and self._upstream.watch.silent_s >= CHECK_S and self._upstream.is_waiting
 
     def receive(self, message: Message) -> None:
         """Ignore a pipe message from the child process: once the model is loaded, llama-server responds only over HTTP."""

@@ -9,10 +9,9 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.worker.engines.managed.endpoints import ControlCall, Query, ServerModelState
-from roost.worker.engines.openai.client import open_response
 from roost.worker.engines.openai.listing import MAX_LISTING_BYTES
-from roost.worker.engines.openai.stream import error_message_of, read_text
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.connections import error_message_of, open_response, read_text
+from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any
@@ -13,21 +13,21 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere, RoostError
 from roost.cluster.model_spec import AdapterFile
-from roost.relay.messages import HttpChunk
 from roost.relay.routes import CHAT, EMBEDDINGS, MESSAGES, RESPONSES
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.interface import Resume, Sampling, UnloadFailed
+from roost.worker.engines.interface import Events, Resume, Sampling, UnloadFailed
 from roost.worker.engines.managed.control_api import ControlError
 from roost.worker.engines.managed.managed_server import ServerModelRef
 from roost.worker.engines.managed.ollama_context import may_overflow, probe_for
 from roost.worker.engines.openai.embedding import embedding_body
 from roost.worker.engines.openai.model import OpenAIModel
-from roost.worker.engines.openai.wire import path_of, request_body
-from roost.worker.engines.wrapped_model import Events, WrappedModel
+from roost.worker.engines.openai.wire import request_body, route_of
+from roost.worker.engines.upstream.client import ServerOwner
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.wrapped_model import WrappedModel
 
 
-class ManagedModel(WrappedModel, ServesAdapters):
+class ManagedModel(WrappedModel, ServesAdapters, ServerOwner):
     """A model that the worker has loaded into an external server such as Ollama. It becomes unusable if the server unloads it.
 
     Its LoRA adapters are those that the server already has. The worker neither loads nor unloads them.
@@ -35,6 +35,7 @@ class ManagedModel(WrappedModel, ServesAdapters):
 
     def __init__(self, spec: ModelSpec, upstream: OpenAIModel, ref: ServerModelRef) -> None:
         super().__init__(upstream)
+        upstream.set_owner(self)
         self._spec = spec
         self._ref = ref
         self._why_lost = ""
@@ -55,22 +56,22 @@ class ManagedModel(WrappedModel, ServesAdapters):
         if file.name not in self._adapter_clients:
             self._adapter_clients[file.name] = self._upstream.with_adapter(file.digest, {"model": file.path})
             self._adapters = {**self._adapters, file.name: file}
-        return AdapterModel(self._adapter_clients[file.name], self._relay, lambda: None)
+        return AdapterModel(self._adapter_clients[file.name])
 
     async def unload_adapter(self, name: str) -> bool:
         if (client := self._adapter_clients.pop(name, None)) is not None:
             self._adapters = {known: file for known, file in self._adapters.items() if known != name}
-            await self._upstream.drop_adapter(client)
+            self._upstream.drop_adapter(client)
         return client is not None
 
-    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
-        if self._guarded_context and prompt:
-            body = request_body(self._ref.model, prompt, sampling)
-            output_limit = await self._output_limit(
-                f"/v1{path_of(prompt)}", json.dumps(body, ensure_ascii=False).encode(errors="replace"), sampling.max_tokens
-            )
-            if output_limit and output_limit < sampling.max_tokens:
-                sampling = replace(sampling, max_tokens=output_limit, max_tokens_is_explicit=True)
+    def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None = None) -> Events:
+        return (self._generate_guarded if self._guarded_context and prompt else super().generate)(prompt, sampling, resume)
+
+    async def _generate_guarded(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> Events:
+        body = json.dumps(request_body(self._ref.model, prompt, sampling), ensure_ascii=False).encode(errors="replace")
+        output_limit = await self._output_limit(route_of(prompt).path, body, sampling.max_tokens)
+        if output_limit and output_limit < sampling.max_tokens:
+            sampling = replace(sampling, max_tokens=output_limit, max_tokens_is_explicit=True)
         async with aclosing(super().generate(prompt, sampling, resume)) as events:
             async for event in events:
                 yield event
@@ -89,7 +90,7 @@ class ManagedModel(WrappedModel, ServesAdapters):
         if request.route in (MESSAGES, RESPONSES):  # the gateway then sends a chat, which can be probed
             raise NotServedHere(f"{self._spec.name} would cut a long prompt on {request.route.path}", f"use {CHAT.path}")
         if may_overflow(request.route.path, len(request.http.body), request.max_tokens, self._guarded_context):
-            output_limit = await self._output_limit(request.route.path, request.encode(self._ref.model, {}, None), request.max_tokens)
+            output_limit = await self._output_limit(request.route.path, request.encode(self._ref.model, {}), request.max_tokens)
             if output_limit:
                 request.bound_output(output_limit)
         async with aclosing(super().forward(request, request_id, resume)) as events:
@@ -121,28 +122,17 @@ class ManagedModel(WrappedModel, ServesAdapters):
             raise too_long
         return output_limit
 
-    async def _relay(self, send: Callable[[], Events]) -> Events:
-        """Relay a request to the server. If it fails because the server has unloaded the model, raise an error that causes a retry."""
-        try:
-            async with aclosing(send()) as events:
-                async for event in events:
-                    if type(event) is HttpChunk and event.status >= 400:
-                        await self._check_still_loaded()
-                    yield event
-        except RoostError:
-            await self._check_still_loaded()
-            raise
-
-    async def _check_still_loaded(self) -> None:
+    async def diagnose(self, error: RoostError | None) -> None:
+        """If a request failed because the server has unloaded the model, raise an error that causes a retry."""
         if self.is_open and not self._why_lost:
             with suppress(ControlError):
                 await self._ref.server.poll()
         if self._why_lost:
-            raise EngineFailed(self._spec.name, self._why_lost, is_model_lost=True)
+            raise EngineFailed(self._spec.name, self._why_lost, is_model_lost=True) from error
 
     def _mark_lost(self, why: str) -> None:
         self._why_lost = self._why_lost or why
-        self._upstream.mark_lost(why)
+        self._upstream.watch.mark_lost(why)
 
     async def wait_lost(self) -> str:
         self._mark_lost(await self._upstream.wait_lost())

@@ -28,8 +28,8 @@ from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.machine_lock import MachineLock, shared_file
 from roost.worker.engines.managed.control_api import ControlApi, ControlError
 from roost.worker.engines.managed.endpoints import ONLY_MODEL, SERVER_ENDPOINTS, ControlCall, Presence, ServerEndpoints, ServerModelState
-from roost.worker.engines.openai.client import open_client
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.connections import open_client
+from roost.worker.engines.upstream.server import Server
 
 UNLOAD_TIMEOUT_S: Final = 300.0  # vLLM copies the weights to host memory at about 2 GB/s, and a 70B model has 140 GB
 MIN_POLL_S: Final = 0.02

@@ -9,24 +9,26 @@ from typing import Final, Protocol
 from roost.cluster.chat import Chat, Prompt
 from roost.cluster.errors import InvalidField
 from roost.cluster.fingerprints import ADAPTER, WEIGHTS
+from roost.relay.routes import Route, StreamFormat, Task
+from roost.relay.stream_rules import Continues, request_continues, server_continues
 from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Resume, Sampling
-from roost.worker.engines.openai.resume_rules import Continues, can_continue
-from roost.worker.engines.openai.wire import Server, continued, path_of, request_body
+from roost.worker.engines.openai.wire import continued, request_body, route_of
 from roost.worker.engines.replay import TokenReplay, plan_replay
 from roost.worker.engines.seeds import token_seed
+from roost.worker.engines.upstream.server import Server
 
 BATCHED: Final = "llama-server batches requests, which may change the output"
+LLAMA_COMPLETION: Final = Route("/completion", Task.GENERATE, StreamFormat.OPENAI)
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamRequest:
     """An HTTP request that starts a generation on a model server, or resumes one after a failover."""
 
-    url: str
+    route: Route
     body: Mapping[str, object]
     sent_text: str = ""  # the output that the client already has
     approximate_because: str = ""  # why the rest may differ from an uninterrupted run
-    unsupported_error: str = ""  # for the client if the server lacks the route; if empty, that counts as a server fault
     can_continue: bool = True  # false if a failover must rerun the request from the start
 
 
@@ -54,25 +56,27 @@ class Completions:
         self.fingerprint = fingerprint or f"engine=openai;{WEIGHTS}={server.model}"
 
     def build_request(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
-        url = f"{self._server.base_url}{path_of(prompt)}{self._server.request_query}"
-        is_continued = can_continue(prompt, self.continues)
+        route = route_of(prompt)
+        # Stop strings are no obstacle: the worker applies them itself and holds back whole tokens.
+        is_continued = server_continues(self.continues, route) and (
+            not isinstance(prompt, Chat) or request_continues(prompt.option_values().keys(), prompt.messages[-1].role)
+        )
         if resume is None or not resume.first_index:
-            return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
+            return UpstreamRequest(route, request_body(self._server.model, prompt, sampling), can_continue=is_continued)
         if not resume.text:
             raise InvalidField("generated.text", "is required: this engine resumes from text, not token ids")
         approximate_because = plan_replay(resume, self.fingerprint).approximate_because
         if not is_continued:
-            return UpstreamRequest(url, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
+            return UpstreamRequest(route, request_body(self._server.model, prompt, sampling), "", approximate_because, can_continue=False)
         body = request_body(self._server.model, continued(prompt, resume.text), remaining_sampling(sampling, resume))
-        return UpstreamRequest(url, body, resume.text, approximate_because)
+        return UpstreamRequest(route, body, resume.text, approximate_because)
 
 
 class LlamaServer:
     """Builds requests for llama-server's native /completion, which uses token ids, so that a failover need not re-tokenize the output."""
 
-    def __init__(self, root_url: str, fingerprint: str, vocabulary: int, *, can_chat: bool = True) -> None:
-        self._url = f"{root_url}/completion"
-        self._chats = Completions(Server(f"{root_url}/v1", "", 0.0, 0.0, lists_all=False), fingerprint, Continues.BOTH)
+    def __init__(self, server: Server, fingerprint: str, vocabulary: int, *, can_chat: bool = True) -> None:
+        self._chats = Completions(server, fingerprint, Continues.BOTH)
         self.can_chat = can_chat
         self.continues = Continues.BOTH
         self._vocabulary = vocabulary
@@ -82,13 +86,13 @@ class LlamaServer:
         if isinstance(prompt, Chat):
             return self._chat_request(prompt, sampling, resume)
         if resume is None or not resume.first_index:
-            return UpstreamRequest(self._url, completion_body(prompt, sampling))
+            return UpstreamRequest(LLAMA_COMPLETION, completion_body(prompt, sampling))
         replay = plan_replay(resume, self.fingerprint)
         for at, token in enumerate(replay.ids):
             if not 0 <= token < self._vocabulary:
                 raise InvalidField(f"generated.ids[{at}]", f"is {token}, which is not a token of this model")
         body = completion_body(prompt, remaining_sampling(sampling, resume), replay)
-        return UpstreamRequest(self._url, body, resume.text, replay.approximate_because or BATCHED)
+        return UpstreamRequest(LLAMA_COMPLETION, body, resume.text, replay.approximate_because or BATCHED)
 
     def _chat_request(self, chat: Chat, sampling: Sampling, resume: Resume | None) -> UpstreamRequest:
         """Build a request for the server's chat API, which supports tools and reasoning but reports no token ids."""

@@ -6,13 +6,10 @@ import base64
 import json
 import struct
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 from roost.cluster.embedding import Embedding
 from roost.worker.engines.interface import GeneratedToken
-from roost.worker.engines.openai.sse import error_text
-
-MAX_EMBEDDINGS_BYTES: Final = 64 * 1024 * 1024  # 2,048 inputs of 6,000 dimensions
+from roost.worker.engines.upstream.errors import error_text
 
 
 def embedding_body(model: str, embedding: Embedding) -> Mapping[str, object]:
@@ -21,7 +18,7 @@ def embedding_body(model: str, embedding: Embedding) -> Mapping[str, object]:
     return body | {"dimensions": embedding.dimensions} if embedding.dimensions else body
 
 
-def read_embeddings(text: str, count: int) -> tuple[Sequence[GeneratedToken], int]:
+def read_embeddings(text: str | bytes, count: int) -> tuple[Sequence[GeneratedToken], int]:
     """Return one `GeneratedToken` per input, holding its vector, and the prompt token count. Raises ValueError if malformed.
 
     Embeddings without an index, or all with index 0, are taken to be in input order.

@@ -8,10 +8,10 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, message_of
-from roost.worker.engines.openai.client import open_response
-from roost.worker.engines.openai.model import NO_SUCH_ROUTE
-from roost.worker.engines.openai.stream import error_message_of, is_html, read_text
-from roost.worker.engines.openai.wire import ListedModel, Server, error_for_status, listed_models
+from roost.worker.engines.openai.wire import ListedModel, listed_models
+from roost.worker.engines.upstream.connections import error_message_of, open_response, read_text
+from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_status, is_html
+from roost.worker.engines.upstream.server import Server
 from roost.worker.timeouts import scaled_timeout
 
 MAX_LISTING_BYTES: Final = 4 * 1024 * 1024
@@ -25,7 +25,7 @@ async def listed_model(spec: ModelSpec, server: Server, client: httpx.AsyncClien
             if response.status_code in NO_SUCH_ROUTE:
                 return ListedModel()  # the server has no model list
             await _check_status(spec, server, response)
-            if is_html(response):
+            if is_html(response.headers.get("content-type", "")):
                 raise ModelLoadFailed(spec.name, f"{server} returned an HTML page instead of a model list; check the port and the /v1 path")
             listed = listed_models(await read_text(response, MAX_LISTING_BYTES))
     except (TimeoutError, httpx.HTTPError, httpx.InvalidURL) as error:

@@ -1,37 +1,22 @@
-"""Build the URLs and request bodies for OpenAI-compatible servers, and parse their responses and errors. No IO."""
+"""Build the request bodies for OpenAI-compatible servers, and turn their responses into tokens. No IO."""
 
 from __future__ import annotations
 
 import json
-import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from email.utils import parsedate_to_datetime
 from typing import Final
 
-from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat, ChatMessage, Prompt
-from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
-from roost.cluster.model_spec import LLAMA_SERVER, MAX_CONTEXT_TOKENS
-from roost.flow import config
+from roost.cluster.errors import EngineFailed
+from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
+from roost.relay.routes import CHAT, COMPLETIONS, Route
 from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken, Resume, Sampling
-from roost.worker.engines.openai.sse import Chunk
+from roost.worker.engines.openai.chunks import Chunk
 from roost.worker.engines.openai.tool_calls import ToolCalls
 from roost.worker.engines.text import TokenEmitter
 
-DEFAULT_TIMEOUT_S: Final = config.DEFAULT_TIMEOUT_S  # the longest silence; some servers load the model first
-DEFAULT_FIRST_OUTPUT_TIMEOUT_S: Final = 3600.0  # a response that is not streamed is silent until its end
-DEFAULT_CHECK_TIMEOUT_S: Final = 5.0  # even a busy server lists its models in milliseconds
-RETRY_AFTER_S: Final = 1.0  # for a busy server that sends no Retry-After
-MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"
-MAX_RETRY_AFTER_S: Final = 3600.0
-
-_WRONG_ROUTE: Final = "Did you mean to use v1/"  # in OpenAI's 404 for a completion request to a chat-only model
-_BUSY: Final = (429, 503, 529)  # 529 is Anthropic's
-# Messages with which llama-server returns 500 for a client's mistake: oversized embedding inputs, images and malformed JSON.
-_TOO_LARGE: Final = "too large to process"
-_CLIENT_ERRORS: Final = ("input is not supported", "Failed to parse messages", "Failed to parse tools", "[json.exception.", _WRONG_ROUTE)
 _UNKNOWN_ID: Final = -1
 MAX_AVERAGE_CHARACTERS: Final = 8  # per requested token; few texts average more, so more means that the server ignores max_tokens
 SLACK_CHARACTERS: Final = 64  # extra characters allowed, because short texts vary more
@@ -44,96 +29,9 @@ _CUT: Final = (FinishReason.CONTENT_FILTER, FinishReason.LENGTH)
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
-@dataclass(frozen=True, slots=True)
-class Server:
-    """The address of an OpenAI-compatible server, parsed from a model's `source` setting such as "http://HOST:PORT/v1#MODEL"."""
-
-    base_url: str
-    model: str
-    timeout_s: float
-    check_timeout_s: float
-    lists_all: bool
-    request_query: str = ""  # appended to the URL of each inference request
-    fields: Mapping[str, object] | None = None  # set in the body of each inference request, to select a LoRA adapter or none
-    owner: str = ""  # `owned_by` in the server's model list, such as "vllm"
-    first_output_timeout_s: float = DEFAULT_FIRST_OUTPUT_TIMEOUT_S  # replaces `timeout_s` until a forwarded request's first output
-
-    @classmethod
-    def of(cls, spec: ModelSpec, source: str = "") -> Server:
-        """Parse the server's address and options from a model's configuration. `source` overrides the configured URL."""
-        url, _, model = (source or spec.source).partition("#")
-        return cls(
-            base_url=url.rstrip("/"),
-            model=model,
-            timeout_s=float(spec.options.get("timeout_s", DEFAULT_TIMEOUT_S)),
-            check_timeout_s=float(spec.options.get("check_timeout_s", DEFAULT_CHECK_TIMEOUT_S)),
-            first_output_timeout_s=float(spec.options.get("timeout_s", DEFAULT_FIRST_OUTPUT_TIMEOUT_S)),
-            lists_all=spec.options.get("listing", "complete") == "complete",
-        )
-
-    def __str__(self) -> str:
-        """Return the URL without credentials."""
-        scheme, _, rest = self.base_url.partition("://")
-        return f"{scheme}://{rest.rpartition('@')[2]}"
-
-    @property
-    def root_url(self) -> str:
-        """The base URL without /v1, for the server's native routes."""
-        return self.base_url.removesuffix("/v1")
-
-
-def request_id_header(request_id: str) -> Mapping[str, str]:
-    """Return the X-Request-Id header, or no header if the id is not a valid header value."""
-    is_fit = request_id.isascii() and request_id.isprintable() and request_id == request_id.strip()
-    return {"X-Request-Id": request_id} if request_id and is_fit else {}
-
-
-def context_setting(spec: ModelSpec) -> str:
-    """Name what limits the model's context, for an error message."""
-    return "the model's training, or the worker's --memory" if spec.grows_context else "limits.context_tokens in models.toml"
-
-
-def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: float = RETRY_AFTER_S) -> RoostError:
-    """Map a server's error status and message to a Roost error."""
-    what = f"the server returned {status}: {message}" if message else f"the server returned {status}"
-    is_too_large = status == 413 or _TOO_LARGE in message
-    if is_too_large or status in (400, 422, 501) or any(phrase in message for phrase in _CLIENT_ERRORS):
-        is_length = is_too_large or any(word in message.lower() for word in ("context", "too long", "length", "exceed"))
-        if spec.engine == LLAMA_SERVER and "context size" in message:
-            what += f": {context_setting(spec)}"
-        return InvalidField("prompt" if is_length else "request", what)
-    if status in _BUSY:
-        return NoCapacity(f"{spec.name}: {what}", retry_after_s)
-    if status in (401, 403):
-        named = spec.options.get("api_key_env")
-        hint = f"check the key in the environment variable {named}" if named else "set options.api_key_env to the API key's variable"
-        return EngineFailed(spec.name, f"{what}; {hint}")
-    return EngineFailed(spec.name, what)
-
-
-def retry_after_s(headers: Mapping[str, str]) -> float:
-    """Return the Retry-After header in seconds. An HTTP date is taken relative to the Date header."""
-    value = headers.get("retry-after", "")
-    try:
-        seconds = float(value)
-    except ValueError:
-        seconds = _seconds_between(headers.get("date", ""), value)
-    if not 0 <= seconds < math.inf:
-        return RETRY_AFTER_S
-    return min(max(seconds, MIN_RETRY_AFTER_S), MAX_RETRY_AFTER_S)
-
-
-def _seconds_between(earlier: str, later: str) -> float:
-    """Return the seconds between two HTTP dates, or infinity if either is invalid."""
-    try:
-        return (parsedate_to_datetime(later) - parsedate_to_datetime(earlier)).total_seconds()
-    except (ValueError, TypeError, IndexError, OverflowError):
-        return math.inf
-
-
-def path_of(prompt: Prompt) -> str:
-    """Return the API path for the prompt: /chat/completions for a chat, else /completions. It is relative to the base URL."""
-    return "/chat/completions" if isinstance(prompt, Chat) else "/completions"
+def route_of(prompt: Prompt) -> Route:
+    """Return the route that completes the prompt."""
+    return CHAT if isinstance(prompt, Chat) else COMPLETIONS
 
 
 def continued(prompt: Prompt, sent_text: str) -> Prompt:
@@ -245,9 +143,7 @@ class ResponseParser:
         return self._reason is not None and not self._text_after_finish
 
     def take(self, chunk: Chunk) -> list[GeneratedToken]:
-        """Parse a chunk and return the tokens that are safe to send. Raises EngineFailed if the server reports an error or stops early."""
-        if chunk.error:
-            return self._handle_error(chunk.error)
+        """Parse a chunk and return the tokens that are safe to send. Raises EngineFailed if the stream ends early."""
         tokens = self._take_text(chunk)
         self._prompt_tokens = max(self._prompt_tokens, chunk.prompt_tokens)
         self._prompt_token_s = chunk.prompt_token_s or self._prompt_token_s
@@ -260,12 +156,6 @@ class ResponseParser:
             self.is_over = True
             tokens += self._end()
         return tokens
-
-    def _handle_error(self, error: str) -> list[GeneratedToken]:
-        if not self.is_complete:
-            raise EngineFailed(self._model, f"the server failed mid-stream: {error}")
-        self.is_over = True  # the text is complete, so the error does not matter
-        return self._end()
 
     def _take_text(self, chunk: Chunk) -> list[GeneratedToken]:
         if not (chunk.text or chunk.delta or chunk.id >= 0) or (self.is_complete and not chunk.text):

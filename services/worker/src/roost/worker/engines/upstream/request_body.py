@@ -19,7 +19,6 @@ from roost.relay.json_fields import Fields, is_set, join_object, raw, split_obje
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, MESSAGES, TOKENIZE, ModelIn, route_for
-from roost.worker.engines.interface import Resume
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
@@ -123,10 +122,10 @@ class UpstreamBody:
         parts = [memoryview(self._fields[name])[:max_bytes] for name in self.route.prompt_fields if name in self._fields]
         return b"".join(parts).decode("latin-1")
 
-    def encode(self, model: str, extra: Mapping[str, object], resume: Resume | None) -> bytes:
+    def encode(self, model: str, extra: Mapping[str, object], sent: tuple[str, int] | None = None) -> bytes:
         """Serialize the request body for the model server, adding the fields in `extra`.
 
-        After a failover, `resume` holds the output so far, and the body asks the server to continue from there.
+        After a failover, `sent` holds the text and the token count of the output so far, from which the server then continues.
         """
         if self._form_model is not None:
             view = memoryview(self.http.body)
@@ -138,8 +137,8 @@ class UpstreamBody:
         fields["model"] = raw(model)
         for name, value in extra.items():
             fields[name] = raw(value)
-        if resume is not None:
-            self._continue(fields, resume.text, resume.first_index)
+        if sent is not None:
+            self._continue(fields, *sent)
         return join_object(fields)
 
     def _continue(self, fields: Fields, text: str, tokens: int) -> None:

@@ -8,9 +8,9 @@ from roost.cluster.errors import NotServedHere
 from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
 from roost.relay.priority import lowest_first_fields
 from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES
-from roost.worker.engines.http.llama_responses import LlamaChatRelay, LlamaMessagesRelay
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.http.response_relay import ResponseRelay
+from roost.worker.engines.forward.llama_responses import LlamaChatRelay, LlamaMessagesRelay
+from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 
 def quirk_fields(request: UpstreamBody, preset: str, owner: str) -> Mapping[str, object]:

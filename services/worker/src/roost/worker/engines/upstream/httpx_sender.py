@@ -1,4 +1,4 @@
-"""Send a forwarded request through httpx. It is slower than `ConnectionPool`, but handles proxies, redirects and passwords in URLs."""
+"""Send an inference request through httpx. It is slower than `ConnectionPool`, but handles proxies, redirects and passwords in URLs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import httpx
 
 from roost.cluster.errors import message_of
 from roost.relay.messages import Headers
-from roost.worker.engines.http.pool import CONNECT_TIMEOUT_S, MAX_BUFFERED_BYTES, ConnectFailed, Exchange, ResponseFailed
-from roost.worker.engines.openai.client import open_response
+from roost.worker.engines.upstream.connections import open_response
+from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, MAX_BUFFERED_BYTES, ConnectFailed, Exchange, ResponseFailed
 
 
 class HttpxSender:
@@ -25,7 +25,7 @@ class HttpxSender:
         url, timeout = self._url.copy_with(raw_path=path.encode()), httpx.Timeout(None, connect=CONNECT_TIMEOUT_S)  # the caller times out
         request = self._client.build_request(method, url, headers=encoded, content=body, timeout=timeout)
         exchange = Exchange(on_data)
-        exchange.close = asyncio.create_task(self._run(request, exchange), name="forward through httpx").cancel
+        exchange.close = asyncio.create_task(self._run(request, exchange), name="send through httpx").cancel
         return exchange
 
     async def _run(self, request: httpx.Request, exchange: Exchange) -> None:

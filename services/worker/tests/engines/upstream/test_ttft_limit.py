@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from roost.flow.config import SILENCE_S
-from roost.worker.engines.http.ttft_limit import CHARACTER_S, MIN_LIMIT_S, STALL_BACKOFF, SUSPECTED_S, TtftLimit
-from roost.worker.engines.openai.call import ServerCall
+from roost.worker.engines.upstream.ttft_limit import CHARACTER_S, MIN_LIMIT_S, SUSPECTED_S, TtftLimit
 
 SHORT, LONG = 10, 100_000
 
@@ -34,17 +33,6 @@ def test_the_limit_depends_on_the_servers_past_ttft_and_the_prompt_length(
 
 def test_a_server_with_other_pending_first_tokens_times_out_sooner() -> None:
     assert TtftLimit().ttft_limit_s(LONG, is_suspected=True) == SUSPECTED_S
-
-
-def test_a_past_stall_does_not_inflate_the_limit_tenfold() -> None:
-    server = TtftLimit()
-    server.record_ttft(SHORT, 0.01)
-    call: ServerCall[str] = ServerCall(SHORT, 100.0)
-    assert call.stall_deadline(server, 100.0, is_suspected=False) == 100.0 + MIN_LIMIT_S
-    call.record_stall()
-    call.record_ttft(server, 108.0)
-    assert server.ttft_limit_s(SHORT) == pytest.approx(12.0)
-    assert call.stall_deadline(server, 108.0, is_suspected=False) <= 108.0 + 12.0 * STALL_BACKOFF
 
 
 @pytest.mark.parametrize(("ttft_s", "longest_s"), [(0.01, SILENCE_S), (2.0, 20.0)])

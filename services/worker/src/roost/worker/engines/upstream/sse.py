@@ -1,27 +1,32 @@
-"""Relay a model server's response: put back the model name that the client used, read token counts and detect truncation."""
+"""The worker's one parser of model servers' responses: find the SSE events, read token counts, and detect errors and truncation. No IO.
+
+It also accepts what real servers send instead of SSE: JSON lines, `error:` lines, and events without a blank line between them.
+"""
 
 from __future__ import annotations
 
 import codecs
 import json
-import struct
 from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
-from roost.relay.finish_reasons import is_failure
-from roost.relay.json_fields import Fields, join_object, raw, split_object, value_of
+from roost.relay.json_fields import Fields, split_object, value_of
 from roost.relay.routes import StreamFormat
 from roost.relay.sse import DONE
+from roost.relay.stream_rules import is_failure
 
 MAX_EVENT_BYTES: Final = 14 * 1024 * 1024  # an event may hold an image, and must fit one gRPC message
-MAX_TOKENS: Final = 2**31 - 1
+MAX_TOKENS: Final = 2**31 - 1  # the largest count that fits the protocol's fields
+MIN_TIMED_TOKENS: Final = 32
+MAX_PREFILL_MS: Final = 3_600_000
 _LAST_TYPES: Final = frozenset({"message_stop", "response.completed", "response.incomplete"})
 _FAILED_TYPES: Final = frozenset({"error", "response.failed"})
 _ERROR_KEYS: Final = ("error", "error_code", "detail", "message")  # of a completion response without choices
 _ERROR_EVENTS: Final = (b"event: error\n", b"event:error\n")
+_TEXT_EVENTS: Final = (b"error", b"message", b"completion")  # an event with such a name must hold JSON
 _TEXT_KEYS: Final = frozenset({"content", "role"})
 _ABSENT: Final = Raw()
 
@@ -42,7 +47,7 @@ class _Choice(msgspec.Struct, gc=False):
     error: Any = None
 
 
-class _Event(msgspec.Struct, gc=False):
+class Event(msgspec.Struct, gc=False):
     """The fields of a streamed response's SSE event that Roost reads. All other JSON fields are skipped unparsed."""
 
     model: Raw = _ABSENT
@@ -58,21 +63,26 @@ class _Event(msgspec.Struct, gc=False):
     detail: Any = None  # FastAPI's
 
 
-_EVENT: Final = msgspec.json.Decoder(_Event)
+_EVENT: Final = msgspec.json.Decoder(Event)
 
 
-class ResponseRelay:
-    """Relays one model server response and tracks its state. The token counts are -1 until the server reports them."""
+class StreamParser:
+    """Parses one response and tracks its state. The token counts are -1 until the server reports them.
 
-    def __init__(self, model: str, stream_format: StreamFormat) -> None:
-        self._model = raw(model)
+    Subclasses see each event by overriding `_output`.
+    """
+
+    def __init__(self, stream_format: StreamFormat) -> None:
         self._format = stream_format
         self._partial: list[bytes] = []  # of a line
         self._head = b""  # the lines of the current event before its data
         self._data = b""
         self._pending_bytes = 0
         self._is_first = True
+        self._is_after_cr = False
         self._open_choices: set[object] = set()
+        self._finished_choices: set[object] = set()
+        self.has_early_reason = False  # text followed a finish reason, so only the stream's end shows that it is complete
         self.events = 0  # that carry output
         self.prompt_tokens = -1
         self.completion_tokens = -1
@@ -89,29 +99,28 @@ class ResponseRelay:
             return bool(self.finish_reason) and not self._open_choices
         return self.is_over or self._format is StreamFormat.OTHER
 
-    def whole_body(self, body: bytes, model_field: str) -> bytes:
-        """Rewrite a non-streaming JSON response to carry the model name that the client requested. Return a non-JSON body unchanged.
-
-        Raises StreamBroken if the response is a completion that failed.
-        """
+    def check_whole(self, body: bytes) -> Fields | None:
+        """Read a response that was not streamed. Return its fields, or None if it is not JSON. Raises StreamBroken if it is a failure."""
         try:
             fields = split_object(body)
         except InvalidField:
-            return body
+            return None
         if self._format is StreamFormat.OPENAI:
             _check_completion(fields, body)
         self._count(value_of(fields, "usage", dict))
         self.timings = value_of(fields, "timings", dict)
-        if model_field not in fields or fields[model_field] == self._model:
-            return body
-        fields[model_field] = self._model
-        return join_object(fields)
+        return fields
 
-    def feed(self, data: bytes) -> bytes:  # noqa: C901
-        """Parse the next bytes of a model server's stream, and return the complete SSE events to send to the client.
+    def feed(self, data: bytes) -> bytes:  # noqa: C901, PLR0912
+        """Parse the next bytes of a model server's stream, and return its complete events as standard SSE.
 
         Pass b"" at the end of the stream. An error in the stream is stored in `self.broken`.
         """
+        if self._is_after_cr and data.startswith(b"\n"):  # the second half of a line end
+            data, self._is_after_cr = data[1:], False
+            if not data:
+                return b""
+        self._is_after_cr = data.endswith(b"\r")
         if data and b"\n" not in data and b"\r" not in data:
             self._partial.append(data)
             self._count_pending(len(data))
@@ -151,7 +160,7 @@ class ResponseRelay:
             self.broken = StreamBroken(f"an event exceeds {MAX_EVENT_BYTES} bytes")
 
     def _event(self, *, may_continue: bool) -> bytes:
-        """Parse the buffered SSE event and return the bytes to send to the client.
+        """Parse the buffered event and return it as standard SSE.
 
         If its JSON is incomplete and more `data:` lines may follow (`may_continue`), keep it buffered and return b"".
         """
@@ -160,8 +169,9 @@ class ResponseRelay:
             self._data, self.is_over = b"", True
             return DONE if self.is_whole else b""
         try:
-            event: _Event | None = _EVENT.decode(data)
+            event: Event | None = _EVENT.decode(data)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            data = data.decode("utf-8", "replace").encode()
             event = _lenient_event(data)
         if event is None and may_continue:
             self._count_pending(len(data))
@@ -169,13 +179,16 @@ class ResponseRelay:
         head, self._head, self._data, self._pending_bytes = self._head, b"", b"", 0
         if event is not None:
             self._inspect(event, data, head)
-            if event.model != self._model or event.message or event.response:
-                data = self._with_model(event, data)
-        elif self._format is not StreamFormat.OTHER and (not head or b"error" in head):
+            data = self._output(event, data)
+        elif self._format is not StreamFormat.OTHER and (b"event:" not in head or any(name in head for name in _TEXT_EVENTS)):
             raise StreamBroken(f"an event is not a JSON object: {data[:200].decode('utf-8', 'replace')}")
         return b"%sdata: %s\n\n" % (head, data)
 
-    def _inspect(self, event: _Event, data: bytes, head: bytes) -> None:
+    def _output(self, event: Event, data: bytes) -> bytes:  # noqa: ARG002
+        """Return the JSON to pass on for an event that is no error."""
+        return data
+
+    def _inspect(self, event: Event, data: bytes, head: bytes) -> None:
         if (
             event.error
             or event.error_code
@@ -209,34 +222,39 @@ class ResponseRelay:
         elif not reason:
             return
         index = choice.index if type(choice.index) is int else 0
+        if self._finished_choices and index in self._finished_choices and (choice.text or (delta and delta.get("content"))):
+            self.has_early_reason = True
         if not reason:
             self._open_choices.add(index)
         else:
+            self._finished_choices.add(index)
             self._open_choices.discard(index)
             self.finish_reason = str(reason)
 
-    def _with_model(self, event: _Event, data: bytes) -> bytes:
-        if event.model and data.count(event.model) == 1:
-            return data.replace(event.model, self._model)
-        if not (event.model or event.message or event.response):
-            return data
-        try:
-            fields = split_object(data)
-        except InvalidField:
-            return data
-        if event.model:
-            fields["model"] = self._model
-        for name in ("message", "response") if self._format is not StreamFormat.OPENAI else ():
-            inner = value_of(fields, name, dict[str, Raw]) or {}
-            self._count(value_of(inner, "usage", dict))
-            if "model" in inner:
-                fields[name] = raw({**inner, "model": self._model})
-        return join_object(fields)
-
     def _count(self, usage: object) -> None:
         if isinstance(usage, dict):
-            self.prompt_tokens = _tokens(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
-            self.completion_tokens = _tokens(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
+            self.prompt_tokens = token_count(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
+            self.completion_tokens = token_count(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
+
+
+def prompt_token_s(timings: object) -> float:
+    """Return the prefill seconds per token that llama-server reports in a response's `timings` field.
+
+    Return 0.0 if the timings are missing, or if the prefill was so short that fixed overhead dominates.
+    """
+    if not isinstance(timings, dict) or token_count(timings.get("cache_n")) < 0 or token_count(timings.get("prompt_n")) < MIN_TIMED_TOKENS:
+        return 0.0
+    milliseconds = timings.get("prompt_ms")
+    if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < MAX_PREFILL_MS:
+        return 0.0
+    return milliseconds / 1000 / token_count(timings["prompt_n"])
+
+
+def token_count(value: object, otherwise: int = -1) -> int:
+    """Return the value as a token count, or `otherwise` if it is not one."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= MAX_TOKENS or value != int(value):
+        return otherwise
+    return int(value)
 
 
 def _check_completion(fields: Fields, body: bytes) -> None:
@@ -254,26 +272,7 @@ def _check_choice(choice: _Choice) -> None:
         raise StreamBroken(f'the generation ended with finish_reason "{choice.finish_reason}"')
 
 
-def packed_embeddings(body: bytes) -> bytes:
-    """Re-encode a response's embeddings as base64, for a server that ignored `encoding_format`. Some SDKs misread float lists there."""
-    try:
-        fields = split_object(body)
-        entries = value_of(fields, "data", list[dict[str, Raw]]) or []
-        if not entries or bytes(memoryview(entries[0]["embedding"])[:1]) != b"[":
-            return body
-        for entry in entries:
-            numbers = msgspec.json.decode(entry["embedding"], type=list[float])
-            entry["embedding"] = raw(struct.pack(f"<{len(numbers)}f", *numbers))  # msgspec writes bytes as base64
-    except (InvalidField, KeyError, OverflowError, msgspec.DecodeError):
-        return body
-    return join_object({**fields, "data": raw(entries)})
-
-
-def _tokens(value: object, otherwise: int) -> int:
-    return value if type(value) is int and 0 <= value <= MAX_TOKENS else otherwise
-
-
-def _lenient_event(data: bytes) -> _Event | None:
+def _lenient_event(data: bytes) -> Event | None:
     """Parse an SSE event that the strict JSON decoder rejected. Return None if it is not a JSON object.
 
     Some servers send -Infinity as a logprob, unpaired UTF-16 surrogates, or fields of unexpected types.
@@ -296,4 +295,4 @@ def _lenient_event(data: bytes) -> _Event | None:
     ]
     model = Raw(json.dumps(fields["model"]).encode()) if "model" in fields else _ABSENT
     others: dict[str, Any] = {name: fields.get(name) for name in ("usage", "timings", "error", "type", "object", "error_code", "detail")}
-    return _Event(model, None if listed is None else choices, **others)
+    return Event(model, None if listed is None else choices, **others)

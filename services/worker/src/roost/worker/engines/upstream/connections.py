@@ -1,4 +1,7 @@
-"""Open HTTP clients for an OpenAI-compatible server, with its API key, proxy, CA certificates and redirects."""
+"""Open connections to a model server, with its API key, proxy, CA certificates and redirects.
+
+httpx makes the management calls, such as health checks. It carries inference calls only where `ConnectionPool` cannot.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,12 @@ import httpx
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import ModelLoadFailed
-from roost.worker.engines.http.pool import ConnectionPool
-from roost.worker.engines.http.proxies import proxy_to
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.errors import read_error
+from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
+from roost.worker.engines.upstream.proxies import proxy_to
+from roost.worker.engines.upstream.server import Server
 
-CONNECT_TIMEOUT_S: Final = 5.0
+MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_REDIRECTS: Final = 5
 KEEPALIVE_S: Final = 1.0  # shorter than servers' keep-alive timeouts
 
@@ -94,6 +98,21 @@ async def open_response(client: httpx.AsyncClient, request: httpx.Request) -> As
         yield response
     finally:
         await response.aclose()
+
+
+async def read_text(response: httpx.Response, limit: int) -> str:
+    """Return the first `limit` bytes of the body as text."""
+    body = bytearray()
+    async for block in response.aiter_bytes():
+        body += block
+        if len(body) > limit:
+            break
+    return body[:limit].decode("utf-8-sig", "replace")
+
+
+async def error_message_of(response: httpx.Response) -> str:
+    """Return the message of an error response, or the start of its body."""
+    return read_error(tuple(response.headers.items()), (await read_text(response, MAX_ERROR_BYTES)).encode())[1]
 
 
 def authorization(spec: ModelSpec, environment: Mapping[str, str]) -> Mapping[str, str]:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 import httpx
 
-from roost.worker.engines.http.ttft_limit import TtftLimit
-from roost.worker.engines.openai.client import open_response
-from roost.worker.engines.openai.wire import Server
+from roost.worker.engines.upstream.connections import open_response
+from roost.worker.engines.upstream.server import Server
+from roost.worker.engines.upstream.ttft_limit import TtftLimit
 from roost.worker.timeouts import scaled_timeout
 
 PROBES: Final = 2  # consecutive failed probes before the server is lost; a single one may be a brief pause
@@ -26,22 +25,23 @@ class PendingRequest:
 
     sent_at: float
     prefill_s: float
+    has_response: bool = False
 
 
 class ServerWatch:
     """Tracks a model server's pending requests, its last activity, and whether it has been declared dead.
 
-    `ttft` estimates how long prefills may take. No request counts as stalled before the server has been silent for `min_stall_s`.
+    `ttft` estimates how long prefills may take; without it, no request stalls. No request counts as stalled before the server has been
+    silent for `min_stall_s`.
     """
 
     def __init__(self, server: Server, client: httpx.AsyncClient, ttft: TtftLimit | None = None, min_stall_s: float = 0.0) -> None:
-        self._ttft = ttft
+        self.ttft = ttft
         self._min_stall_s = min_stall_s
         self._server = server
         self._client = client
         self._now = asyncio.get_running_loop().time
         self._pending: set[PendingRequest] = set()
-        self._streaming = 0
         self._last_activity_at = 0.0  # time of any data from the server
         self._last_work_at = -math.inf
         self._owed_since = math.inf
@@ -53,7 +53,7 @@ class ServerWatch:
     @property
     def is_streaming(self) -> bool:
         """Whether any response is being streamed."""
-        return self._streaming > 0
+        return any(one.has_response for one in self._pending)
 
     @property
     def why_lost(self) -> str:
@@ -65,20 +65,25 @@ class ServerWatch:
         """Since when requests have waited without any output, or infinity. Requests that stalled and left still count."""
         return max(self._owed_since, self.last_output_at)
 
-    @contextlib.contextmanager
-    def pending_request(self, characters: int = 0) -> Iterator[PendingRequest]:
-        """Mark a request with a prompt of this length as waiting on the server while the `with` block runs."""
-        request = PendingRequest(self._now(), 0.0 if self._ttft is None else self._ttft.prefill_limit_s(characters))
+    @property
+    def silent_s(self) -> float:
+        """For how long the server has sent nothing, not counting times without a pending request."""
+        return self._now() - self._last_activity_at
+
+    def begin_request(self, characters: int) -> PendingRequest:
+        """Mark a request with a prompt of this length as waiting on the server, until `end_request`."""
+        request = PendingRequest(self._now(), 0.0 if self.ttft is None else self.ttft.prefill_limit_s(characters))
         if not self._pending:  # silence is measured from here
             self._last_activity_at = request.sent_at
         self._owed_since = min(self._owed_since, request.sent_at)
         self._pending.add(request)
-        try:
-            yield request
-        finally:
-            self._pending.remove(request)
-            if not (self._pending or self._has_stalled):
-                self._owed_since = math.inf
+        return request
+
+    def end_request(self, request: PendingRequest) -> None:
+        """Record that a request no longer waits on the server. Idempotent."""
+        self._pending.discard(request)
+        if not (self._pending or self._has_stalled):
+            self._owed_since = math.inf
 
     def prefills_due_at(self) -> float:
         """Return the time until which a pending request's prefill may hold up all output."""
@@ -89,15 +94,6 @@ class ServerWatch:
         since = self.owes_output_since if self._pending else self.last_output_at
         worked_until = min(self._last_work_at, since + self._server.timeout_s / 2)
         return max(self.prefills_due_at(), max(since, worked_until) + self._min_stall_s)
-
-    @contextlib.contextmanager
-    def streaming_response(self) -> Iterator[None]:
-        """Mark the model server as streaming a response while the `with` block runs."""
-        self._streaming += 1
-        try:
-            yield
-        finally:
-            self._streaming -= 1
 
     def record_activity(self) -> None:
         """Record that the server sent something, such as response headers."""
@@ -128,11 +124,10 @@ class ServerWatch:
         if not self._lost.done():
             self._lost.set_result(why)
 
-    async def wait_lost(self, meanwhile: Callable[[], None]) -> str:
+    async def wait_lost(self) -> str:
         """Monitor the model server until it is considered dead, and return the reason.
 
-        The server is health-checked whenever it has pending requests but sends nothing. The callback `meanwhile` runs on every monitoring
-        tick.
+        The server is health-checked whenever it has pending requests but sends nothing.
         """
         pause_s = self._server.check_timeout_s / CHECKS_PER_TIMEOUT
         failed_probes = 0
@@ -140,16 +135,14 @@ class ServerWatch:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     return await asyncio.shield(self._lost)
-            meanwhile()
             is_failed = self._is_silent(pause_s) and not await self._responds(2 * pause_s) and self._is_silent(pause_s)
             failed_probes = failed_probes + 1 if is_failed else 0
             if failed_probes >= PROBES:
-                silent_s = self._now() - self._last_activity_at
-                self.mark_lost(f"{self._server} accepts requests but has not responded for {silent_s:.0f} s")
+                self.mark_lost(f"{self._server} accepts requests but has not responded for {self.silent_s:.0f} s")
         return self._lost.result()
 
     def _is_silent(self, for_s: float) -> bool:
-        return bool(self._pending) and self._now() - self._last_activity_at >= for_s
+        return bool(self._pending) and self.silent_s >= for_s
 
     async def _responds(self, within_s: float) -> bool:
         """Return whether the server responds to GET /models in time, with any status."""

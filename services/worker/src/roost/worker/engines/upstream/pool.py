@@ -1,6 +1,6 @@
 """Kept-alive HTTP/1.1 connections to one model server, parsed by httptools.
 
-This client takes under 0.1 ms of CPU per request, whereas httpx takes about 2 ms. It does only what forwarding needs: no proxies and no
+This client takes under 0.1 ms of CPU per request, whereas httpx takes about 2 ms. It does only what inference needs: no proxies and no
 redirects.
 """
 
@@ -25,6 +25,7 @@ LAST_BYTES_S: Final = 0.5  # for the end of a response after its last event, so 
 BATCH_S: Final = 0.005
 BATCH_MIN_RESPONSES: Final = 8
 _JOIN_BELOW_BYTES: Final = 32 * 1024
+_IDENTITY: Final = ("accept-encoding", "identity")  # compression does not pay for streamed tokens
 
 
 class ConnectFailed(Exception):
@@ -184,7 +185,7 @@ class ConnectionPool:
         parts = urlsplit(url)
         self._host, self._port = parts.hostname or "", parts.port or (80 if tls is None else 443)
         self._tls = tls
-        self._fixed = _header_lines((("host", parts.netloc.rpartition("@")[2].encode("idna").decode()), *headers))
+        self._fixed = _header_lines((("host", parts.netloc.rpartition("@")[2].encode("idna").decode()), _IDENTITY, *headers))
         self._loop = asyncio.get_running_loop()
         self._idle: list[_Connection] = []
         self._batch: list[Exchange] = []

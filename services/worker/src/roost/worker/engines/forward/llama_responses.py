@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from roost.worker.engines.http.request_rewrite import UpstreamBody
-from roost.worker.engines.http.response_relay import ResponseRelay
+from roost.worker.engines.forward.response_relay import ResponseRelay
+from roost.worker.engines.upstream.request_body import UpstreamBody
 
 # A quote inside a JSON string is escaped, so generated text cannot match these.
 _FINISH_REASON: Final = b'"finish_reason":'

@@ -1,0 +1,63 @@
+"""The table of which finish reasons are failures, and when another server may continue a stream. Gateways and workers share it.
+
+A *continuation* appends the text already sent to the prompt, and is used only where it is known to be right: the request, the server and
+the output so far (plain text, without tool calls or reasoning) must all allow it. Any other stream can only be rerun from its start.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from typing import Final
+
+from roost.cluster.model_spec import LLAMA_SERVER
+from roost.relay.routes import CHAT, COMPLETIONS, Route
+
+
+class Continues(enum.Flag):
+    """The APIs on which a model server can continue a half-finished response."""
+
+    NOTHING = 0
+    COMPLETIONS = enum.auto()  # it applies no chat template to a prompt, unlike Ollama
+    CHATS = enum.auto()  # it honours `continue_final_message`
+    BOTH = COMPLETIONS | CHATS
+
+
+# Keyed by `owned_by` in the server's model list. llama.cpp continues a chat only with some flags and templates.
+CONTINUES_BY_OWNER: Final[Mapping[str, Continues]] = {"vllm": Continues.BOTH, "sglang": Continues.BOTH, "llamacpp": Continues.COMPLETIONS}
+
+# Any other field may keep state across the response: a grammar restarts, and a tool or reasoning parser holds text back.
+_STATELESS_FIELDS: Final = frozenset(
+    {
+        "cache_prompt", "cache_salt", "frequency_penalty", "ignore_eos", "logit_bias", "metadata", "min_p", "model", "n",
+        "presence_penalty", "priority", "prompt_cache_key", "repeat_penalty", "repetition_penalty", "safety_identifier", "seed",
+        "service_tier", "stop_token_ids", "store", "stream", "stream_options", "temperature", "top_k", "top_p", "user",
+    }
+)  # fmt: skip
+# A continuation must rewrite these or, for `stop`, check them with `continues_at_stop_strings`.
+REWRITTEN_FIELDS: Final = frozenset({"max_completion_tokens", "max_tokens", "messages", "prompt", "stop"})
+
+_FAILURES: Final = frozenset(
+    {"error", "abort", "aborted", "cancelled", "canceled", "timeout", "network_error", "insufficient_system_resource", "unload"}
+)
+
+
+def is_failure(finish_reason: object) -> bool:
+    """Return whether a response with this finish reason is incomplete. An unknown reason counts as a normal end."""
+    return isinstance(finish_reason, str) and finish_reason.lower() in _FAILURES
+
+
+def request_continues(fields: AbstractSet[str], last_role: str = "") -> bool:
+    """Return whether a request that sets `fields` may be continued. A chat that ends with the assistant's message continues it already."""
+    return fields <= _STATELESS_FIELDS and last_role != "assistant"
+
+
+def server_continues(continues: Continues, route: Route) -> bool:
+    """Return whether a server with these abilities can continue a response on `route`."""
+    return (route is CHAT and Continues.CHATS in continues) or (route is COMPLETIONS and Continues.COMPLETIONS in continues)
+
+
+def continues_at_stop_strings(engine: str) -> bool:
+    """Return whether an engine holds back whole tokens for a partial stop string. vLLM holds back characters, and may end inside one."""
+    return engine == LLAMA_SERVER

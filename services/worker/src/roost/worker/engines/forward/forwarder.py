@@ -1,0 +1,131 @@
+"""Proxy HTTP requests to one model server."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
+from roost.cluster.model_spec import ModelSpec
+from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
+from roost.relay.routes import COMPLETIONS, ModelIn, StreamFormat, Task
+from roost.relay.stream_rules import server_continues
+from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
+from roost.worker.engines.forward.server_quirks import quirk_fields, relay_for
+from roost.worker.engines.interface import NO_CHAT_TEMPLATE, Finished, FinishReason, GenerationEvent, PrefillDone, Resume
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.upstream.client import Call, UpstreamClient
+from roost.worker.engines.upstream.errors import relayed_error
+from roost.worker.engines.upstream.request_body import UpstreamBody
+from roost.worker.engines.upstream.slots import NO_SLOTS
+from roost.worker.engines.upstream.sse import StreamBroken, prompt_token_s
+
+CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
+SLOT_PROMPT_BYTES: Final = 256 * 1024  # compared to find the slot that has a prompt's prefix cached
+_FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
+
+
+class Forwarder:
+    """Proxies one model's HTTP requests to its server."""
+
+    def __init__(self, spec: ModelSpec, client: UpstreamClient, traits: ServerTraits) -> None:
+        self._spec = spec
+        self._client = client
+        self._server = client.server
+        self._traits = traits
+
+    async def forward(self, request: UpstreamBody, request_id: str, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """Proxy a request. See `Forwarding.forward`."""
+        can_continue = request.http.can_continue and server_continues(self._traits.continues, request.route)
+        if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
+            resume = None
+        async with self._client:
+            with ServerRequest(self._client, self._traits, self._slot_text(request)) as running:
+                call = running.call = await self._start(request, request_id, resume, running)
+                relay, has_started = call.parser, False
+                with call:
+                    while not (call.is_ended or running.is_exporting):
+                        call.may_stall_midway = can_continue and relay.is_plain_text
+                        counted = relay.events
+                        events = await call.read()
+                        if events and has_started:
+                            yield HttpChunk(events, relay.events - counted, True, is_plain_text=relay.is_plain_text)
+                        elif events:
+                            self._check_streaming(request)
+                            has_started, call.park_key = True, None
+                            why = "" if resume is None else "the response was continued from its text"
+                            yield PrefillDone(0, why, running.has_kv_cache, running.exporter if can_continue else None, can_continue)
+                            headers = _public_headers(call.exchange.headers)
+                            yield HttpChunk(events, relay.events - counted, True, 200, headers, resume is not None, relay.is_plain_text)
+                        elif call.is_stalled:
+                            yield stalled(self._client)
+                if running.is_exporting and not (relay.is_over or relay.is_whole):
+                    yield await running.export(len(request.http.body) // 4 + relay.events)
+                    return
+            for chunk in await self._final_chunks(request, call):
+                yield chunk
+        yield _finished(relay, resume)
+
+    def _slot_text(self, request: UpstreamBody) -> str | None:
+        """Return the text by which to choose the request's slot, or None to leave that to the server."""
+        takes_slot = self._traits.slots is not NO_SLOTS and request.route.stream is StreamFormat.OPENAI and request.is_one_generation
+        return request.prompt_start(SLOT_PROMPT_BYTES) if takes_slot else None
+
+    async def _start(self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest) -> Call[ResponseRelay]:
+        """Send the request, or find the call that its earlier attempt left."""
+        http, route, server = request.http, request.route, self._server
+        if route.task is Task.GENERATE and route is not COMPLETIONS and not self._traits.can_chat:
+            raise InvalidField("messages", NO_CHAT_TEMPLATE)
+        quirks = quirk_fields(request, self._spec.preset, server.owner)
+        relay = relay_for(request, self._spec, server.owner)
+        await running.restore(resume)
+        body = request.encode(server.model, {**running.fields, **quirks}, None if resume is None else (resume.text, resume.first_index))
+        key = request_id, body
+        call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(
+            route, HttpRequest(http.path, body, request.headers, http.method, http.is_stream), request_id, relay
+        )
+        call.park_key, call.is_single = key, route.stream is StreamFormat.OPENAI and request.is_one_generation
+        return call
+
+    def _check_streaming(self, request: UpstreamBody) -> None:
+        if not request.http.is_stream and request.route.stream is StreamFormat.OPENAI:
+            raise NotServedHere(f"{self._server} streams even when not asked to", "call Generate")
+
+    async def _final_chunks(self, request: UpstreamBody, call: Call[ResponseRelay]) -> list[HttpChunk]:
+        """Finish a response. Return its body in chunks unless it was streamed. Raises if it is truncated or the server failed."""
+        relay, whole, owner = call.parser, call.result(), self._client.owner
+        if whole is None:
+            if not relay.is_whole:
+                raise EngineFailed(self._spec.name, "the server ended the stream before the response was complete")
+            owner.record_success()
+            return []
+        status, headers, body = whole
+        if not 200 <= status < 300:
+            status, body = relayed_error(self._spec, status, headers, body)
+            await owner.diagnose(None)
+        else:
+            if not header_of(headers, "inference-header-content-length"):  # that header counts the bytes of the JSON before the tensors
+                try:
+                    body = relay.whole_body(body, "model_name" if request.route.model_in is ModelIn.PATH else "model")
+                except StreamBroken as error:
+                    raise EngineFailed(self._spec.name, f"the server reported an error with status {status}: {error}") from error
+                body = packed_embeddings(body) if request.wants_base64 else body
+            owner.record_success()
+        first = HttpChunk(body[:CHUNK_BYTES], max(0, relay.completion_tokens), False, status, _public_headers(headers))
+        return [first, *(HttpChunk(body[at : at + CHUNK_BYTES]) for at in range(CHUNK_BYTES, len(body), CHUNK_BYTES))]
+
+
+def _public_headers(headers: Headers) -> Headers:
+    return tuple([one for one in headers if one[0] not in PRIVATE_RESPONSE_HEADERS and not one[0].startswith("access-control-")])
+
+
+def _finished(relay: ResponseRelay, resume: Resume | None) -> Finished:
+    """Build the final event with token usage. After a failover, count the earlier output as completion tokens, not as prompt tokens."""
+    earlier = 0 if resume is None else resume.first_index
+    return Finished(
+        _FINISH_REASONS.get(relay.finish_reason, FinishReason.STOP),
+        max(0, relay.prompt_tokens - earlier),
+        earlier + (relay.events if relay.completion_tokens < 0 else relay.completion_tokens),
+        prompt_token_s(relay.timings),
+    )

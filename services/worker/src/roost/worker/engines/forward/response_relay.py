@@ -1,0 +1,64 @@
+"""Relay a model server's response under the model name that the client used. No IO."""
+
+from __future__ import annotations
+
+import struct
+
+import msgspec
+from msgspec import Raw
+
+from roost.cluster.errors import InvalidField
+from roost.relay.json_fields import join_object, raw, split_object, value_of
+from roost.relay.routes import StreamFormat
+from roost.worker.engines.upstream.sse import Event, StreamParser
+
+
+class ResponseRelay(StreamParser):
+    """Parses one response, and replaces the server's name for the model with `model`."""
+
+    def __init__(self, model: str, stream_format: StreamFormat) -> None:
+        super().__init__(stream_format)
+        self._model = raw(model)
+
+    def whole_body(self, body: bytes, model_field: str) -> bytes:
+        """Rewrite a response that was not streamed. Return a non-JSON body unchanged. Raises StreamBroken if it is a failure."""
+        fields = self.check_whole(body)
+        if fields is None or model_field not in fields or fields[model_field] == self._model:
+            return body
+        fields[model_field] = self._model
+        return join_object(fields)
+
+    def _output(self, event: Event, data: bytes) -> bytes:
+        if event.model == self._model and not (event.message or event.response):
+            return data
+        if event.model and data.count(event.model) == 1:
+            return data.replace(event.model, self._model)
+        if not (event.model or event.message or event.response):
+            return data
+        try:
+            fields = split_object(data)
+        except InvalidField:
+            return data
+        if event.model:
+            fields["model"] = self._model
+        for name in ("message", "response") if self._format is not StreamFormat.OPENAI else ():
+            inner = value_of(fields, name, dict[str, Raw]) or {}
+            self._count(value_of(inner, "usage", dict))
+            if "model" in inner:
+                fields[name] = raw({**inner, "model": self._model})
+        return join_object(fields)
+
+
+def packed_embeddings(body: bytes) -> bytes:
+    """Re-encode a response's embeddings as base64, for a server that ignored `encoding_format`. Some SDKs misread float lists there."""
+    try:
+        fields = split_object(body)
+        entries = value_of(fields, "data", list[dict[str, Raw]]) or []
+        if not entries or bytes(memoryview(entries[0]["embedding"])[:1]) != b"[":
+            return body
+        for entry in entries:
+            numbers = msgspec.json.decode(entry["embedding"], type=list[float])
+            entry["embedding"] = raw(struct.pack(f"<{len(numbers)}f", *numbers))  # msgspec writes bytes as base64
+    except (InvalidField, KeyError, OverflowError, msgspec.DecodeError):
+        return body
+    return join_object({**fields, "data": raw(entries)})

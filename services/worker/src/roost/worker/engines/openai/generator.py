@@ -1,0 +1,192 @@
+"""The `Generate` RPC's adapter over the upstream client: build a request from a prompt, and turn the response into tokens."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import replace
+from typing import Final
+
+from roost.cluster.chat import Chat, Prompt, text_of_prompt
+from roost.cluster.embedding import Embedding
+from roost.cluster.errors import EngineFailed, InvalidField
+from roost.cluster.model_spec import ModelSpec
+from roost.relay.messages import Headers, HttpRequest
+from roost.relay.routes import EMBEDDINGS, Route
+from roost.worker.engines.interface import (
+    NO_EMBEDDINGS,
+    PREFILL_PROGRESS_S,
+    Finished,
+    FinishReason,
+    GeneratedToken,
+    GenerationEvent,
+    PrefillDone,
+    PrefillProgress,
+    Resume,
+    Sampling,
+)
+from roost.worker.engines.openai.chunks import Chunk, ChunkParser
+from roost.worker.engines.openai.dialects import Dialect, UpstreamRequest
+from roost.worker.engines.openai.embedding import embedding_body, read_embeddings
+from roost.worker.engines.openai.option_support import RejectedOptions
+from roost.worker.engines.openai.rerun import SentPrefix
+from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
+from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
+from roost.worker.engines.upstream.client import Call, P, UpstreamClient
+from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
+from roost.worker.engines.upstream.sse import StreamParser
+
+_END: Final = Chunk(is_done=True)
+
+
+class _Generation(ChunkParser):
+    """The state of one generation. It is its call's parser, so a retry that reattaches to the call goes on where it stopped."""
+
+    def __init__(self, model: str, request: UpstreamRequest, sampling: Sampling, resume: Resume | None) -> None:
+        super().__init__()
+        self.request = request
+        self.has_begun, self.reported_at = False, 0.0
+        self.next_index = 0 if resume is None else resume.first_index
+        self.prefill = Chunk()  # the last report of prefill progress
+        self._resume = resume
+        self._sent_prefix = None if resume is None or request.can_continue or not self.next_index else SentPrefix(resume)
+        max_tokens = sampling.max_tokens - (self.next_index if self._sent_prefix is None else 0)
+        self.tokens = ResponseParser(model, replace(sampling, max_tokens=max_tokens), request.sent_text)
+
+    def take_events(self, now: float, running: ServerRequest, *, is_last: bool = False) -> list[GenerationEvent]:
+        """Return the events of the chunks that have arrived. Raises EngineFailed if the response ends too early."""
+        events: list[GenerationEvent] = []
+        for chunk in (*self.take(), _END) if is_last else self.take():
+            if chunk.prefill_total:
+                self.prefill = chunk
+                if now - self.reported_at >= PREFILL_PROGRESS_S:
+                    self.reported_at = now
+                    events.append(PrefillProgress(chunk.prefill_done, chunk.prefill_total))
+                continue
+            if not self.has_begun:
+                self.has_begun, request = True, self.request
+                uses_kv_cache = running.has_kv_cache and self.prefill.prefill_cached > self.prefill.prefill_total / 2
+                events.append(PrefillDone(0, request.approximate_because, uses_kv_cache, running.exporter, request.can_continue))
+            events += self._new_tokens(chunk)
+        return events
+
+    def _new_tokens(self, chunk: Chunk) -> list[GeneratedToken]:
+        """Return the tokens in this chunk, without those that the client already received before a failover."""
+        tokens, sent = [] if self.tokens.is_over else self.tokens.take(chunk), self._sent_prefix
+        tokens = tokens if sent is None else [new for token in tokens if (new := sent.strip(token)) is not None]
+        self.next_index += len(tokens)
+        return tokens
+
+    def finished(self) -> Finished:
+        """Return the final event, with the token counts of the whole generation."""
+        if self._sent_prefix is None:
+            return usage_after_resume(self.tokens.finished(), self._resume)
+        self._sent_prefix.check_complete()
+        return self.tokens.finished()
+
+
+class Generator:
+    """Runs one model's generations and embeddings on its server. A request is sent again without options that the server rejects."""
+
+    def __init__(self, spec: ModelSpec, client: UpstreamClient, traits: ServerTraits, dialect: Dialect) -> None:
+        self._spec = spec
+        self._client = client
+        self._traits = traits
+        self._dialect = dialect
+        self._rejected_options: defaultdict[str, RejectedOptions] = defaultdict(RejectedOptions)  # by path
+
+    async def generate(self, prompt: Prompt, sampling: Sampling, resume: Resume | None) -> AsyncGenerator[GenerationEvent, None]:
+        """Stream a generation, treating each chunk as one token. Token ids come only from llama-server's /completion."""
+        if not prompt:
+            raise InvalidField("prompt", "is empty; there is nothing to continue")
+        client, request = self._client, self._dialect.build_request(prompt, sampling, resume)
+        if resume is not None and resume.first_index >= sampling.max_tokens:  # all tokens were sent, but not the final event
+            yield PrefillDone(0, request.approximate_because)
+            yield Finished(FinishReason.LENGTH)
+            return
+        async with client:
+            with ServerRequest(client, self._traits, text_of_prompt(prompt)) as running:
+                await running.restore(resume)
+                while True:
+                    call = running.call = self._start(prompt, sampling, _Generation(client.name, request, sampling, resume), running)
+                    run = call.parser
+                    with call:
+                        while not (call.is_ended or run.tokens.is_over or running.is_exporting):
+                            await call.read()
+                            if call.is_stalled:
+                                call.park_key = sampling.request_id, prompt, sampling, run.next_index
+                                yield stalled(client)
+                            for event in run.take_events(client.now(), running):
+                                yield event
+                    if running.is_exporting and not (run.tokens.is_over or run.tokens.is_complete):
+                        yield await running.export(run.prefill.prefill_total + run.next_index)
+                        return
+                    if run.tokens.is_over or self._read_end(call, request):
+                        break
+            for event in run.take_events(client.now(), running, is_last=True):
+                yield event
+        client.owner.record_success()
+        yield run.finished()
+
+    def _start(self, prompt: Prompt, sampling: Sampling, run: _Generation, running: ServerRequest) -> Call[_Generation]:
+        """Send the request, or find the call that its earlier attempt left."""
+        call: Call[_Generation] = self._client.reattach((sampling.request_id, prompt, sampling, run.next_index)) or self._send(
+            run.request.route, run.request.body, running.fields, sampling.request_id, run
+        )
+        call.is_single, call.may_stall_midway = True, not (isinstance(prompt, Chat) and "tools" in prompt.option_values())
+        call.parser.has_begun, call.parser.reported_at = False, self._client.now()
+        return call
+
+    def _read_end(self, call: Call[_Generation], request: UpstreamRequest) -> bool:
+        """Check how a call ended, and parse its response if that was not streamed. Return False if the request should be sent again."""
+        if (whole := call.result()) is None:
+            return True
+        if not self._is_accepted(request.route, request.body, whole):
+            return False
+        call.parser.feed_whole(whole[2])
+        if call.parser.broken:
+            raise EngineFailed(self._spec.name, f"the server reported an error with status {whole[0]}: {call.parser.broken}")
+        return True
+
+    async def embed(self, embedding: Embedding, request_id: str) -> AsyncGenerator[GenerationEvent, None]:
+        """Compute embeddings. See `Embedder.embed`."""
+        client, key, whole = self._client, (request_id, embedding), None
+        body = embedding_body(client.server.model, embedding)
+        async with client:
+            while whole is None or not self._is_accepted(EMBEDDINGS, body, whole):
+                parser = StreamParser(EMBEDDINGS.stream)
+                call = client.reattach(key) or self._send(EMBEDDINGS, body, client.server.fields or {}, request_id, parser)
+                call.park_key, call.may_stall = key, True
+                with call:
+                    while not call.is_ended:
+                        await call.read()
+                        if call.is_stalled:
+                            yield stalled(client)
+                whole = call.result() or (200, (), b"")
+            try:
+                tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs))
+            except ValueError as error:
+                raise EngineFailed(self._spec.name, f"the response of {client.server} cannot be read: {error}") from error
+        client.owner.record_success()
+        for event in (PrefillDone(prompt_tokens), *tokens, Finished(FinishReason.STOP, completion_tokens=0)):
+            yield event
+
+    def _send(self, route: Route, body: Mapping[str, object], fields: Mapping[str, object], request_id: str, parser: P) -> Call[P]:
+        body = self._rejected_options[route.path].adapt(body)
+        if "lora_path" in body:  # SGLang would select an adapter by it
+            raise InvalidField("lora_path", "is set by Roost; leave it out")
+        encoded = json.dumps({**body, **fields}, ensure_ascii=False).encode(errors="replace")
+        return self._client.call(route, HttpRequest(route.path, encoded, is_stream=route is not EMBEDDINGS), request_id, parser)
+
+    def _is_accepted(self, route: Route, body: Mapping[str, object], response: tuple[int, Headers, bytes]) -> bool:
+        """Return True for a success, and False if the server rejected an option that the next attempt omits. Raises any other error."""
+        if 200 <= response[0] < 300:
+            return True
+        error = error_for_response(self._spec, *response)
+        if route is EMBEDDINGS and response[0] in NO_SUCH_ROUTE:
+            raise InvalidField("input", NO_EMBEDDINGS) from error
+        options = self._rejected_options[route.path]
+        if options.learn(options.adapt(body), error):
+            return False
+        raise error

@@ -1,0 +1,131 @@
+"""Read a model server's error, and decide whether it goes to the client or is a reason to try another worker. No IO."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from email.utils import parsedate_to_datetime
+from typing import Final
+
+from roost.cluster.errors import EngineFailed, InvalidField, NoCapacity, RoostError
+from roost.cluster.model_spec import LLAMA_SERVER, ModelSpec
+from roost.relay.messages import Headers, header_of
+
+NO_SUCH_ROUTE: Final = (404, 405, 501)
+RETRY_AFTER_S: Final = 1.0  # for a busy server that sends no Retry-After
+MIN_RETRY_AFTER_S: Final = 0.1  # an error with 0 would carry no RetryInfo, which means "do not retry"
+MAX_RETRY_AFTER_S: Final = 3600.0
+
+_WRONG_ROUTE: Final = "Did you mean to use v1/"  # in OpenAI's 404 for a completion request to a chat-only model
+_BUSY: Final = (429, 503, 529)  # 529 is Anthropic's
+# Messages with which llama-server returns 500 for a client's mistake: oversized embedding inputs, images and malformed JSON.
+_TOO_LARGE: Final = "too large to process"
+_CLIENT_ERRORS: Final = ("input is not supported", "Failed to parse messages", "Failed to parse tools", "[json.exception.", _WRONG_ROUTE)
+_RELAYED: Final = frozenset({404, 405, 406, 409, 410, 411, 412, 414, 415, 416, 451})  # beside those that `error_for_status` calls invalid
+_TOO_LONG: Final = re.compile(
+    r"context (length|size|window)|(prompt|input|messages?)\b[^.]{0,40} too (long|large)|too many (input )?tokens|maximum model length",
+    re.IGNORECASE,
+)
+
+
+def context_setting(spec: ModelSpec) -> str:
+    """Name what limits the model's context, for an error message."""
+    return "the model's training, or the worker's --memory" if spec.grows_context else "limits.context_tokens in models.toml"
+
+
+def error_for_status(spec: ModelSpec, status: int, message: str, retry_after_s: float = RETRY_AFTER_S) -> RoostError:
+    """Map a server's error status and message to a Roost error."""
+    what = f"the server returned {status}: {message}" if message else f"the server returned {status}"
+    is_too_large = status == 413 or _TOO_LARGE in message
+    if is_too_large or status in (400, 422, 501) or any(phrase in message for phrase in _CLIENT_ERRORS):
+        is_length = is_too_large or any(word in message.lower() for word in ("context", "too long", "length", "exceed"))
+        if spec.engine == LLAMA_SERVER and "context size" in message:
+            what += f": {context_setting(spec)}"
+        return InvalidField("prompt" if is_length else "request", what)
+    if status in _BUSY:
+        return NoCapacity(f"{spec.name}: {what}", retry_after_s)
+    if status in (401, 403):
+        named = spec.options.get("api_key_env")
+        hint = f"check the key in the environment variable {named}" if named else "set options.api_key_env to the API key's variable"
+        return EngineFailed(spec.name, f"{what}; {hint}")
+    return EngineFailed(spec.name, what)
+
+
+def retry_after_s(headers: Mapping[str, str]) -> float:
+    """Return the Retry-After header in seconds. An HTTP date is taken relative to the Date header."""
+    value = headers.get("retry-after", "")
+    try:
+        seconds = float(value)
+    except ValueError:
+        seconds = _seconds_between(headers.get("date", ""), value)
+    if not 0 <= seconds < math.inf:
+        return RETRY_AFTER_S
+    return min(max(seconds, MIN_RETRY_AFTER_S), MAX_RETRY_AFTER_S)
+
+
+def _seconds_between(earlier: str, later: str) -> float:
+    """Return the seconds between two HTTP dates, or infinity if either is invalid."""
+    try:
+        return (parsedate_to_datetime(later) - parsedate_to_datetime(earlier)).total_seconds()
+    except (ValueError, TypeError, IndexError, OverflowError):
+        return math.inf
+
+
+def error_text(response: object) -> str:
+    """Return the message of an error response in any of the common formats."""
+    if isinstance(response, dict):
+        inner = response.get("error", response)
+        if isinstance(inner, dict):
+            inner = inner.get("message") or inner.get("detail") or inner
+        return str(inner)[:500]
+    return str(response)[:500]
+
+
+def is_html(content_type: str) -> bool:
+    """Return whether a response is an HTML page, such as a login form."""
+    return content_type.lower().startswith(("text/html", "application/xhtml+xml"))
+
+
+def read_error(headers: Headers, body: bytes) -> tuple[object, str]:
+    """Return an error response's parsed JSON, or None, and its message."""
+    try:
+        parsed = json.loads(body)
+    except (ValueError, RecursionError):
+        location = header_of(headers, "location")
+        return None, body[:500].decode("utf-8", "replace").strip() or (f"redirected to {location[:500]}" if location else "")
+    return parsed, error_text(parsed)
+
+
+def error_for_response(spec: ModelSpec, status: int, headers: Headers, body: bytes) -> RoostError:
+    """Map a server's error response to a Roost error."""
+    return error_for_status(spec, status, read_error(headers, body)[1], retry_after_s(dict(headers)))
+
+
+def relayed_error(spec: ModelSpec, status: int, headers: Headers, body: bytes) -> tuple[int, bytes]:
+    """Return the status and body for the client. Raises NoCapacity if the server is busy, and EngineFailed if it is at fault.
+
+    The error is relayed with 2 changes. llama.cpp's 500 for a malformed request becomes 400. An error that says in words that the prompt is
+    too long gets the code `context_length_exceeded`, which tells agent clients to shorten their conversation.
+    """
+    parsed, message = read_error(headers, body)
+    error = error_for_status(spec, status, message, retry_after_s(dict(headers)))
+    if not isinstance(error, InvalidField) and status not in _RELAYED:
+        raise error
+    details = parsed.get("error", parsed) if isinstance(parsed, dict) else None
+    if isinstance(details, dict) and not isinstance(details.get("code"), str) and _TOO_LONG.search(message):
+        details["code"] = "context_length_exceeded"
+        if spec.engine == LLAMA_SERVER:
+            details["message"] = f"{message} ({context_setting(spec)}; options.batch_tokens for embeddings)"
+        body = json.dumps(parsed).encode()
+    return 400 if status == 500 else status, body
+
+
+def status_in_event(error: object) -> int:
+    """Return the status of an error that a server sent as the first event of a stream, as TGI does for invalid requests, or else 502."""
+    if isinstance(error, dict):
+        for name in ("http_status_code", "status_code", "status", "code"):
+            if type(error.get(name)) is int and 400 <= error[name] < 600:
+                return int(error[name])
+    return 502

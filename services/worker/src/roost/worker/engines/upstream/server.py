@@ -1,0 +1,59 @@
+"""The address and timeouts of a model server. No IO."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from roost.cluster.model_spec import ModelSpec
+from roost.flow import config
+from roost.relay.messages import Headers
+
+DEFAULT_TIMEOUT_S: Final = config.DEFAULT_TIMEOUT_S  # the longest silence; some servers load the model first
+DEFAULT_FIRST_OUTPUT_TIMEOUT_S: Final = 3600.0  # a response that is not streamed is silent until its end
+DEFAULT_CHECK_TIMEOUT_S: Final = 5.0  # even a busy server lists its models in milliseconds
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """The address of an OpenAI-compatible server, parsed from a model's `source` setting such as "http://HOST:PORT/v1#MODEL"."""
+
+    base_url: str
+    model: str
+    timeout_s: float
+    check_timeout_s: float
+    lists_all: bool
+    request_query: str = ""  # appended to the URL of each inference request
+    fields: Mapping[str, object] | None = None  # set in the body of each inference request, to select a LoRA adapter or none
+    owner: str = ""  # `owned_by` in the server's model list, such as "vllm"
+    first_output_timeout_s: float = DEFAULT_FIRST_OUTPUT_TIMEOUT_S  # replaces `timeout_s` until a request's first output
+
+    @classmethod
+    def of(cls, spec: ModelSpec, source: str = "") -> Server:
+        """Parse the server's address and options from a model's configuration. `source` overrides the configured URL."""
+        url, _, model = (source or spec.source).partition("#")
+        return cls(
+            base_url=url.rstrip("/"),
+            model=model,
+            timeout_s=float(spec.options.get("timeout_s", DEFAULT_TIMEOUT_S)),
+            check_timeout_s=float(spec.options.get("check_timeout_s", DEFAULT_CHECK_TIMEOUT_S)),
+            first_output_timeout_s=float(spec.options.get("timeout_s", DEFAULT_FIRST_OUTPUT_TIMEOUT_S)),
+            lists_all=spec.options.get("listing", "complete") == "complete",
+        )
+
+    def __str__(self) -> str:
+        """Return the URL without credentials."""
+        scheme, _, rest = self.base_url.partition("://")
+        return f"{scheme}://{rest.rpartition('@')[2]}"
+
+    @property
+    def root_url(self) -> str:
+        """The base URL without /v1, for the server's native routes."""
+        return self.base_url.removesuffix("/v1")
+
+
+def request_id_header(request_id: str) -> Headers:
+    """Return the X-Request-Id header, or no header if the id is not a valid header value."""
+    is_fit = request_id.isascii() and request_id.isprintable() and request_id == request_id.strip()
+    return (("x-request-id", request_id),) if request_id and is_fit else ()
