@@ -1,6 +1,6 @@
 """The cost of the request path: Roost, smg and nginx take turns in front of one stand-in model server.
 
-`bench_request_path.py [--smg PROGRAM] [--nginx PROGRAM] [--rounds 3] [--seconds 4]`. Linux only. The figures are the CPU time of all of a
+`bench_request_path.py [--smg PROGRAM] [--nginx PROGRAM] [--baseline PYTHON]`. Linux only. The figures are the CPU time of all of a
 router's processes (for Roost: gateway, coordinator and worker), and the time to the first token. Each is the median of the rounds.
 Install smg in an environment of its own. A peer that is not found is left out.
 """
@@ -186,7 +186,7 @@ def process(log: Path, *command: object) -> Iterator[int]:
             child.terminate()
 
 
-def start_roost(stack: ExitStack, folder: Path, server: int, gateways: int = 1) -> tuple[int, list[int]]:
+def start_roost(stack: ExitStack, folder: Path, server: int, gateways: int = 1, python: str = sys.executable) -> tuple[int, list[int]]:
     """Start Roost with default settings, except for slots. Return the HTTP port and the process ids."""
     models, port, coordinator = folder / "models.toml", free_port(), free_port()
     models.write_text(f'[models.m]\nengine = "openai"\nsource = "http://{HOST}:{server}/v1#m"\nlimits = {{ parallel = 1024 }}\n')
@@ -197,13 +197,15 @@ def start_roost(stack: ExitStack, folder: Path, server: int, gateways: int = 1) 
         ("worker", "--port", free_port(), "--coordinator-port", coordinator, "--models", models, "--slots", 1024),
     ]
     return port, [
-        stack.enter_context(process(folder / "roost.log", sys.executable, "-m", f"roost.{name}", *flags, "--metrics-port", free_port()))
+        stack.enter_context(process(folder / "roost.log", python, "-m", f"roost.{name}", *flags, "--metrics-port", free_port()))
         for name, *flags in commands
     ]
 
 
 def start_routers(stack: ExitStack, folder: Path, server: int, options: argparse.Namespace) -> dict[str, tuple[int, list[int]]]:
     routers = {"Roost": start_roost(stack, folder, server, options.gateways)}
+    if options.baseline:
+        routers["baseline"] = start_roost(stack, folder, server, options.gateways, options.baseline)
     if shutil.which(options.smg):
         port = free_port()
         flags = ("--worker-urls", f"http://{HOST}:{server}", "--host", HOST, "--port", port, "--prometheus-port", free_port())
@@ -242,7 +244,8 @@ async def compare(routers: dict[str, tuple[int, list[int]]], options: argparse.N
         runs = [{name: await measure(*router, load, options.seconds) for name, router in routers.items()} for _ in range(options.rounds)]
         medians = {name: sorted(run[name] for run in runs)[len(runs) // 2] for name in routers}
         figures = ", ".join(f"{name} {figure:,.0f} µs" for name, (figure, _, _) in medians.items())
-        ratio = f"; {statistics.median(run['Roost'][0] / run['smg'][0] for run in runs):.1f} × smg" if "smg" in routers else ""
+        peers = [peer for peer in ("smg", "baseline") if peer in routers]
+        ratio = "".join(f"; {statistics.median(run['Roost'][0] / run[peer][0] for run in runs):.2f} × {peer}" for peer in peers)
         shares = " + ".join(f"{share:.0f}" for share in medians["Roost"][1])
         print(
             f"{load.name}: {figures}{ratio} (gateway + coordinator + worker CPU: {shares}; {medians['Roost'][2]:.0f} requests/s)",
@@ -266,6 +269,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--smg", default="smg", help="smg's program")
     parser.add_argument("--nginx", default="nginx", help="nginx's program")
+    parser.add_argument("--baseline", help="the Python of an environment with another version of Roost")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement")
     parser.add_argument("--only", default="", help="run only the loads with this word in their name")

@@ -169,8 +169,10 @@ class Generator:
             except ValueError as error:
                 raise EngineFailed(self._spec.name, f"the response of {client.server} cannot be read: {error}") from error
         client.owner.record_success()
-        for event in (PrefillDone(prompt_tokens), *tokens, Finished(FinishReason.STOP, completion_tokens=0)):
-            yield event
+        yield PrefillDone(prompt_tokens)
+        for token in tokens:
+            yield token
+        yield Finished(FinishReason.STOP, completion_tokens=0)
 
     def _send(self, route: Route, body: Mapping[str, object], fields: Mapping[str, object], request_id: str, parser: P) -> Call[P]:
         body = self._rejected_options[route.path].adapt(body)
