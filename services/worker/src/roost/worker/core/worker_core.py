@@ -565,7 +565,7 @@ class WorkerCore:
         Return `tenant`, or the default tenant if it is None.
         """
         if self.cache.fair is None:
-            self.cache.fair = FairLoads(self.cache.budget, self.expected.start_s)
+            self.cache.share_fairly(FairLoads(self.cache.budget, self.expected.start_s))
         return tenant or NO_TENANT
 
     def _displace_for(self, job: Job, now: float) -> None:

@@ -1,0 +1,123 @@
+"""Decide which of the loads that wait for memory start, wake a sleeping model, are rejected or cause evictions.
+
+Loads do not starve. If evicting idle models cannot free enough memory for the head of the queue, busy models drain: they finish their
+current requests (at most queue capacity + slots) and accept no more. The load at position n (from 0) thus gets its memory within n + 1
+rounds, each lasting at most one load plus those requests. New requests for a draining model join the end of the queue.
+Once requests have tenants, `FairLoads` reorders the queue between tenants and limits what each load may evict.
+"""
+
+from __future__ import annotations
+
+from roost.cluster.errors import ModelTooLarge, NoCapacity
+from roost.cluster.memory.pools import Holding
+from roost.placement.queueing.fairness import Tenant
+from roost.worker.core.cache.evictor import Evictor
+from roost.worker.core.cache.residency import CacheEffect, Residency, Stage, StartLoad
+from roost.worker.core.cache.sleep import larger, needs_of
+from roost.worker.core.cache.table import ResidencyTable, move_leases, reject_leases
+from roost.worker.core.fair.loads import FairLoads
+
+PINNED_RETRY_S = 5.0  # only an operator removes pins, so retrying sooner does not help
+
+
+class LoadPlanner:
+    """Serves the queue of loads in `table`. Call `plan` after every change that may let a load start."""
+
+    def __init__(self, table: ResidencyTable, evictor: Evictor) -> None:
+        self.fair: FairLoads | None = None
+        self._table = table
+        self._budget = table.budget
+        self._evictor = evictor
+
+    def plan(self, now: float) -> tuple[CacheEffect, ...]:
+        """Start queued model loads in order while they fit in memory, then evict models for the first load that does not fit."""
+        if not self._table.waiting and not self._table.draining and not self._budget.is_exceeded:
+            return ()
+        weightless = [
+            waiting for waiting in self._table.waiting.values() if _is_weightless(waiting) and waiting.name not in self._table.resident
+        ]
+        effects: list[CacheEffect] = [self._table.start_load(residency, (), now) for residency in weightless]  # these need no memory
+        draining: set[str] = set()
+        while self._table.waiting:
+            head, tenant = self._next_load(now)
+            if not self._advance(head, effects, now):
+                draining = self._evictor.free_memory(needs_of(head, self._table.resident.get(head.name)), head, tenant, effects, now)
+                break
+            started = self._table.resident.get(head.name)
+            if self.fair is not None and tenant is not None and started is not None and started.stage is Stage.LOADING:
+                self.fair.charge(started, tenant, now)
+        else:
+            if self._budget.is_exceeded:
+                draining = self._evictor.free_memory(Holding(0), None, None, effects, now)
+        for name in [each for each in self._table.draining if each not in draining and each not in self._table.waiting]:
+            self._table.set_draining(self._table.draining[name], is_draining=False)
+        return tuple(effects)
+
+    def check_fit(self, name: str, wanted: Holding) -> None:
+        """Raise ModelTooLarge or NoCapacity if no eviction could free the memory `wanted` and the model's port."""
+        if (error := self._budget.too_large(name, wanted)) is not None:
+            raise error
+        if (holder := self._table.port_holder(name)) is not None and holder.is_fixed:
+            why = "is pinned" if holder.is_pinned else "could not be unloaded"
+            raise NoCapacity(f"{name} needs port {holder.port} (options.port) of {holder.name}, which {why}", PINNED_RETRY_S)
+        if not self._budget.fits_beside(wanted, [each for each in self._table.resident.values() if each.is_fixed]):
+            pinned = f"{self._table.pinned_bytes} bytes of the memory budget of {self._budget.budget_bytes} bytes are pinned"
+            why = f"{name} takes {wanted.size_bytes} bytes and {pinned}"
+            stuck = ", ".join(each.name for each in self._table.resident.values() if each.is_stuck)
+            raise NoCapacity(f"{why}, or held by {stuck}, whose unload failed" if stuck else why, PINNED_RETRY_S)
+
+    def _next_load(self, now: float) -> tuple[Residency, Tenant | None]:
+        """Return the queued model load to start next, and the tenant to charge for its load time (None without tenants)."""
+        if self.fair is None:
+            return next(iter(self._table.waiting.values())), None
+        return self.fair.next_load(self._table.waiting, self._table.resident, now)
+
+    def _advance(self, head: Residency, effects: list[CacheEffect], now: float) -> bool:
+        """Try to start the next queued model load, `head`. Return False if it must keep waiting for memory.
+
+        A model that can never fit is rejected. If the model is still in memory, its requests use it without a new load.
+        """
+        resident = self._table.resident.get(head.name)
+        if resident is not None and resident.stage is Stage.READY and (not self._budget.is_exceeded or resident.is_fixed):
+            self._table.stop_waiting(head)
+            self._table.set_draining(resident, is_draining=False)
+            move_leases(list(head.leases), head, resident)
+            head.stage = Stage.GONE
+            return True
+        try:
+            self.check_fit(head.name, head.holding)
+            if resident is not None and resident.is_stuck:
+                raise NoCapacity(f"{head.name} cannot be loaded again until its failed unload has ended", PINNED_RETRY_S)  # noqa: TRY301
+        except (NoCapacity, ModelTooLarge) as error:
+            self._table.stop_waiting(head)
+            head.stage = Stage.GONE
+            effects.append(reject_leases(head, error))
+            return True
+        if resident is not None:
+            return resident.stage is Stage.ASLEEP and self._wake(resident, head, effects, now)
+        if self._table.port_holder(head.name) is not None or (cards := self._budget.gpus_for(head.holding)) is None:
+            return False
+        effects.append(self._table.start_load(head, cards, now))
+        return True
+
+    def _wake(self, sleeper: Residency, head: Residency, effects: list[CacheEffect], now: float) -> bool:
+        """Wake a sleeping model, whose weights are in host RAM, instead of loading it again. Return False if it does not fit yet.
+
+        If pinned models leave too little memory on its GPUs, unload the sleeping model so that it can load on other GPUs.
+        """
+        needs = needs_of(head, sleeper)
+        if not self._budget.fits_beside(needs, [each for each in self._table.resident.values() if each.is_fixed or each is sleeper]):
+            effects.append(self._table.close(sleeper, is_eviction=False))
+            return False
+        if sleeper.awake is None or self._budget.gpus_for(needs) is None:
+            return False
+        self._table.stop_waiting(head)
+        move_leases(list(head.leases), head, sleeper)
+        self._budget.change(sleeper, larger(sleeper.holding, sleeper.awake))
+        head.stage, sleeper.stage, sleeper.load_started_at, sleeper.last_use = Stage.GONE, Stage.LOADING, now, head.last_use
+        effects.append(StartLoad(sleeper))
+        return True
+
+
+def _is_weightless(residency: Residency) -> bool:
+    return residency.size_bytes == 0 and residency.footprint is None

@@ -1,0 +1,104 @@
+"""Hold the model cache's entries, and move them between stages. The decisions are made by `LoadPlanner` and `Evictor`."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+
+from roost.cluster.errors import RoostError
+from roost.cluster.memory.pools import Footprint
+from roost.worker.core.cache.budget import MemoryBudget
+from roost.worker.core.cache.residency import Close, Lease, RejectLeases, Residency, Stage, StartLoad
+
+
+class ResidencyTable:
+    """The cache entries by model name, with the memory budget that the resident ones are charged to."""
+
+    def __init__(self, budget: MemoryBudget, port_of: Callable[[str], int]) -> None:
+        self.budget = budget
+        self.port_of = port_of
+        self.resident: dict[str, Residency] = {}
+        self.waiting: dict[str, Residency] = {}  # in order of arrival
+        self.draining: dict[str, Residency] = {}
+        self.changed: dict[str, None] = {}
+        self._keys = itertools.count(1)
+
+    @property
+    def pinned_bytes(self) -> int:
+        return sum(residency.size_bytes for residency in self.resident.values() if residency.is_fixed)
+
+    def queue_load(self, name: str, size_bytes: int, in_place_of: tuple[str, ...], footprint: Footprint | None) -> None:
+        """Add an entry for the model to the end of the queue of loads that wait for memory."""
+        self.waiting[name] = Residency(key=next(self._keys), name=name, size_bytes=size_bytes, in_place_of=in_place_of, footprint=footprint)
+        self.changed[name] = None
+
+    def queue_reload(self, lost: Residency) -> Residency:
+        """Queue a new load of a model that requests still wait for, as after a crash. Return the model's new cache entry."""
+        fresh = Residency(key=next(self._keys), name=lost.name, size_bytes=lost.size_bytes, last_use=lost.last_use)
+        fresh.footprint = None if lost.footprint is None else lost.footprint._replace(cards=())
+        self.changed[lost.name] = None
+        return self.waiting.setdefault(lost.name, fresh)
+
+    def stop_waiting(self, residency: Residency) -> None:
+        """Remove an entry from the queue of loads."""
+        del self.waiting[residency.name]
+        self.changed[residency.name] = None
+
+    def start_load(self, residency: Residency, cards: tuple[int, ...], now: float) -> StartLoad:
+        """Give a waiting model its memory on the GPUs `cards`, and return the action that loads it."""
+        self.stop_waiting(residency)
+        self.resident[residency.name] = residency
+        residency.port = self.port_of(residency.name)
+        if residency.footprint is not None:
+            residency.footprint = residency.footprint._replace(cards=cards)
+        self.budget.take(residency)
+        residency.stage = Stage.LOADING
+        residency.load_started_at = now
+        return StartLoad(residency)
+
+    def set_draining(self, residency: Residency, *, is_draining: bool) -> None:
+        """Set whether the model refuses new requests so that it can be evicted."""
+        if residency.is_draining is not is_draining:
+            residency.is_draining = is_draining
+            self.changed[residency.name] = None
+            if is_draining:
+                self.draining[residency.name] = residency
+            else:
+                del self.draining[residency.name]
+
+    def close(self, residency: Residency, *, is_eviction: bool) -> Close:
+        """Return the action that unloads the model. Its memory stays charged until `drop`."""
+        residency.stage, residency.awake = Stage.CLOSING, None
+        self.changed[residency.name] = None
+        residency.is_pinned, residency.is_stuck, residency.is_evicted = False, False, is_eviction
+        self.set_draining(residency, is_draining=False)
+        return Close(residency, is_eviction)
+
+    def drop(self, residency: Residency) -> None:
+        """Remove an entry and free its memory. Do nothing if it holds none."""
+        if residency.has_memory:
+            del self.resident[residency.name]
+            self.budget.give(residency)
+            residency.stage = Stage.GONE
+            self.changed[residency.name] = None
+
+    def port_holder(self, name: str) -> Residency | None:
+        """Return the other model whose server has the fixed port that this model needs."""
+        port = self.port_of(name)
+        return next((each for each in self.resident.values() if each.port == port and each.name != name), None) if port else None
+
+
+def move_leases(leases: list[Lease], source: Residency, target: Residency) -> None:
+    """Make the requests behind `leases` wait for the entry `target` instead of `source`."""
+    for lease in leases:
+        source.leases.discard(lease)
+        target.leases.add(lease)
+        lease.residency = target
+
+
+def reject_leases(residency: Residency, error: RoostError) -> RejectLeases:
+    """Take all leases from an entry, and return the action that fails their requests with `error`."""
+    rejected = tuple(residency.leases)
+    residency.leases.clear()
+    residency.running = 0
+    return RejectLeases(rejected, error)
