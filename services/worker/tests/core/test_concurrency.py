@@ -42,9 +42,9 @@ class Worker:
     def settle(self):
         for effect in self.core.effects():
             if isinstance(effect, StartLoad):
-                self.core.loaded(effect.residency, self.core.catalogue.get(effect.residency.name).max_parallel, 0.0)
+                self.core.lifecycle.loaded(effect.residency, self.core.catalogue.get(effect.residency.name).max_parallel, 0.0)
             elif isinstance(effect, Close):
-                self.core.closed(effect.residency, 0.0)
+                self.core.lifecycle.closed(effect.residency, 0.0)
 
     def finish(self, model):
         job = next(each for each in self.jobs if each.model == model and each.granted_at is not None)
@@ -102,7 +102,7 @@ def test_an_unloaded_model_takes_its_slots_along() -> None:
     worker = Worker(server("a", 64))
     worker.send("a", 1)
     worker.finish("a")
-    worker.core.unload("a", 0.0)
+    worker.core.commands.unload("a", 0.0)
     worker.settle()
     assert worker.reported_slots == CPU_SLOTS
 

@@ -44,7 +44,7 @@ class SteppedWorker:
                         self.loads.append(residency.name)
                     case Close(residency, _):
                         self.evicted.append(residency.name)
-                        self.core.closed(residency, self.now)
+                        self.core.lifecycle.closed(residency, self.now)
                     case Reject(job, error):
                         self.rejected.append((job, error))
 
@@ -54,7 +54,7 @@ class SteppedWorker:
             job, self.running = self.running, None
             if job is None:
                 self.now += LOAD_S
-                self.core.loaded(self.loading.pop(0), 4, self.now)
+                self.core.lifecycle.loaded(self.loading.pop(0), 4, self.now)
             else:
                 self.now += run_s(job)
                 self.core.release(job, self.now, is_ok=True)

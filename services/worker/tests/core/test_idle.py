@@ -17,14 +17,14 @@ def core_with(name: str, *, is_pinned: bool = False) -> WorkerCore:
     short, long = catalogue_of(short=40, long=40)
     catalogue = Catalogue([replace(short, name="short", idle_unload_s=5.0), replace(long, name="long")])
     core = WorkerCore("w", catalogue, Capacity(100_000_000, 2, 2), unmeasured_load_s=lambda _: 1.0)
-    core.preload(name, 9.0, is_pinned=is_pinned)
+    core.commands.preload(name, 9.0, is_pinned=is_pinned)
     (load,) = (effect for effect in core.effects() if isinstance(effect, StartLoad))
-    core.loaded(load.residency, 1, 10.0)
+    core.lifecycle.loaded(load.residency, 1, 10.0)
     return core
 
 
 def is_loaded_at(core: WorkerCore, name: str, now: float) -> bool:
-    core.unload_idle(now)
+    core.commands.unload_idle(now)
     return core.cache.find(name) is CacheResult.HIT
 
 
@@ -44,7 +44,7 @@ def test_a_pinned_model_stays() -> None:
 
 def test_a_request_resets_the_idle_timer() -> None:
     core = core_with("short")
-    preload = core.preload("short", 14.0)
+    preload = core.commands.preload("short", 14.0)
     assert is_loaded_at(core, "short", 18.9), "it was used at 14"
     core.release(preload, 19.0)
     assert not is_loaded_at(core, "short", 30.0)

@@ -35,7 +35,7 @@ def test_a_request_waiting_for_memory_gets_the_expected_load_time() -> None:
 def test_a_request_waiting_for_a_slot_gets_its_queue_position() -> None:
     core = core_of()
     first = arrive(core)
-    core.loaded(first.lease.residency, 4, 1.0)
+    core.lifecycle.loaded(first.lease.residency, 4, 1.0)
     second, third, urgent = arrive(core, now=2.0), arrive(core, now=3.0), arrive(core, now=4.0, priority=9)
     assert [waiting_status(core, job, 5.0).ahead for job in (urgent, second, third)] == [0, 1, 2]
     assert waiting_status(core, third, 5.0) == RequestStatus(GenerationPhase.QUEUED, ahead=2, eta_s=3.0 * core.times.mean_service_s())

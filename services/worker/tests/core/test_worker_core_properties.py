@@ -130,7 +130,7 @@ class CoreWorld(RuleBasedStateMachine):
     @rule(name=names, is_pinned=st.booleans())
     def preload(self, name: str, is_pinned: bool) -> None:  # noqa: FBT001  # as above
         try:
-            self.holders.append(self.core.preload(name, self.now, is_pinned=is_pinned))
+            self.holders.append(self.core.commands.preload(name, self.now, is_pinned=is_pinned))
         except RoostError:
             assert SIZES[name] > 100 or self.core.is_draining or self.core.cache.pinned_bytes
         self.act()
@@ -152,9 +152,9 @@ class CoreWorld(RuleBasedStateMachine):
         residency = data.draw(st.sampled_from(self.loading))
         self.loading.remove(residency)
         if is_ok:
-            self.core.loaded(residency, parallel, self.now)
+            self.core.lifecycle.loaded(residency, parallel, self.now)
         else:
-            self.core.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
+            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
         self.act()
 
     @precondition(lambda self: self.closing)
@@ -162,13 +162,13 @@ class CoreWorld(RuleBasedStateMachine):
     def end_close(self, data: st.DataObject) -> None:
         residency = data.draw(st.sampled_from(self.closing))
         self.closing.remove(residency)
-        self.core.closed(residency, self.now)
+        self.core.lifecycle.closed(residency, self.now)
         self.act()
 
     @rule(name=names)
     def lose(self, name: str) -> None:
         for residency in [each for each in self.core.cache.resident if each.name == name]:
-            self.core.lost(residency, self.now)
+            self.core.lifecycle.lost(residency, self.now)
             for job in [each for each in self.running if each.lease.residency is residency]:
                 self.running.discard(job)
                 self.holders.remove(job)
@@ -177,18 +177,18 @@ class CoreWorld(RuleBasedStateMachine):
 
     @rule(name=names)
     def unpin(self, name: str) -> None:
-        self.core.unpin(name, self.now)
+        self.core.commands.unpin(name, self.now)
         self.act()
 
     @rule(name=names)
     def cancel_load(self, name: str) -> None:
-        self.core.cancel_load(name, self.now)
+        self.core.commands.cancel_load(name, self.now)
         self.act()
 
     @rule(name=names)
     def unload(self, name: str) -> None:
         try:
-            self.core.unload(name, self.now)
+            self.core.commands.unload(name, self.now)
         except ModelInUse:
             assert any(holder.model == name for holder in self.holders)
         self.act()

@@ -90,22 +90,22 @@ class CorePlayer:
             case "reroute", model, requests:
                 yield f"{core.reroute(model, int(requests), now)} rerouted"
             case "preload", name, model, *marks:
-                order = core.preload(model, now, is_pinned="pin" in marks)
+                order = core.commands.preload(model, now, is_pinned="pin" in marks)
                 self._hold(name, order)
                 yield order.cache_result.value
             case (("cancel" | "done"), name):
                 core.release(self._holders[name], now, is_ok=event == "done")
             case "unload", model:
-                closing = core.unload(model, now)
+                closing = core.commands.unload(model, now)
                 yield "was not resident" if closing is None else "closes"
             case "loaded", model:
-                core.loaded(self._residencies[model], int(given.get("parallel", core.catalogue.get(model).max_parallel)), now)
+                core.lifecycle.loaded(self._residencies[model], int(given.get("parallel", core.catalogue.get(model).max_parallel)), now)
             case "failed", model:
-                core.failed(self._residencies[model], ModelLoadFailed(model, "its file is missing"), now)
+                core.lifecycle.failed(self._residencies[model], ModelLoadFailed(model, "its file is missing"), now)
             case "lost", model:
-                yield "newly lost" if core.lost(self._residencies[model], now) else "already lost"
+                yield "newly lost" if core.lifecycle.lost(self._residencies[model], now) else "already lost"
             case "closed", model:
-                core.closed(self._residencies[model], now)
+                core.lifecycle.closed(self._residencies[model], now)
             case (("drain" | "resume"), *_):
                 yield f"{core.drain(resume=event == 'resume')} unfinished"
             case "reject-decision", decision_id:

@@ -120,12 +120,12 @@ class PoolDriver:
 
     def end_load(self):
         if self.loading:
-            self.core.loaded(self.take(self.loading), 2, self.now)
+            self.core.lifecycle.loaded(self.take(self.loading), 2, self.now)
 
     def end_close(self):
         if self.closing:
             self.held.remove(residency := self.take(self.closing))
-            self.core.closed(residency, self.now)
+            self.core.lifecycle.closed(residency, self.now)
 
     def cancel(self):
         if self.waiting:
@@ -134,19 +134,19 @@ class PoolDriver:
     def fail_load(self):
         if self.loading:
             self.held.remove(residency := self.take(self.loading))
-            self.core.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
+            self.core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "injected failure"), self.now)
 
     def pin(self):
         with suppress(NoCapacity, ModelTooLarge):
-            self.waiting.append(self.core.preload(self.rng.choice(NAMES), self.now, is_pinned=True))
+            self.waiting.append(self.core.commands.preload(self.rng.choice(NAMES), self.now, is_pinned=True))
 
     def unpin(self):
         for name in NAMES:
-            self.core.unpin(name, self.now)
+            self.core.commands.unpin(name, self.now)
 
     def unload(self):
         with suppress(ModelInUse):
-            self.core.unload(self.rng.choice(NAMES), self.now)
+            self.core.commands.unload(self.rng.choice(NAMES), self.now)
 
     def remeasured(self, name, gpus):
         footprint = Footprint(gpus, self.rng.randint(10, GPU_BYTES) if gpus else 0, self.rng.randint(1, 60))
@@ -155,31 +155,31 @@ class PoolDriver:
 
     def resize(self):
         name = self.rng.choice(NAMES)
-        self.core.resize(name, self.remeasured(name, self.catalogue.get(name).footprint.gpus), self.now)
+        self.core.lifecycle.resize(name, self.remeasured(name, self.catalogue.get(name).footprint.gpus), self.now)
 
     def requeue(self):
         if self.loading:
             self.held.remove(residency := self.take(self.loading))
             wanted = self.remeasured(residency.name, self.rng.choice((0, 1, 2, 4)))
-            self.core.requeue(residency, wanted, self.now, is_retry=self.rng.random() < 0.5)
+            self.core.lifecycle.requeue(residency, wanted, self.now, is_retry=self.rng.random() < 0.5)
 
     def fail_close(self):
         if self.closing:
             residency = self.take(self.closing)
             self.stuck.append(residency)
-            self.core.close_failed(residency, self.now, is_usable=residency.max_parallel > 0 and self.rng.random() < 0.5)
+            self.core.lifecycle.close_failed(residency, self.now, is_usable=residency.max_parallel > 0 and self.rng.random() < 0.5)
 
     def allow_eviction(self):
         if self.stuck and (residency := self.take(self.stuck)) not in self.closing and residency in self.held:
             if residency.stage is Stage.CLOSING:
                 self.held.remove(residency)
-                self.core.closed(residency, self.now)
+                self.core.lifecycle.closed(residency, self.now)
             else:
-                self.core.allow_eviction(residency, self.now)
+                self.core.lifecycle.allow_eviction(residency, self.now)
 
     def change_capacity(self):
         self.capacities[self.rng.randrange(GPUS)] = self.rng.choice((GPU_BYTES, GPU_BYTES, GPU_BYTES, 80, 45, 0))
-        self.core.set_pools(self.pools(), self.now)
+        self.core.lifecycle.set_pools(self.pools(), self.now)
 
     def run(self, steps, *rare):
         events = [self.arrive, self.finish, self.end_load, self.end_close] * 5 + list(rare)

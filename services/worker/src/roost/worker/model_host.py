@@ -125,7 +125,7 @@ class ModelHost:
 
     def mark_lost(self, residency: Residency, why: str) -> None:
         """Mark a loaded model as unusable, for example after its server crashed, so that the model is unloaded. Idempotent."""
-        if self._core.lost(residency, self._clock()):
+        if self._core.lifecycle.lost(residency, self._clock()):
             log.warning("model_lost", model=residency.name, why=why)
         self._driver.dispatch()
 
@@ -136,7 +136,7 @@ class ModelHost:
 
     def resize(self, spec: ModelSpec) -> None:
         """Change the memory reserved for a model to the amount in `spec`. This may evict other models."""
-        self._core.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), self._clock())
+        self._core.lifecycle.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), self._clock())
         self._driver.dispatch()
 
     def shed_memory(self, name: str) -> None:
@@ -145,9 +145,9 @@ class ModelHost:
         if residency is None or residency.stage is not Stage.READY or residency.is_fixed:
             return
         if residency.is_in_use or self._core.cache.find(name) is not CacheResult.HIT:
-            self._core.restart_when_free(residency, self._clock())
+            self._core.lifecycle.restart_when_free(residency, self._clock())
         else:
-            self._core.unload(name, self._clock())
+            self._core.commands.unload(name, self._clock())
         self._driver.dispatch()
 
     def discount_download(self, name: str, seconds: float) -> None:
@@ -159,7 +159,7 @@ class ModelHost:
 
     def set_pools(self, pools: tuple[MemoryPool, ...]) -> None:
         """Pass newly measured host RAM and GPU memory capacities to the worker's model cache."""
-        self._core.set_pools(pools, self._clock())
+        self._core.lifecycle.set_pools(pools, self._clock())
         self._driver.dispatch()
 
     # --- effects ----------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ class ModelHost:
             sleeper.sleep.interrupt.set()
             return
         if self._tasks is None:
-            self._core.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
+            self._core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "the worker is stopping"), self._clock())
             return
         hosted = self._hosted[residency.key] = _HostedModel(self._core.catalogue.get(residency.name))
         self._tasks.create_task(self._run_model(residency, hosted), name=f"model {residency.name}")
@@ -187,30 +187,30 @@ class ModelHost:
             hosted.model = await until(hosted.end, self._load(residency, hosted.spec))
         except WrongMemoryEstimate as needs:
             self._remove(residency, hosted)
-            self._core.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
+            self._core.lifecycle.requeue(residency, needs.holding, self._clock(), is_retry=needs.is_retry)
             self._driver.dispatch()
             return
         except ModelLoadFailed as error:
             self._metrics.load_ended(residency.name, is_ok=False, seconds=0.0)
             log.warning("model_load_failed", model=residency.name, why=error.why)
             self._remove(residency, hosted)
-            self._core.failed(residency, error, self._clock())
+            self._core.lifecycle.failed(residency, error, self._clock())
             self._ended(residency)
             return
         if (model := hosted.model) is not None:
             is_timed = not (isinstance(model, Adoptable) and model.was_resident)
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
-            self._core.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
+            self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
         self._remove(residency, hosted)
         if residency.stage is Stage.LOADING:  # it failed to wake, so its requests wait for a new server
             spec = self._core.catalogue.get(residency.name)
-            self._core.requeue(residency, Holding(spec.memory_bytes, spec.footprint), self._clock(), is_retry=False)
+            self._core.lifecycle.requeue(residency, Holding(spec.memory_bytes, spec.footprint), self._clock(), is_retry=False)
         else:
             self._count_eviction(residency)
-            self._core.closed(residency, self._clock())
+            self._core.lifecycle.closed(residency, self._clock())
         self._ended(residency)
 
     def _count_eviction(self, residency: Residency) -> None:
@@ -272,7 +272,7 @@ class ModelHost:
                 log.warning("model_unload_failed", model=residency.name, why=str(failure))
                 hosted.closing.set_result(str(failure))
                 hosted.closing, hosted.end = asyncio.get_running_loop().create_future(), asyncio.Event()
-                self._core.close_failed(residency, self._clock(), is_usable=failure.is_usable)
+                self._core.lifecycle.close_failed(residency, self._clock(), is_usable=failure.is_usable)
                 self._driver.dispatch()
                 if failure.is_usable:
                     asyncio.get_running_loop().call_later(UNLOAD_RETRY_S, self._allow_eviction, residency)
@@ -302,7 +302,7 @@ class ModelHost:
         return None
 
     def _allow_eviction(self, residency: Residency) -> None:
-        self._core.allow_eviction(residency, self._clock())
+        self._core.lifecycle.allow_eviction(residency, self._clock())
         self._driver.dispatch()
 
     def _remove(self, residency: Residency, hosted: _HostedModel) -> None:

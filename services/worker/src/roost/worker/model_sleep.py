@@ -63,11 +63,11 @@ class ModelSleep:
             return False
         on_asleep()
         log.info("model_asleep", model=residency.name, size_bytes=kept.size_bytes)
-        core.slept(residency, kept, self._clock())
+        core.lifecycle.slept(residency, kept, self._clock())
         self._driver.dispatch()
         if (why := await until(signals.interrupt, boundary.wait_lost(model, residency.name))) is not None:
             log.warning("model_lost", model=residency.name, why=why)
-            core.lost(residency, self._clock())
+            core.lifecycle.lost(residency, self._clock())
             self._driver.dispatch()
             return False
         if signals.stop.is_set():
@@ -76,7 +76,7 @@ class ModelSleep:
         if not has_woken or signals.stop.is_set():
             return False
         log.info("model_woke", model=residency.name, elapsed_s=round(self._clock() - residency.load_started_at, 3))
-        core.loaded(residency, model.max_parallel, self._clock())
+        core.lifecycle.loaded(residency, model.max_parallel, self._clock())
         self._driver.dispatch()
         return True
 

@@ -74,10 +74,10 @@ class Runtime:
         spec = self.core.catalogue.get(name)
         await self.preparation.preflight(spec)
         lacks_adapter = bool(spec.base) and not self.preparation.adapters_for(spec).is_loaded(spec)
-        result = await self._wait_loaded(self.core.preload(name, started, is_pinned=is_pinned, leaving=leaving))
+        result = await self._wait_loaded(self.core.commands.preload(name, started, is_pinned=is_pinned, leaving=leaving))
         if spec.base:
             while (adapter := await self.preparation.adapters_for(spec).acquire(self.core.catalogue.get(name))) is None:
-                await self._wait_loaded(self.core.preload(name, self._clock(), restarts=True))
+                await self._wait_loaded(self.core.commands.preload(name, self._clock(), restarts=True))
             adapter.release()
         if lacks_adapter and result is CacheResult.HIT:
             result = CacheResult.COLD_START
@@ -105,7 +105,7 @@ class Runtime:
         while True:
             self._changed.clear()
             try:
-                closing = self.core.unload(name, self._clock())
+                closing = self.core.commands.unload(name, self._clock())
             except ModelInUse:
                 if not when_free:
                     raise
@@ -122,17 +122,17 @@ class Runtime:
 
     def unload_idle(self) -> None:
         """Unload models that have been idle for their `idle_unload_s`."""
-        self.core.unload_idle(self._clock())
+        self.core.commands.unload_idle(self._clock())
         self._driver.dispatch()
 
     def cancel_load(self, name: str) -> None:
         """Cancel a model's load, unless another caller is waiting for it."""
-        self.core.cancel_load(name, self._clock())
+        self.core.commands.cancel_load(name, self._clock())
         self._driver.dispatch()
 
     def unpin(self, name: str) -> bool:
         """Make a pinned model evictable. Return False if it was not pinned. Raises UnknownModel."""
-        was_pinned = self.core.unpin(name, self._clock())
+        was_pinned = self.core.commands.unpin(name, self._clock())
         self._driver.dispatch()
         return was_pinned
 

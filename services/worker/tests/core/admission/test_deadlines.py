@@ -21,7 +21,7 @@ def arrive(core, time_left_s, *, now=NOW, max_tokens=100, waited_s=0.0, priority
 def worker(*, measured=10, slots=1):
     """Return an idle worker whose model runs 1 request at a time, and has served `measured` requests of 100 tokens in 2 s each."""
     core = WorkerCore("w", catalogue_of(a=80), Capacity(10**8, slots=slots, queue_capacity=64), unmeasured_load_s=lambda _: 1.0)
-    core.loaded(core.preload("a", 0.0).lease.residency, 1, 0.0)
+    core.lifecycle.loaded(core.commands.preload("a", 0.0).lease.residency, 1, 0.0)
     for number in range(measured):
         job = arrive(core, 10.0, now=2.0 * number)
         job.deadline.tokens = 100

@@ -43,16 +43,16 @@ class TierDriver(PoolDriver):
     def end_load(self):
         if self.fetching and self.rng.random() < 0.5:
             self.fetched += 1
-            self.core.fetched(self.take(self.fetching), 1, self.now)
+            self.core.fetches.fetched(self.take(self.fetching), 1, self.now)
         elif self.loading:
             residency = self.take(self.loading)
             asleep = holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)) if residency.footprint.gpus else None
-            self.core.loaded(residency, 2, self.now, asleep=asleep)
+            self.core.lifecycle.loaded(residency, 2, self.now, asleep=asleep)
 
     def end_close(self):
         if going_to_sleep := [each for each in self.closing if each.awake is not None]:
             self.closing.remove(residency := going_to_sleep[0])
-            self.core.slept(residency, holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)), self.now)
+            self.core.lifecycle.slept(residency, holding(residency.footprint._replace(gpu_bytes=10, host_bytes=20)), self.now)
         else:
             super().end_close()
 
@@ -61,15 +61,15 @@ class TierDriver(PoolDriver):
 
     def lose_sleeper(self):
         with suppress(StopIteration):
-            self.core.lost(next(each for each in self.held if each.stage is Stage.ASLEEP), self.now)
+            self.core.lifecycle.lost(next(each for each in self.held if each.stage is Stage.ASLEEP), self.now)
 
     def remove_file(self):
-        self.core.set_files({self.rng.choice(NAMES): ModelFiles(is_on_disk=False, size_bytes=1)})
+        self.core.fetches.set_files({self.rng.choice(NAMES): ModelFiles(is_on_disk=False, size_bytes=1)})
 
     def fail_fetch(self):
         if self.fetching:
             residency = self.take(self.fetching)
-            self.core.fetch_failed(residency, ModelLoadFailed(residency.name, "the hub is down"), self.now)
+            self.core.fetches.fetch_failed(residency, ModelLoadFailed(residency.name, "the hub is down"), self.now)
 
 
 @pytest.mark.parametrize("seed", seeds(30, rest=pytest.mark.theory))
@@ -111,7 +111,7 @@ def test_a_fetch_takes_no_memory_and_evicts_nothing_until_it_ends():
     driver = TierDriver(0)
     driver.step(lambda: driver.arrive("four-whole"))
     driver.settle()
-    driver.step(lambda: driver.core.set_files({"whole": ModelFiles(is_on_disk=False)}))
+    driver.step(lambda: driver.core.fetches.set_files({"whole": ModelFiles(is_on_disk=False)}))
     driver.step(lambda: driver.arrive("whole"))
     driver.step(lambda: driver.arrive("four-whole"))
     assert ([job.model for job in driver.running], driver.closing) == (["four-whole"], [])

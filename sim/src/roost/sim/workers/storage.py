@@ -81,7 +81,7 @@ class SimDisk:
     def attach(self, core: WorkerCore) -> None:
         """Tell a worker that has just started which models are on its disk."""
         self.core = core
-        core.set_files({each.name: ModelFiles(each.name in self.files, each.size_bytes) for each in core.catalogue_models()})
+        core.fetches.set_files({each.name: ModelFiles(each.name in self.files, each.size_bytes) for each in core.catalogue_models()})
 
     def touch(self, model: str) -> None:
         """Mark a model's files as most recently used."""
@@ -99,12 +99,12 @@ class SimDisk:
         short_bytes = sum(self.files.values()) + fetching_bytes - (self._storage.disk_bytes or 0)
         unused = [name for name in self.files if name not in in_use]
         if short_bytes > sum([self.files[name] for name in unused]):
-            core.fetch_failed(residency, ModelLoadFailed(residency.name, "the disk budget is full of files in use"), now)
+            core.fetches.fetch_failed(residency, ModelLoadFailed(residency.name, "the disk budget is full of files in use"), now)
             return
         for name in unused:
             if short_bytes > 0:
                 short_bytes -= self.files[name]
-                core.set_files({name: ModelFiles(False, self.files.pop(name))})
+                core.fetches.set_files({name: ModelFiles(False, self.files.pop(name))})
         self._transfer(SimFetch(core, residency, size_bytes, now))
 
     def _transfer(self, fetch: SimFetch) -> None:
@@ -121,7 +121,7 @@ class SimDisk:
         if core is not self.core or residency.stage is not Stage.FETCHING:
             return  # the worker crashed, or the fetch was cancelled
         if fetch.done_bytes < fetch.size_bytes:
-            core.fetch_progress(residency.name, fetch.done_bytes, fetch.size_bytes, now)
+            core.fetches.fetch_progress(residency.name, fetch.done_bytes, fetch.size_bytes, now)
             self._transfer(fetch)
         else:
             is_copy = fetch.peer_bytes == fetch.size_bytes
@@ -130,7 +130,7 @@ class SimDisk:
             if is_copy or not fetch.peer_bytes:
                 core.tiers.learn(fetch.size_bytes, now - fetch.started_at, is_from_peer=is_copy)
             self.files[residency.name] = fetch.size_bytes
-            core.fetched(residency, fetch.size_bytes, now)
+            core.fetches.fetched(residency, fetch.size_bytes, now)
         self.on_change()
 
 

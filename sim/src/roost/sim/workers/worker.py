@@ -239,7 +239,7 @@ class SimWorker:
             return
         self.count_busy()
         try:
-            self.core.preload(model, self._event_queue.now, leaving=leaving)
+            self.core.commands.preload(model, self._event_queue.now, leaving=leaving)
         except RoostError:
             return
         self._perform_effects()
@@ -260,7 +260,7 @@ class SimWorker:
             self.leave(req, is_ok=False)
         self.count_busy()
         with suppress(ModelInUse):
-            self.core.unload(model, self._event_queue.now)
+            self.core.commands.unload(model, self._event_queue.now)
         self._perform_effects()
         self.migrated(leaving)
 
@@ -272,13 +272,13 @@ class SimWorker:
         self.all_loads += 1
         self.all_wakes += residency.awake is not None
         spec = self._catalogue.get(residency.name)
-        core.loaded(residency, spec.max_parallel, self._event_queue.now, asleep=self._config.storage.asleep(spec))
+        core.lifecycle.loaded(residency, spec.max_parallel, self._event_queue.now, asleep=self._config.storage.asleep(spec))
         self._perform_effects()
 
     def _slept(self, begun: tuple[WorkerCore, Residency]) -> None:
         core, residency = begun
         if self.is_up and core is self.core and residency.stage is Stage.CLOSING:
-            core.slept(residency, residency.asleep or residency.holding, self._event_queue.now)
+            core.lifecycle.slept(residency, residency.asleep or residency.holding, self._event_queue.now)
             self._perform_effects()
 
     def _load_failed(self, begun: tuple[WorkerCore, Residency]) -> None:
@@ -287,7 +287,7 @@ class SimWorker:
             return
         self.failed_loads += 1
         self.count_busy()
-        core.failed(residency, ModelLoadFailed(residency.name, "its source is broken"), self._event_queue.now)
+        core.lifecycle.failed(residency, ModelLoadFailed(residency.name, "its source is broken"), self._event_queue.now)
         self._perform_effects()
 
     # --- effects ----------------------------------------------------------------------------------
@@ -334,7 +334,7 @@ class SimWorker:
         if self.disk is not None:
             self.disk.touch(residency.name)
         if residency.awake is None:
-            self.core.closed(residency, self._event_queue.now)
+            self.core.lifecycle.closed(residency, self._event_queue.now)
         else:
             self._event_queue.at(self._event_queue.now + self._config.storage.sleep_s, self._slept, (self.core, residency))
 

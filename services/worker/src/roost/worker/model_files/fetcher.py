@@ -73,7 +73,7 @@ class Fetcher:
                 self._adapters.setdefault(spec.base, []).append(spec)
         self._server.offered = self._store.downloads_of(specs)
         self._store.keep_named_files(specs)
-        self._core.set_files(dict.fromkeys(before.keys() - self._specs.keys()))
+        self._core.fetches.set_files(dict.fromkeys(before.keys() - self._specs.keys()))
         self._files = self._scan(self._specs)
         self._set_files(self._files)
         self._driver.dispatch()
@@ -120,7 +120,7 @@ class Fetcher:
     def _set_files(self, files: Mapping[str, ModelFiles]) -> None:
         self._version += 1
         self._files.update(files)
-        self._core.set_files(files)
+        self._core.fetches.set_files(files)
 
     def _handle_effect(self, effect: Effect) -> None:
         kind = type(effect)  # every request passes here, and a `match` is slower
@@ -166,16 +166,16 @@ class Fetcher:
                 self._set_files({name: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
             self._replan(name)
             self._check_fits(name)
-            core.fetched(residency, size_bytes, time.monotonic())
+            core.fetches.fetched(residency, size_bytes, time.monotonic())
             if name not in self._specs:
-                core.set_files({name: None})
+                core.fetches.set_files({name: None})
             self._on_sizes()
         except RoostError as error:
             log.warning("model_fetch_failed", model=name, why=str(error))
-            core.fetch_failed(residency, error, time.monotonic())
+            core.fetches.fetch_failed(residency, error, time.monotonic())
         except Exception as error:  # a bug must not leave requests waiting forever
             log.exception("model_fetch_failed", model=name)
-            core.fetch_failed(residency, ModelLoadFailed(name, f"the fetch failed: {error!r}"), time.monotonic())
+            core.fetches.fetch_failed(residency, ModelLoadFailed(name, f"the fetch failed: {error!r}"), time.monotonic())
         self._driver.dispatch()
 
     def _check_fits(self, name: str) -> None:
@@ -193,7 +193,7 @@ class Fetcher:
             while not (await asyncio.wait({work}, timeout=PROGRESS_S))[0]:
                 if job.progress != reported:
                     reported = job.progress
-                    self._core.fetch_progress(spec.name, *reported, time.monotonic())
+                    self._core.fetches.fetch_progress(spec.name, *reported, time.monotonic())
                     self._driver.dispatch()
         finally:
             job.cancelled.set()

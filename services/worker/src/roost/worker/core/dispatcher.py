@@ -1,0 +1,132 @@
+"""Hold the accepted requests and load commands, and start, complete or reject them as models and slots become available."""
+
+from __future__ import annotations
+
+import itertools
+
+from roost.cluster.catalogue import Catalogue
+from roost.cluster.errors import HandedOver, RoostError
+from roost.cluster.memory.pools import Holding
+from roost.worker.core.admission.deadlines import DeadlineAdmission
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import CacheEffect, Lease, RejectLeases, Residency, Stage
+from roost.worker.core.concurrency import concurrency_of
+from roost.worker.core.effects import Grant, Ready, Reject
+from roost.worker.core.jobs import Holder, Job, Preload
+from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.slots import Slots
+
+
+class JobDispatcher:
+    """Tracks the unfinished requests and load commands by their leases. Call `advance` after a change to the model cache or the slots.
+
+    Unless `has_fixed_slots`, the number of slots follows the loaded models.
+    """
+
+    def __init__(
+        self,
+        catalogue: Catalogue,
+        cache: ModelCache,
+        slots: Slots,
+        deadlines: DeadlineAdmission,
+        outbox: CoreOutbox,
+        *,
+        has_fixed_slots: bool,
+    ) -> None:
+        self.is_draining = False  # no new request or load command is accepted
+        self.numbers = itertools.count(1)  # the order of arrival
+        self.holders: dict[Lease, Holder] = {}
+        self.preloads: list[Preload] = []
+        self._outdated: list[Residency] = []  # models that restart once their running requests have ended
+        self._catalogue = catalogue
+        self._cache = cache
+        self._slots = slots
+        self._deadlines = deadlines
+        self._outbox = outbox
+        self._has_fixed_slots = has_fixed_slots
+
+    def advance(self, now: float) -> None:
+        """After a state change, start the queued requests that can now run, and complete the load commands whose model is ready."""
+        if self._outdated:
+            self._restart_outdated(now)
+        if self.preloads:
+            self._complete_preloads(now)
+        self.grant(now)
+        self._outbox.has_changes = True
+
+    def grant(self, now: float) -> None:
+        """Start the queued requests that can run, and reject those among them that would miss their deadlines."""
+        slots = self._slots
+        while slots.may_run and (job := slots.next(now)) is not None:
+            if job.deadline is not None and (error := self._deadlines.rejection_at_start(job, job.deadline, now)) is not None:
+                self.abort(job, error, now)
+                self._outbox.has_changes = True
+                continue
+            self._cache.start(job.lease)
+            self._outbox.count_lookup(job)
+            self._outbox.effects.append(Grant(job))
+
+    def apply_cache_effects(self, effects: tuple[CacheEffect, ...]) -> None:
+        """Pass the model cache's actions on to the caller, and turn its rejected leases into rejected requests and load commands."""
+        for effect in effects:
+            if isinstance(effect, RejectLeases):
+                for holder in sorted((self.holders.pop(lease) for lease in effect.leases), key=arrival_order):
+                    self.reject(holder, effect.error)
+                continue
+            self._outbox.effects.append(effect)
+        if effects:
+            self.count_slots()
+
+    def count_slots(self) -> None:
+        """Set the number of slots from the loaded models, unless it is fixed."""
+        if not self._has_fixed_slots:
+            self._slots.resize(concurrency_of(self._cache.resident, self._catalogue))
+
+    def abort(self, holder: Holder, error: RoostError, now: float) -> None:
+        """Fail an accepted request or model load command with `error`, and drop its reference to the model."""
+        del self.holders[holder.lease]
+        self.reject(holder, error)
+        self.apply_cache_effects(self._cache.release(holder.lease, now))
+
+    def reject(self, holder: Holder, error: RoostError) -> None:
+        """Fail a request or load command that is no longer in `holders`."""
+        if isinstance(holder, Job):
+            if not isinstance(error, HandedOver):
+                self._outbox.count_lookup(holder)
+            self._slots.release(holder)
+        else:
+            self.preloads.remove(holder)
+        self._outbox.effects.append(Reject(holder, error))
+
+    def mark_outdated(self, residency: Residency) -> None:
+        """Start no more requests on a model, and restart it once its running requests have ended."""
+        if not residency.is_outdated:
+            residency.is_outdated = True
+            self._outdated.append(residency)
+
+    def _restart_outdated(self, now: float) -> None:
+        """Restart each model that must pick up a new LoRA adapter, once the model has no running request."""
+        for residency in [each for each in self._outdated if not each.running]:
+            self._outdated.remove(residency)
+            residency.is_outdated = False
+            if residency.stage is Stage.READY and residency.leases:
+                spec, lease, was_pinned = self._catalogue.get(residency.name), next(iter(residency.leases)), residency.is_pinned
+                self.apply_cache_effects(self._cache.lost(residency, now))
+                self.apply_cache_effects(self._cache.resize(spec.name, Holding(spec.memory_bytes, spec.footprint), now))
+                if was_pinned:
+                    self.apply_cache_effects(self._cache.pin(lease, now))
+
+    def _complete_preloads(self, now: float) -> None:
+        ready = [each for each in self.preloads if each.lease.residency.stage is Stage.READY and not each.lease.residency.is_outdated]
+        for preload in ready:
+            self.preloads.remove(preload)
+            del self.holders[preload.lease]
+            if preload.is_pinned:
+                self.apply_cache_effects(self._cache.pin(preload.lease, now))
+            self._outbox.effects.append(Ready(preload))
+            self.apply_cache_effects(self._cache.release(preload.lease, now))
+
+
+def arrival_order(holder: Holder) -> int:
+    """Return the sort key that puts requests and load commands in their order of arrival."""
+    return holder.number

@@ -1,0 +1,112 @@
+"""Carry out the commands that load, unload and unpin models, and unload idle models."""
+
+from __future__ import annotations
+
+from roost.cluster.catalogue import Catalogue
+from roost.cluster.errors import ModelInUse, ModelLoadFailed, NoCapacity, WorkerDraining
+from roost.cluster.memory.victims import NO_PREFERRED_VICTIMS, Victims
+from roost.cluster.worker_state import CacheResult
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.dispatcher import JobDispatcher
+from roost.worker.core.jobs import Job, Preload
+from roost.worker.core.loading.fetches import ModelFetches
+
+MAX_PRELOADS = 1_024  # concurrent preloads; several for each model that may wait for memory
+PRELOADS_RETRY_S = 1.0
+
+
+class LoadCommands:
+    """Changes which models are in memory without a request. Times are monotonic seconds."""
+
+    def __init__(self, node_id: str, catalogue: Catalogue, cache: ModelCache, dispatcher: JobDispatcher, fetches: ModelFetches) -> None:
+        self._node_id = node_id
+        self._catalogue = catalogue
+        self._cache = cache
+        self._dispatcher = dispatcher
+        self._fetches = fetches
+        self._tiers = fetches.tiers
+
+    def preload(
+        self, name: str, now: float, *, is_pinned: bool = False, leaving: Victims = NO_PREFERRED_VICTIMS, restarts: bool = False
+    ) -> Preload:
+        """Start loading a model ahead of any request. For a LoRA adapter, download it and load its base model.
+
+        The result arrives later through `WorkerCore.effects`, as `Ready` or `Reject`, unless the caller cancels with `WorkerCore.release`.
+
+        - `leaving`: which models to evict first, and whether others may be evicted too.
+        - `restarts`: reload the model if it is already loaded.
+
+        Raises UnknownModel, WorkerDraining, ModelTooLarge or NoCapacity.
+        """
+        spec, adapter = self._catalogue.get(name), ""
+        if spec.base:
+            spec, adapter = self._catalogue.get(spec.base), spec.name
+        if self._dispatcher.is_draining:
+            raise WorkerDraining(self._node_id)
+        in_place_of = leaving.in_place_of + self._cache.idle_of(leaving.spare_copies)  # a busy model would block all loads until it is idle
+        if leaving.evicts_no_other and not self._cache.fits(spec.name, spec.memory_bytes, in_place_of, spec.footprint):
+            raise NoCapacity(f"the memory planned for {spec.name} is no longer free", PRELOADS_RETRY_S)
+        if len(self._dispatcher.preloads) >= MAX_PRELOADS:
+            raise NoCapacity(f"{MAX_PRELOADS} load commands are already in progress", PRELOADS_RETRY_S)
+        acquired = (
+            self._tiers.join(adapter, now)
+            if adapter and self._fetches.must_fetch(adapter)
+            else self._fetches.acquire(spec, now, in_place_of)
+        )
+        if restarts and acquired.result is CacheResult.HIT:
+            self._dispatcher.mark_outdated(acquired.lease.residency)
+        preload = Preload(spec.name, now, acquired.result, acquired.lease, next(self._dispatcher.numbers), is_pinned, adapter)
+        self._dispatcher.holders[acquired.lease] = preload
+        self._dispatcher.preloads.append(preload)
+        self._dispatcher.apply_cache_effects(acquired.effects)
+        self._dispatcher.advance(now)
+        return preload
+
+    def unload(self, name: str, now: float) -> Residency | None:
+        """Start unloading an idle model, even if pinned. Return its model cache entry, or None if the model was not in memory.
+
+        If the model is loading only because of load commands, cancel the load and reject them. Raises UnknownModel, ModelInUse.
+        """
+        name = self._catalogue.get(name).name
+        if users := sum(holder.adapter == name for holder in self._dispatcher.holders.values()):
+            raise ModelInUse(name, users)
+        self._cancel_preloads(name, now)
+        if (fetch := self._tiers.fetches.get(name)) is not None and fetch.residency.is_in_use:
+            raise ModelInUse(name, len(fetch.residency.leases))
+        self._fetches.stop_fetch(name)
+        unloaded = self._cache.unload(name, now)
+        self._dispatcher.apply_cache_effects(unloaded.effects)
+        self._dispatcher.advance(now)
+        return unloaded.residency
+
+    def unload_idle(self, now: float) -> None:
+        """Unload unpinned models that have been idle for their `idle_unload_s`."""
+        for residency in [*self._cache.idle(), *(each for each in self._cache.resident if each.stage is Stage.ASLEEP)]:
+            timeout_s = self._catalogue.get(residency.name).idle_unload_s
+            if timeout_s and now - residency.idle_since >= timeout_s and self._cache.find(residency.name) is not CacheResult.JOIN:
+                self.unload(residency.name, now)
+
+    def cancel_load(self, name: str, now: float) -> None:
+        """Cancel a model's load after its load command was withdrawn, unless a request or another load command is waiting for it."""
+        self._fetches.stop_fetch(self._catalogue.resolve_alias(name))
+        self._dispatcher.apply_cache_effects(self._cache.stop_load(self._catalogue.resolve_alias(name), now))
+        self._dispatcher.advance(now)
+
+    def unpin(self, name: str, now: float) -> bool:
+        """Make a model evictable, even if an unfinished load asked to pin it. Return False if it was not pinned. Raises UnknownModel."""
+        spec = self._catalogue.get(name)
+        name = spec.base or spec.name  # pinning a LoRA adapter pins its base model
+        pinning = [each for each in self._dispatcher.preloads if each.model == name and each.is_pinned]
+        for pending in pinning:
+            pending.is_pinned = False
+        effects = self._cache.unpin(name, now)
+        self._dispatcher.apply_cache_effects(effects or ())
+        self._dispatcher.advance(now)
+        return effects is not None or bool(pinning)
+
+    def _cancel_preloads(self, name: str, now: float) -> None:
+        if any(isinstance(holder, Job) and holder.model == name for holder in self._dispatcher.holders.values()):
+            return
+        for preload in [each for each in self._dispatcher.preloads if each.model == name]:
+            self._dispatcher.abort(preload, ModelLoadFailed(name, "it was unloaded while it was being loaded"), now)

@@ -1,0 +1,93 @@
+"""Make requests and load commands wait for a model's download, and hand them to the model cache once the files are on disk."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from roost.cluster.catalogue import Catalogue, ModelSpec
+from roost.cluster.errors import RoostError
+from roost.cluster.memory.pools import Holding
+from roost.cluster.worker_state import CacheResult
+from roost.placement.queueing.fairness import Tenant
+from roost.worker.core.cache.model_cache import Acquired, ModelCache
+from roost.worker.core.cache.residency import Residency, StopFetch
+from roost.worker.core.dispatcher import JobDispatcher, arrival_order
+from roost.worker.core.loading.lifecycle import ModelLifecycle
+from roost.worker.core.outbox import CoreOutbox
+from roost.worker.core.tiers import ModelFiles, Tiers
+
+
+class ModelFetches:
+    """Takes the results of the `StartFetch` action. `tiers` records which files are on disk and which downloads are running."""
+
+    def __init__(
+        self, catalogue: Catalogue, cache: ModelCache, dispatcher: JobDispatcher, lifecycle: ModelLifecycle, outbox: CoreOutbox
+    ) -> None:
+        self.tiers = Tiers()
+        self._catalogue = catalogue
+        self._cache = cache
+        self._dispatcher = dispatcher
+        self._lifecycle = lifecycle
+        self._outbox = outbox
+
+    def set_files(self, files: Mapping[str, ModelFiles | None]) -> None:
+        """Record, by model name, whether each model's files are on disk. A None value means that the model never needs a download."""
+        self._outbox.has_changes |= self.tiers.set_files(files)
+
+    def fetch_progress(self, name: str, done_bytes: int, total_bytes: int, now: float) -> None:
+        """Record how much of a model's files has arrived. `total_bytes` is 0 if unknown. Call this about once a second."""
+        self.tiers.progress(name, done_bytes, total_bytes, now)
+        self._outbox.has_changes = True
+
+    def fetched(self, residency: Residency, size_bytes: int, now: float) -> None:
+        """Record that a model's download of `size_bytes` has finished. Load the model if a request or load command waits for it."""
+        self.set_files({residency.name: ModelFiles(is_on_disk=True, size_bytes=size_bytes)})
+        if self.tiers.end(residency):
+            spec = self._catalogue.get(residency.name)
+            if spec.base:
+                self._acquire_base_models(residency, now)
+            else:
+                self._dispatcher.apply_cache_effects(self._cache.take_over(residency, Holding(spec.memory_bytes, spec.footprint), now))
+            self._dispatcher.advance(now)
+
+    def fetch_failed(self, residency: Residency, error: RoostError, now: float) -> None:
+        """Record that a model's download failed, and reject the requests and load commands that wait for the model."""
+        if self.tiers.end(residency):
+            self._lifecycle.failed(residency, error, now)
+
+    def must_fetch(self, name: str) -> bool:
+        """Return whether a new request for the model must first wait for a download."""
+        tiers = self.tiers
+        return (
+            name in tiers.missing and self._cache.get(name) is None and self._cache.find(name) is not CacheResult.JOIN
+        ) or name in tiers.fetches
+
+    def acquire(self, spec: ModelSpec, now: float, in_place_of: tuple[str, ...], tenant: Tenant | None = None) -> Acquired:
+        """Take a lease on the model's download if it needs one, else on its cache entry. Raises ModelTooLarge, NoCapacity."""
+        if self.must_fetch(spec.name):
+            return self.join_fetch(spec, now)
+        return self._cache.acquire(spec.name, spec.memory_bytes, now, in_place_of, spec.footprint, tenant=tenant)
+
+    def join_fetch(self, spec: ModelSpec, now: float) -> Acquired:
+        """Take a lease on the model's download, starting it if needed. Raises ModelTooLarge, NoCapacity."""
+        self._cache.check_capacity(spec.name, Holding(spec.memory_bytes, spec.footprint))
+        return self.tiers.join(spec.name, now)
+
+    def stop_fetch(self, name: str) -> None:
+        """Cancel the model's download if nothing waits for it."""
+        fetch = self.tiers.fetches.get(name)
+        if fetch is not None and not fetch.residency.is_in_use and self.tiers.end(fetch.residency):
+            self._outbox.effects.append(StopFetch(fetch.residency))
+
+    def _acquire_base_models(self, fetched: Residency, now: float) -> None:
+        """Request the base model, loading it if needed, for each request whose LoRA adapter has just finished downloading."""
+        for holder in sorted([self._dispatcher.holders.pop(lease) for lease in fetched.leases], key=arrival_order):
+            try:
+                acquired = self.acquire(self._catalogue.get(holder.model), now, (), holder.lease.tenant)
+            except RoostError as error:
+                self._dispatcher.reject(holder, error)
+            else:
+                acquired.lease.tenant, holder.lease = holder.lease.tenant, acquired.lease
+                self._dispatcher.holders[acquired.lease] = holder
+                self._dispatcher.apply_cache_effects(acquired.effects)
+        fetched.leases.clear()

@@ -1,0 +1,106 @@
+"""Apply what happens to a worker's models: loads and unloads that end, crashes, sleep, and changes of size or of available memory."""
+
+from __future__ import annotations
+
+from roost.cluster.errors import RoostError
+from roost.cluster.memory.pools import Holding, MemoryPool
+from roost.worker.core.cache.model_cache import ModelCache
+from roost.worker.core.cache.residency import Residency, Stage
+from roost.worker.core.dispatcher import JobDispatcher
+from roost.worker.core.reporting.failures import ModelFailures
+from roost.worker.core.timings import MeasuredTimes
+
+
+class ModelLifecycle:
+    """Takes the results of the `StartLoad` and `Close` actions, and counts and times them. Times are monotonic seconds."""
+
+    def __init__(self, cache: ModelCache, dispatcher: JobDispatcher, times: MeasuredTimes, failures: ModelFailures) -> None:
+        self.loads = 0  # successful loads
+        self.evictions = 0
+        self._cache = cache
+        self._dispatcher = dispatcher
+        self._times = times
+        self._failures = failures
+
+    def loaded(self, residency: Residency, max_parallel: int, now: float, *, is_timed: bool = True, asleep: Holding | None = None) -> None:
+        """Mark a model as ready for `max_parallel` concurrent requests. Do nothing if its load was cancelled.
+
+        `asleep` is the memory that the model would use in sleep mode (weights moved to host RAM), or None if it has no sleep mode.
+        """
+        if residency.stage is not Stage.LOADING:
+            return
+        self.loads += 1
+        residency.asleep = residency.asleep or asleep  # a measured value stays
+        if residency.awake is not None:
+            self._times.woke(residency.name, now - residency.load_started_at)
+        elif is_timed:  # false for a model that its server already had in memory
+            self._times.loaded(residency.name, now - residency.load_started_at)
+        self._failures.loaded(residency.name)
+        self._dispatcher.apply_cache_effects(self._cache.loaded(residency, max_parallel, now))
+        self._dispatcher.count_slots()
+        self._dispatcher.advance(now)
+
+    def failed(self, residency: Residency, error: RoostError, now: float) -> None:
+        """Record that a model failed to load, free its memory, and reject the requests and load commands that wait for it."""
+        self._failures.load_failed(residency.name, error)
+        self._dispatcher.apply_cache_effects(self._cache.load_failed(residency, error, now))
+        self._dispatcher.advance(now)
+
+    def lost(self, residency: Residency, now: float) -> bool:
+        """Mark a loaded model as unusable, for example because its server crashed. Return False if it was already marked.
+
+        The caller must `release` the model's running requests. Its queued requests wait for it to load again.
+        """
+        effects = self._cache.lost(residency, now)
+        self._dispatcher.apply_cache_effects(effects)
+        self._dispatcher.advance(now)
+        return bool(effects)
+
+    def closed(self, residency: Residency, now: float) -> None:
+        """Record that a model has finished unloading, and start the loads that were waiting for its memory."""
+        self._count_eviction(residency, now)
+        self._dispatcher.apply_cache_effects(self._cache.closed(residency, now))
+        self._dispatcher.advance(now)
+
+    def slept(self, residency: Residency, holding: Holding, now: float) -> None:
+        """Record that a model has entered sleep mode, with its weights in host RAM. `holding` is the memory that it still uses."""
+        self._count_eviction(residency, now)
+        self._dispatcher.apply_cache_effects(self._cache.slept(residency, holding, now))
+        self._dispatcher.advance(now)
+
+    def _count_eviction(self, residency: Residency, now: float) -> None:
+        if residency.is_evicted and residency.has_memory:
+            self.evictions += 1
+            self._times.evicted(residency.name, now - residency.closing_since)
+
+    def close_failed(self, residency: Residency, now: float, *, is_usable: bool) -> None:
+        """Record that unloading a model failed. If `is_usable`, the model serves requests again and is not evicted for now."""
+        self._dispatcher.apply_cache_effects(self._cache.close_failed(residency, now, is_usable=is_usable))
+        self._dispatcher.count_slots()
+        self._dispatcher.advance(now)
+
+    def allow_eviction(self, residency: Residency, now: float) -> None:
+        """Let a model whose unload failed be evicted again."""
+        self._dispatcher.apply_cache_effects(self._cache.allow_eviction(residency, now))
+        self._dispatcher.advance(now)
+
+    def restart_when_free(self, residency: Residency, now: float) -> None:
+        """Start no more requests on a model's server, and restart it for the queued ones once the running ones have ended."""
+        self._dispatcher.mark_outdated(residency)
+        self._dispatcher.advance(now)
+
+    def resize(self, name: str, holding: Holding, now: float) -> None:
+        """Change how much memory is reserved for a model, and evict models if the worker's memory limit is then exceeded."""
+        self._dispatcher.apply_cache_effects(self._cache.resize(name, holding, now))
+        self._dispatcher.advance(now)
+
+    def requeue(self, residency: Residency, holding: Holding, now: float, *, is_retry: bool) -> None:
+        """Retry a model load whose memory estimate was wrong, ahead of other waiting loads. `holding` is the corrected estimate."""
+        self._dispatcher.apply_cache_effects(self._cache.requeue(residency, holding, now, is_retry=is_retry))
+        self._dispatcher.advance(now)
+
+    def set_pools(self, pools: tuple[MemoryPool, ...], now: float) -> None:
+        """Update the memory available to models in host RAM and on each GPU. A GPU's share changes with what other programs use."""
+        if (effects := self._cache.set_pools(pools, now)) is not None:
+            self._dispatcher.apply_cache_effects(effects)
+            self._dispatcher.advance(now)

@@ -1,0 +1,32 @@
+"""Collect what the parts of the worker's state machine have to tell its caller and the schedulers."""
+
+from __future__ import annotations
+
+from roost.cluster.worker_state import CacheResult, DecisionOutcome
+from roost.worker.core.effects import Effect
+from roost.worker.core.jobs import Job
+from roost.worker.core.reporting.outcomes import MAX_DECISION_ID, Outcomes
+
+
+class CoreOutbox:
+    """The pending actions, whether a new report is due, and the request outcomes for each scheduler. `WorkerCore.effects` empties it."""
+
+    def __init__(self, outcomes: Outcomes) -> None:
+        self.effects: list[Effect] = []
+        self.has_changes = False
+        self.has_load_changes = False  # a request arrived for a model that is already loaded
+        self.outcome_buffers = [outcomes]
+        self._outcomes = outcomes
+
+    def count_lookup(self, job: Job) -> None:
+        """Count the request as a model cache hit or miss, once. Call this only when the request can no longer move to another worker."""
+        if not job.is_counted:
+            job.is_counted = True
+            self._outcomes.record_lookup(job.cache_result)
+
+    def record_outcome(self, decision_id: str, found: CacheResult) -> None:
+        """Queue a request's model cache hit, miss or rejection for the next report to each scheduler."""
+        if 0 < len(decision_id) <= MAX_DECISION_ID:
+            outcome = DecisionOutcome(decision_id, found)
+            for outcomes in self.outcome_buffers:
+                outcomes.add(outcome)
