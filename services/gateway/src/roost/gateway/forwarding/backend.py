@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final
 
 import grpc
@@ -18,7 +18,7 @@ from roost.gateway.builtin.run import BUILTIN_ROUTES, run_builtin
 from roost.gateway.forwarding.failover import RerunNeeded, StreamComplete, StreamFailover
 from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.forwarding.summary import RequestSummary, summarize_form, summarize_json
-from roost.gateway.generations import GatewayRequest, Generations
+from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
 from roost.gateway.http.call import EVENT_STREAM, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
 from roost.gateway.http.deadlines import time_left_s
 from roost.gateway.http.errors import CONTEXT_EXCEEDED, ApiError, api_error_of_response
@@ -73,7 +73,7 @@ class Backend:
             return False
         return bool(engine) and may_have_http_server(engine)
 
-    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:  # noqa: C901
+    async def send(self, call: HttpCall, route: Route, body: bytes | None = None, path: str = "") -> Reply:  # noqa: C901, PLR0912
         """Run an HTTP request on a worker and yield the reply.
 
         A streamed reply is yielded as complete server-sent events and comments. An error from the model server is yielded as a single
@@ -88,75 +88,47 @@ class Backend:
         except RoostError as error:
             self._generations.log_rejection(call.protocol, call.request_id, error)
             raise
-        has_started = False
-        if summary.can_continue and summary.has_long_stop:
-            summary.can_continue = continues_at_stop_strings(await self.models.engine_of(summary.model))
-        # llama.cpp returns a completion's logprobs in the format of chats, which OpenAI's SDKs do not read.
-        needs_generate = summary.has_logprobs and await self.models.engine_of(summary.model) == LLAMA_SERVER
-        if not needs_generate and await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES):
+        should_forward = await self._should_forward(route, summary)
+        reply = _ForwardedReply(route, summary)
+        if should_forward:
             try:
-                async with aclosing(self._forward(call, route, path or route.path, summary)) as reply:
-                    async for item in reply:
-                        has_started = True
-                        yield item
+                while True:  # inlined, because another generator would add cost per token
+                    with suppress(RerunNeeded):
+                        request = self._request(call, route, path or route.path, summary, reply.failover)
+                        async with aclosing(self._generations.run(request)) as events:
+                            async for event in events:
+                                if part := reply.accept(event):
+                                    if not reply.has_started:
+                                        yield reply.start(event, part)
+                                    yield part
+                        break
+            except StreamComplete as complete:
+                if complete.lacks_done:
+                    yield DONE
+                return
             except RoostError as error:
                 if status_of(error) is not grpc.StatusCode.UNIMPLEMENTED:
                     raise
                 if route in BUILTIN_ROUTES and not summary.has_choices:  # too many choices say nothing about the model's other requests
                     self.models.record_forward_failure(summary.model)
             else:
+                if (last := reply.end()) is not None:
+                    yield last
                 return
         if route not in BUILTIN_ROUTES:
             raise RouteUnsupported(summary.model, route.path)
-        async with aclosing(run_builtin(self._generations, call, route, summary)) as reply:
-            async for item in reply:
-                if not (has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
+        async with aclosing(run_builtin(self._generations, call, route, summary)) as items:
+            async for item in items:
+                if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
                     yield item
 
-    async def _forward(self, call: HttpCall, route: Route, path: str, summary: RequestSummary) -> Reply:  # noqa: C901, PLR0912
-        """Forward the request to a worker and yield the reply, with failover. Kept as one generator: nesting would add cost per token."""
-        failover = StreamFailover(route.stream, can_continue=summary.can_continue)
-        has_started, heartbeats, routing = False, 0, RawHeaders()
-        whole: FullResponse | None = None
-        while True:
-            try:
-                async with aclosing(self._generations.run(self._request(call, route, path, summary, failover))) as events:
-                    async for event in events:
-                        part = b""
-                        if type(event) is HttpChunk:
-                            if event.is_stream:
-                                heartbeats, part = 0, failover.accept(event)
-                            elif event.status:
-                                whole = FullResponse(event.status, _encoded(event) + routing, [event.body])
-                            elif whole is not None:
-                                whole.parts.append(event.body)
-                        elif type(event) is Scheduled:
-                            whole, routing = None, worker_headers(event.decision)
-                        elif type(event) is Progress and summary.is_stream:
-                            heartbeats += 1
-                            part = keepalive_comment(event, summary.model, heartbeats)
-                        elif type(event) is Completed and whole is None:
-                            failover.check_complete()
-                        if part and not has_started:
-                            has_started = True
-                            upstream = _encoded(event) if type(event) is HttpChunk else []
-                            kept = [one for one in upstream if one[0] not in _REPLACED_IN_STREAMS]
-                            yield StreamStart([EVENT_STREAM, *kept, *stream_headers(routing, part)])
-                        if part:
-                            yield part
-            except RerunNeeded:
-                continue
-            except StreamComplete as complete:
-                if complete.lacks_done:
-                    yield DONE
-                return
-            break
-        if whole is not None and has_started:
-            raise api_error_of_response(whole.status, whole.body)
-        if whole is not None:
-            yield whole
-        elif not has_started:  # a stream without events
-            yield StreamStart([EVENT_STREAM, *routing])
+    async def _should_forward(self, route: Route, summary: RequestSummary) -> bool:
+        """Return whether to forward the request as HTTP. Clears `summary.can_continue` if the model's engine cannot continue it."""
+        if summary.can_continue and summary.has_long_stop:
+            summary.can_continue = continues_at_stop_strings(await self.models.engine_of(summary.model))
+        # llama.cpp returns a completion's logprobs in the format of chats, which OpenAI's SDKs do not read.
+        needs_generate = summary.has_logprobs and await self.models.engine_of(summary.model) == LLAMA_SERVER
+        return not needs_generate and await self.models.may_forward(summary.model, has_fallback=route in BUILTIN_ROUTES)
 
     def _request(self, call: HttpCall, route: Route, path: str, summary: RequestSummary, failover: StreamFailover) -> GatewayRequest:
         content_type = "application/json" if route.model_in is ModelIn.JSON else call.header(b"content-type") or "application/json"
@@ -177,6 +149,52 @@ class Backend:
         return GatewayRequest(
             call.protocol, summary.model, forward, call.request_id, options, summary.user, has_fallback=route in BUILTIN_ROUTES
         )
+
+
+class _ForwardedReply:
+    """Turns the events of a forwarded request into its HTTP reply, across failovers. No IO."""
+
+    def __init__(self, route: Route, summary: RequestSummary) -> None:
+        self.failover = StreamFailover(route.stream, can_continue=summary.can_continue)
+        self.has_started = False
+        self._summary = summary
+        self._heartbeats = 0
+        self._routing: RawHeaders = []
+        self._whole: FullResponse | None = None
+
+    def accept(self, event: GatewayEvent) -> bytes:
+        """Return the bytes to stream for this event, if any. Raises RerunNeeded or ApiError like `StreamFailover`."""
+        if type(event) is HttpChunk:
+            if event.is_stream:
+                self._heartbeats = 0
+                return self.failover.accept(event)
+            if event.status:
+                self._whole = FullResponse(event.status, _encoded(event) + self._routing, [event.body])
+            elif self._whole is not None:
+                self._whole.parts.append(event.body)
+        elif type(event) is Scheduled:
+            self._whole, self._routing = None, worker_headers(event.decision)
+        elif type(event) is Progress and self._summary.is_stream:
+            self._heartbeats += 1
+            return keepalive_comment(event, self._summary.model, self._heartbeats)
+        elif type(event) is Completed and self._whole is None:
+            self.failover.check_complete()
+        return b""
+
+    def start(self, event: GatewayEvent, first_part: bytes) -> StreamStart:
+        """Return the headers of a stream that begins with `first_part`, which came from `event`."""
+        self.has_started = True
+        upstream = _encoded(event) if type(event) is HttpChunk else []
+        kept = [one for one in upstream if one[0] not in _REPLACED_IN_STREAMS]
+        return StreamStart([EVENT_STREAM, *kept, *stream_headers(self._routing, first_part)])
+
+    def end(self) -> FullResponse | StreamStart | None:
+        """Return what remains to be sent after the last event. Raises ApiError for a whole response that came after a stream's start."""
+        if not self.has_started:
+            return self._whole or StreamStart([EVENT_STREAM, *self._routing])  # a stream without events
+        if self._whole is not None:
+            raise api_error_of_response(self._whole.status, self._whole.body)
+        return None
 
 
 def _summarize(call: HttpCall, route: Route, body: bytes, path: str) -> RequestSummary:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Final
@@ -50,13 +50,13 @@ class HttpApplication:
             path for _, path in self._handlers if path != "/" and path.endswith("/")
         ]  # each matches any suffix, such as an ID
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:  # not a coroutine, which every token would pass
         handler = self._handlers.get((scope["method"], scope["path"]))
         if handler is None:
             scope["path"] = self._canonical(scope["path"])
             handler = self._find(scope["method"], scope["path"]) or self._unlisted
         enter_trace(scope["headers"])
-        await self._endpoint.serve(handler, style_of(scope["path"]), scope, receive, send)
+        return self._endpoint.serve(handler, style_of(scope["path"]), scope, receive, send)
 
     def _find(self, method: str, path: str) -> Handler | None:
         method = "GET" if method == "HEAD" else method

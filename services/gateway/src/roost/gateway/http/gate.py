@@ -45,24 +45,21 @@ class HttpGate:
             self._origins.check(scope)
             if scope["path"] in OPEN_PATHS:
                 await self._application(scope, receive, send)
-            else:
-                await self._serve(scope, receive, response.send)
+                return
+            identity, authorization = self._authenticator.identify(scope)
+            async with self._requests.track() as request:
+                context_token = caller.set(identity)
+                if authorization:
+                    self._authorizations[request] = authorization
+                try:
+                    await self._application(scope, receive, response.send)
+                finally:
+                    self._authorizations.pop(request, None)
+                    caller.reset(context_token)
         except RoostError as error:
             if isinstance(error, NotIdentified | NotAllowed):
                 _log_rejection(scope, error)
             await response.fail(scope, receive, error)
-
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        identity, authorization = self._authenticator.identify(scope)
-        async with self._requests.track() as request:
-            context_token = caller.set(identity)
-            if authorization:
-                self._authorizations[request] = authorization
-            try:
-                await self._application(scope, receive, send)
-            finally:
-                self._authorizations.pop(request, None)
-                caller.reset(context_token)
 
     async def watch_tokens(self) -> None:
         """Every TOKEN_POLL_S, abort the running requests whose bearer token has been revoked. Runs until cancelled."""

@@ -67,9 +67,9 @@ def with_cors(application: ASGIApp, origins: AllowedOrigins) -> ASGIApp:
         expose_headers=_EXPOSED_HEADERS,
     )
 
-    async def routed(scope: Scope, receive: Receive, send: Send) -> None:
+    def routed(scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:  # not a coroutine, which every token would pass
         origin = header(scope, b"origin")
-        await (cors if origin and origins.allows(origin) else application)(scope, receive, send)
+        return (cors if origin and origins.allows(origin) else application)(scope, receive, send)
 
     return routed
 

@@ -238,6 +238,7 @@ def _config(application: ASGIApp, tls: TlsFiles | None) -> uvicorn.Config:
     return uvicorn.Config(
         application,
         http=_Http11,
+        interface="asgi3",
         loop="none",
         lifespan="off",
         ws="none",
