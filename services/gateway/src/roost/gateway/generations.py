@@ -28,6 +28,7 @@ from roost.client.requests import GenerateOptions
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import NoCapacity, RoostError
 from roost.cluster.names import PRIORITIES
+from roost.cluster.values import value
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
 from roost.gateway.inference_span import InferenceSpan, begin_inference_span
@@ -47,7 +48,7 @@ NAME: Final = "the gateway"
 GatewayEvent = Event | HttpChunk
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class GatewayRequest:
     """A generation request, independent of its API. `protocol` names that API. `user` is the client-supplied end user, or empty."""
 
@@ -171,6 +172,7 @@ class Generations:
         self._tenants = tenants
         self._clock = clock
         self._spans = Spans() if spans is None else spans
+        self._log = get_logger().bind()  # an unbound logger is assembled again for every line
         self._running = 0
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
@@ -223,7 +225,7 @@ class Generations:
         """Log a request that was rejected before it could run, and count it in the web console's error rate."""
         self._count_rejection(type(error))
         if self._should_log():
-            get_logger().info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
+            self._log.info("request", request_id=request_id, protocol=protocol, result=error.reason.lower(), why=str(error)[:200])
 
     def _count_rejection(self, kind: type[RoostError]) -> None:
         self.traffic.record_result(kind.reason.lower(), self._clock())
@@ -282,7 +284,7 @@ class Generations:
         self._metrics.record_latency(request.protocol, seconds, served.exemplar)
         if not self._should_log():
             return
-        get_logger().info(
+        self._log.info(
             "request",
             request_id=request.request_id,
             trace_id=trace_id(served.traceparent),

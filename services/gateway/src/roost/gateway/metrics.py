@@ -72,4 +72,5 @@ class GatewayMetrics:
         self._requests.labels(protocol, result).inc()
         self._tenant_requests.labels(self._tenants.label_for(tenant or OTHERS), result).inc()
         self._tokens.labels(protocol).inc(tokens)
-        self._resumes.inc(resumes)
+        if resumes:
+            self._resumes.inc(resumes)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from types import TracebackType
+from typing import Self
 
 from roost.cluster.errors import RoostError, ServerStopping
 from roost.gateway.generations import NAME
@@ -12,11 +13,25 @@ from roost.service.rpc.interceptors import Behaviour, Context, WrappingIntercept
 
 
 class OpenRequest:
-    """A handle with which the gateway can interrupt one running request, as at shutdown or when its token is revoked."""
+    """One running request, for the duration of an `async with` block. The gateway interrupts it at shutdown or if its token is revoked."""
 
-    def __init__(self, timeout: asyncio.Timeout) -> None:
-        self._timeout = timeout
+    def __init__(self, requests: OpenRequests) -> None:
+        self._requests = requests
+        self._timeout = asyncio.timeout(None)
         self.error: RoostError | None = None
+
+    async def __aenter__(self) -> Self:
+        self._requests.add(self)
+        await self._timeout.__aenter__()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._requests.remove(self)
+        try:
+            await self._timeout.__aexit__(kind, error, trace)
+        except TimeoutError:
+            assert self.error is not None  # noqa: S101  # only `interrupt` expires the timeout
+            raise self.error from None
 
     def interrupt(self, error: RoostError) -> None:
         """Cancel the request, so that its `OpenRequests.track()` block raises `error`. Calling `interrupt()` again does nothing."""
@@ -34,35 +49,20 @@ class OpenRequests:
         self._drained = asyncio.Event()
         self._is_closed = False
 
-    @contextlib.asynccontextmanager
-    async def track(self) -> AsyncIterator[OpenRequest]:
-        """Track a request for the duration of an `async with` block, and yield a handle with which the gateway can abort it.
+    def track(self) -> OpenRequest:
+        """Return a context manager that tracks a request. Entering it raises ServerStopping after `drain` has returned."""
+        return OpenRequest(self)
 
-        Calling the handle's `interrupt(error)` makes the block raise `error`. Raises ServerStopping after `drain` has returned.
-        """
+    def add(self, request: OpenRequest) -> None:
         if self._is_closed:
             raise ServerStopping(NAME)
-        timeout = asyncio.timeout(None)
-        request = OpenRequest(timeout)
-        try:
-            async with timeout:
-                with self._registered(request):
-                    yield request
-        except TimeoutError:
-            if request.error is None:
-                raise
-            raise request.error from None
-
-    @contextlib.contextmanager
-    def _registered(self, request: OpenRequest) -> Iterator[None]:
         self._open.add(request)
-        try:
-            yield
-        finally:
-            self._open.discard(request)
-            self._draining.discard(request)
-            if not self._draining:
-                self._drained.set()
+
+    def remove(self, request: OpenRequest) -> None:
+        self._open.discard(request)
+        self._draining.discard(request)
+        if not self._draining:
+            self._drained.set()
 
     async def wait_for_current(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the requests that are open now."""

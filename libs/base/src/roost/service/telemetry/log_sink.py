@@ -31,7 +31,7 @@ class LogSink:
         self._stderr_fd = sys.__stderr__.fileno() if stderr_fd is None and sys.__stderr__ is not None else stderr_fd or 2
         self._path = path
         self._fd = self._stderr_fd if path is None else open_file(path, APPEND_FLAGS, PRIVATE)
-        self._lines: queue.Queue[str | threading.Event] = queue.Queue(MAX_WAITING_LINES)
+        self._lines: queue.SimpleQueue[str | threading.Event] = queue.SimpleQueue()  # bounded by `write`
         self._is_failing = False
         self._lost = 0
         self._failed_writes = 0
@@ -45,18 +45,15 @@ class LogSink:
 
     def write(self, line: str) -> None:
         """Queue one line, given without its newline."""
-        try:
-            self._lines.put_nowait(line)
-        except queue.Full:
+        if self._lines.qsize() < MAX_WAITING_LINES:
+            self._lines.put(line)
+        else:
             self._lost += 1
 
     def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
         """Wait until all queued lines are written. Return False on timeout."""
         written = threading.Event()
-        try:
-            self._lines.put(written, timeout=timeout_s)
-        except queue.Full:
-            return False
+        self._lines.put(written)
         return written.wait(timeout_s)
 
     def _run(self) -> None:
