@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, nullcontext
 
 import grpc
 
@@ -18,7 +18,8 @@ from roost.worker.codec import CACHE_RESULTS, forward_request_from_wire, generat
 from roost.worker.control.log_reader import LogReader
 from roost.worker.control.reporter import Reporter
 from roost.worker.model_files.peers.file_server import FileServer
-from roost.worker.requests.delivery import Deliveries
+from roost.worker.requests.delivery import Deliveries, Write
+from roost.worker.requests.generation import GenerationRequest
 from roost.worker.requests.kv_transfer import KvTransfer
 from roost.worker.requests.memory import memory_of
 from roost.worker.requests.tenancy import TenantResolver
@@ -58,13 +59,12 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         request: worker_pb2.GenerateRequest,
         context: grpc.aio.ServicerContext[worker_pb2.GenerateRequest, worker_pb2.GenerateResponse],
     ) -> None:
-        with ExitStack() as held:
-            with self._runtime.count_rejections(request.model, request.decision_id):
-                generation = generation_request_from_wire(request, None, self._tenants.resolve(request, context.peer))
-                held.enter_context(self._request_memory.holding(*memory_of(generation)))
-            parent = request.traceparent
-            del request  # free the duplicate of the prompt
-            write = held.enter_context(generation_spans(self._spans, generation, parent, context.write)) if parent else context.write
+        with self._runtime.count_rejections(request.model, request.decision_id):
+            generation = generation_request_from_wire(request, None, self._tenants.resolve(request, context.peer))
+            held = self._request_memory.holding(*memory_of(generation))
+        parent = request.traceparent
+        del request  # free the duplicate of the prompt
+        with held, self._traced(generation, parent, context.write) as write:
             await self._deliveries.deliver(generation, write)
 
     async def Forward(  # type: ignore[override]  # as Generate
@@ -72,14 +72,17 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         request: worker_pb2.ForwardRequest,
         context: grpc.aio.ServicerContext[worker_pb2.ForwardRequest, worker_pb2.GenerateResponse],
     ) -> None:
-        with ExitStack() as held:
-            with self._runtime.count_rejections(request.envelope.model, request.envelope.decision_id):
-                generation = forward_request_from_wire(request, self._tenants.resolve(request.envelope, context.peer))
-                held.enter_context(self._request_memory.holding(*memory_of(generation)))
-            parent = request.envelope.traceparent
-            del request  # free the duplicate of the body
-            write = held.enter_context(generation_spans(self._spans, generation, parent, context.write)) if parent else context.write
+        envelope = request.envelope
+        with self._runtime.count_rejections(envelope.model, envelope.decision_id):
+            generation = forward_request_from_wire(request, self._tenants.resolve(envelope, context.peer))
+            held = self._request_memory.holding(*memory_of(generation))
+        parent = envelope.traceparent
+        del request, envelope  # free the duplicate of the body
+        with held, self._traced(generation, parent, context.write) as write:
             await self._deliveries.deliver(generation, write)
+
+    def _traced(self, generation: GenerationRequest, parent: str, write: Write) -> AbstractContextManager[Write]:
+        return generation_spans(self._spans, generation, parent, write) if parent else nullcontext(write)
 
     async def LoadModel(
         self, request: worker_pb2.WorkerLoadModelRequest, context: grpc.ServicerContext

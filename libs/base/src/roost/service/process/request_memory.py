@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 from roost.cluster.errors import NoCapacity
@@ -20,9 +19,8 @@ class RequestMemory:
         self._limit_bytes = limit_bytes
         self.bytes = 0
 
-    @contextmanager
-    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> Iterator[None]:
-        """Count a request's `taken_bytes` against the process's memory limit while the block runs. Raises NoCapacity if they do not fit.
+    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> HeldMemory:
+        """Return a context manager that counts a request's `taken_bytes` against the limit. Raises NoCapacity if they do not fit now.
 
         `transient_bytes` is extra memory needed only while the request arrives. It must fit too, but is not reserved.
         """
@@ -34,11 +32,22 @@ class RequestMemory:
                 f"{format_size(self._limit_bytes)} (request_memory)",
                 RETRY_S,
             )
-        self.bytes += taken_bytes
-        try:
-            yield
-        finally:
-            self.bytes -= taken_bytes
+        return HeldMemory(self, taken_bytes)
+
+
+class HeldMemory:
+    """Counts a request's bytes while its `with` block runs."""
+
+    __slots__ = ("_bytes", "_memory")
+
+    def __init__(self, memory: RequestMemory, taken_bytes: int) -> None:
+        self._memory, self._bytes = memory, taken_bytes
+
+    def __enter__(self) -> None:
+        self._memory.bytes += self._bytes
+
+    def __exit__(self, *_: object) -> None:
+        self._memory.bytes -= self._bytes
 
 
 def clear_tracebacks(ended: BaseException) -> None:

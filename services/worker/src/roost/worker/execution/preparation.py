@@ -5,9 +5,7 @@ from __future__ import annotations
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Chat
 from roost.cluster.embedding import Input
-from roost.cluster.errors import (
-    ModelLoadFailed,
-)
+from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.worker_state import CacheResult
 from roost.relay.routes import CHAT
 from roost.worker.adapters.manager import AdapterManager

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager
-from dataclasses import replace
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.embedding import Input
@@ -45,6 +45,22 @@ from roost.worker.requests.kv_transfer import PendingKvCache
 from roost.worker.requests.progress import RequestProgress
 
 
+@dataclass(slots=True)
+class RejectionCounter:
+    """The context manager of `RequestRunner.count_rejections`. A class costs a request less CPU than a generator does."""
+
+    reject: Callable[[str, str], None]
+    model: str
+    decision_id: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, RoostError):
+            self.reject(self.model, self.decision_id)
+
+
 class RequestRunner:
     """Takes each request from its admission to its last event."""
 
@@ -67,15 +83,13 @@ class RequestRunner:
         self._metrics = metrics
         self._clock = clock
 
-    @contextmanager
-    def count_rejections(self, model: str, decision_id: str) -> Iterator[None]:
+    def count_rejections(self, model: str, decision_id: str) -> RejectionCounter:
         """Count a RoostError raised in the block as a rejected request, and report the rejection to the scheduler that routed it here."""
-        try:
-            yield
-        except RoostError:
-            self._core.reject_decision(decision_id)
-            self._count_rejection(model)
-            raise
+        return RejectionCounter(self._reject, model, decision_id)
+
+    def _reject(self, model: str, decision_id: str) -> None:
+        self._core.reject_decision(decision_id)
+        self._count_rejection(model)
 
     async def generate(  # noqa: C901, PLR0912, PLR0915
         self, request: GenerationRequest, progress: RequestProgress | None = None, state: PendingKvCache | None = None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Final, Protocol
 
 import grpc
@@ -102,14 +102,16 @@ class KvTransfer:
 
     # --- incoming ---
 
-    @asynccontextmanager
-    async def prefetch(self, request: GenerationRequest) -> AsyncIterator[PendingKvCache | None]:
+    def prefetch(self, request: GenerationRequest) -> AbstractAsyncContextManager[PendingKvCache | None]:
         """Fetch the request's KV cache from its previous worker in the background. Yield the task, or None if there is nothing to fetch."""
         before = request.generated
         if not (before.handed_over_by and before.ids and request.generation_id):
-            yield None
-            return
-        fetching = asyncio.create_task(self._try_fetch(before.handed_over_by, request.generation_id), name="KV cache fetch")
+            return nullcontext()
+        return self._fetching(before.handed_over_by, request.generation_id)
+
+    @asynccontextmanager
+    async def _fetching(self, worker_id: str, generation_id: bytes) -> AsyncIterator[PendingKvCache]:
+        fetching = asyncio.create_task(self._try_fetch(worker_id, generation_id), name="KV cache fetch")
         try:
             yield fetching
         finally:
