@@ -306,7 +306,6 @@ async def test_text_with_a_lone_surrogate_cannot_be_resumed(engine: LlamaCppEngi
     ids=["greedy", "sampled", "with penalties"],
 )
 async def test_the_real_model_resumes_exactly_in_another_process(gemma: tuple[Catalogue, Path], sampling: Sampling) -> None:
-    """Tests a few resume points; `python bench/worker/bench_resume.py` tests many."""
     catalogue, folder = gemma
     engine = LlamaCppEngine(ModelStore(catalogue, folder))
     spec = catalogue.get("gemma-3-270m")
