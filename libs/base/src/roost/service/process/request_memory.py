@@ -19,7 +19,7 @@ class RequestMemory:
         self._limit_bytes = limit_bytes
         self.bytes = 0
 
-    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> HeldMemory:
+    def holding(self, taken_bytes: int, transient_bytes: int = 0) -> MemoryHold:
         """Return a context manager that counts a request's `taken_bytes` against the limit. Raises NoCapacity if they do not fit now.
 
         `transient_bytes` is extra memory needed only while the request arrives. It must fit too, but is not reserved.
@@ -32,10 +32,10 @@ class RequestMemory:
                 f"{format_size(self._limit_bytes)} (request_memory)",
                 RETRY_S,
             )
-        return HeldMemory(self, taken_bytes)
+        return MemoryHold(self, taken_bytes)
 
 
-class HeldMemory:
+class MemoryHold:
     """Counts a request's bytes while its `with` block runs."""
 
     __slots__ = ("_bytes", "_memory")
