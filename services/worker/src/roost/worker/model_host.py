@@ -68,6 +68,7 @@ class ModelHost:
         self.gpus: GpuLoads | None = None  # set on a worker with GPUs, before its first load
         self.hides_gpus = False  # set on a worker that must leave the machine's GPUs alone
         self.unified_bytes: Callable[[ModelSpec], int] | None = None  # set if the GPU shares RAM: how much a server may take
+        self.on_load_timed: Callable[[ModelSpec], None] = lambda _: None
         self._turns = GpuTurns()
         self._driver = driver
         self._core = driver.core
@@ -202,6 +203,8 @@ class ModelHost:
             can_sleep = isinstance(model, Sleepable) and model.can_sleep
             asleep = self.gpus.asleep_estimate(residency, hosted.spec) if self.gpus is not None and can_sleep else None
             self._core.lifecycle.loaded(residency, model.max_parallel, self._clock(), is_timed=is_timed, asleep=asleep)
+            if is_timed:
+                self.on_load_timed(hosted.spec)
             self._driver.dispatch()
             await self._hold_then_close(residency, hosted, model)
         self._remove(residency, hosted)

@@ -107,7 +107,7 @@ class ModelSizes:
         """Estimate the memory requirement of every model in `configured`, the list that was just read from models.toml."""
         before, self._entries, self._gpu_models = self._gpu_models, {}, {}
         for spec in (each for each in configured if not each.base):  # a LoRA adapter's memory is its base model's
-            identity, uses_gpu = _identity(spec), self._uses_gpu(spec)
+            identity, uses_gpu = identity_of(spec), self._uses_gpu(spec)
             if uses_gpu:
                 self._gpu_models[spec.name] = f"{identity} {spec.size_bytes}"
             if self._planner is not None:
@@ -125,7 +125,7 @@ class ModelSizes:
     def _estimate(self, engines: Mapping[str, Engine], spec: ModelSpec) -> None:
         engine: object = engines.get(spec.engine)
         if isinstance(engine, ExternalEngine) and (estimate := engine.estimate_bytes(spec)) is not None:
-            identity, uses_gpu = _identity(spec), self._uses_gpu(spec)
+            identity, uses_gpu = identity_of(spec), self._uses_gpu(spec)
             file, *former = self._files_of(spec, estimate, uses_gpu=uses_gpu)
             saved = next((use for use in map(_read, (file, *former)) if use.size_bytes), _UNMEASURED)
             peaks = MemoryPeaks(self._budgets.host_bytes, saved.size_bytes, saved.is_complete)
@@ -140,9 +140,9 @@ class ModelSizes:
 
     def _files_of(self, spec: ModelSpec, estimate: int, *, uses_gpu: bool) -> list[Path]:
         """Return the file for a model's measurements, followed by those in which earlier releases may have left them."""
-        identities = [_identity(spec) + " adapters"] * spec.has_adapters + [_identity(spec)]
+        identities = [identity_of(spec) + " adapters"] * spec.has_adapters + [identity_of(spec)]
         if not spec.preset and spec.max_parallel == BATCHING_PARALLEL:
-            identities.append(_identity(replace(spec, max_parallel=FORMER_PARALLEL)))
+            identities.append(identity_of(replace(spec, max_parallel=FORMER_PARALLEL)))
         return [self._folder / f"{short_digest(f'{each} {spec.size_bytes} {estimate} {uses_gpu}'.encode())}.json" for each in identities]
 
     def allowed_bytes(self, spec: ModelSpec) -> int:
@@ -153,7 +153,7 @@ class ModelSizes:
     def record(self, spec: ModelSpec, use: MemoryUse) -> None:
         """Record a measurement of a model server's host RAM, and update the model's memory requirement."""
         entry = self._entries.get(spec.name)
-        if entry is None or entry.identity != _identity(spec):
+        if entry is None or entry.identity != identity_of(spec):
             return
         measured = entry.measured
         if use.is_sample:
@@ -234,7 +234,8 @@ class ModelSizes:
             temporary.replace(file)
 
 
-def _identity(spec: ModelSpec) -> str:
+def identity_of(spec: ModelSpec) -> str:
+    """Return the settings that a model's saved measurements depend on. Saved files are named after this text, so it must not change."""
     return repr(
         (
             spec.engine,

@@ -16,6 +16,7 @@ from roost.service.catalogue_file import CatalogueFile
 from roost.worker.context.growth import ContextGrowth
 from roost.worker.control.adoption import Adoption
 from roost.worker.control.catalogue_reload import CatalogueReload
+from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.model_sizes import Budgets, ModelSizes
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
@@ -93,6 +94,7 @@ class ModelSources:
             on_memory=self._sizes.record,
             on_download=lambda spec, seconds: self._runtime.host.discount_download(spec.name, seconds),
             allowed_bytes=self._sizes.allowed_bytes,
+            weights_bytes=lambda spec: self._load_times.weights_bytes(spec),  # noqa: PLW0108 - set in attach_fetcher
         )
         self.engines = engines or build_engines(self._context)
         self._sizes.apply(self.engines, self._file.written)
@@ -104,19 +106,23 @@ class ModelSources:
         self._links: Sequence[CatalogueListener] = ()
 
     def attach_fetcher(self, driver: EffectDriver) -> None:
-        """Set up on-demand downloads of model files, and the growth of contexts. Call this before `connect`."""
+        """Set up on-demand downloads of model files, the growth of contexts and saved load times. Call this before `connect`."""
         self._contexts = ContextGrowth(driver, self._store, lambda: self._file.written, self._reshape)
         self._contexts.catalogue_applied()
         self._fetcher = Fetcher(driver, self._store, self.file_server, replan=self._files_arrived, on_sizes=self._resend)
         self._fetcher.set_catalogue(self._file.written)
         self._replaced = ReplacedFiles(driver, self._store, self._files_replaced, self._mark_lost)
         self._replaced.catalogue_applied(self._file.written)
+        gpus = () if self._monitor is None else (pool.device for pool in self._monitor.pools[1:])
+        self._load_times = SavedLoadTimes(driver, self._store, self._fetcher.cached_bytes, self._settings.models_dir.expanduser(), gpus)
+        self._load_times.catalogue_applied(self._file.written)
 
     def connect(self, runtime: Runtime, links: Sequence[CatalogueListener]) -> CatalogueReload:
         """Attach the request runtime and the scheduler connections (`links`). Return a callable that reloads models.toml."""
         self._runtime, self._links = runtime, links
         self._sizes.on_change, self._sizes.is_loaded = self._resize, lambda name: runtime.core.cache.get(name) is not None
         self._sizes.on_overrun = runtime.host.shed_memory
+        runtime.host.on_load_timed = self._load_times.loaded
         runtime.host.hides_gpus = self._hides_gpus
         if self.budgets.has_unified_memory and self._monitor is None:
             runtime.host.unified_bytes = self._sizes.allowed_bytes
@@ -152,6 +158,7 @@ class ModelSources:
         started.append(tasks.create_task(self.ownership.run(self._links, address), name="server ownership"))
         started.append(tasks.create_task(self._fetcher.run(), name="fetches"))
         started.append(tasks.create_task(self._replaced.run(), name="replaced files"))
+        started.append(tasks.create_task(self._load_times.run(), name="load times"))
         await self._sync.wait_first_round()
         return started
 
@@ -160,6 +167,7 @@ class ModelSources:
         self._contexts.catalogue_applied()
         self._fetcher.set_catalogue(self._file.written)
         self._replaced.catalogue_applied(self._file.written)
+        self._load_times.catalogue_applied(self._file.written)
         self._sync.catalogue_changed()
         for engine in self.engines.values():
             if isinstance(engine, ExternalEngine):
@@ -168,6 +176,7 @@ class ModelSources:
 
     def _files_arrived(self, name: str) -> None:
         if name in self._file.written:
+            self._load_times.refresh(self._file.written.get(name))
             self._sizes.files_arrived(self.engines, self._file.written.get(name))
             self._contexts.files_arrived(name)
 

@@ -66,6 +66,12 @@ class MeasuredTimes:
         known = self._timings.get(name, UNMEASURED)
         self._store(name, replace(known, load_time_s=_smooth(known.load_time_s, load_time_s)))
 
+    def set_load_s(self, name: str, load_time_s: float) -> None:
+        """Replace the model's smoothed load time with one from an earlier run, or with 0.0 to drop it."""
+        known = self._timings.get(name, UNMEASURED)
+        if load_time_s != known.load_time_s:
+            self._store(name, replace(known, load_time_s=load_time_s))
+
     def woke(self, name: str, wake_time_s: float) -> None:
         """Record how long a sleeping model took to become ready."""
         known = self._timings.get(name, UNMEASURED)

@@ -57,6 +57,7 @@ class EngineContext:
     - `on_context`, `on_memory`: report a model's context length and memory use, once its server shows them.
     - `on_download`: reports seconds that a starting server spent downloading, which are not part of its load time.
     - `allowed_bytes`: returns the RAM that a model's server may take: its configured `size`, or else the worker's budget.
+    - `weights_bytes`: returns the size of a model's weights on disk, else its configured `size`, else 0.
     """
 
     files: FileSource
@@ -69,3 +70,4 @@ class EngineContext:
     on_memory: Callable[[ModelSpec, MemoryUse], None] = lambda _spec, _use: None
     allowed_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes
     on_download: Callable[[ModelSpec, float], None] = lambda _spec, _seconds: None
+    weights_bytes: Callable[[ModelSpec], int] = lambda spec: spec.size_bytes

@@ -78,6 +78,10 @@ class Fetcher:
         self._set_files(self._files)
         self._driver.dispatch()
 
+    def cached_bytes(self, spec: ModelSpec) -> int:
+        """Return the size of a model's weights in its server's Hugging Face cache, or 0 if they are not there. Blocks."""
+        return self._hub_cache.size_on_disk(spec) or 0
+
     async def run(self) -> None:
         """Periodically trim model files to the disk budget and rescan them. Cancelling stops all downloads but keeps partial files."""
         try:

@@ -37,7 +37,7 @@ class _Snapshot:
 
     def __init__(self, spec: ModelSpec, store: ModelStore) -> None:
         self.sha256 = spec.sha256
-        self._versions: dict[Path, FileVersion | None] = {path: version_of(path) for path in _files_of(spec, store)}
+        self._versions: dict[Path, FileVersion | None] = {path: version_of(path) for path in files_of(spec, store)}
 
     def changes(self) -> Iterator[tuple[Path, FileVersion, FileVersion]]:
         """Yield each file that has changed, with its former and its present version."""
@@ -54,7 +54,7 @@ class _Snapshot:
         return next((path for path in written if path.suffix == ".gguf"), None)
 
 
-def _files_of(spec: ModelSpec, store: ModelStore) -> Iterator[Path]:
+def files_of(spec: ModelSpec, store: ModelStore) -> Iterator[Path]:
     """Yield the model's own files, and the GGUF files that its command names, such as a projector, an adapter or a draft model."""
     for path in store.origins_of(spec):
         with suppress(OSError):

@@ -31,6 +31,7 @@ from roost.worker.engines.command.command_line import (
     host_of,
     preset_of,
     root_url_of,
+    server_kind,
     sleeps,
     template_of,
     uses_store,
@@ -40,6 +41,7 @@ from roost.worker.engines.command.crash_backoff import CrashBackoff
 from roost.worker.engines.command.freeze_check import FreezeCheck
 from roost.worker.engines.command.model import MEASURE_S, CommandModel, StartedServer
 from roost.worker.engines.command.ports import reserve_port
+from roost.worker.engines.command.presets import PRESETS, READ_BYTES_PER_S
 from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.startup import wait_ready, watch_downloads
@@ -83,7 +85,10 @@ class CommandEngine:
         self._models: set[CommandModel] = set()
 
     def expected_load_s(self, spec: ModelSpec) -> float:
-        return expected_load_s(spec)
+        """Add the time to read the weights to a known server's start-up time. Its reserved memory says little about its weights."""
+        if (preset := PRESETS.get(spec.preset or server_kind(spec))) is None:
+            return expected_load_s(spec)
+        return preset.start_s + self._context.weights_bytes(spec) / READ_BYTES_PER_S
 
     def min_tokens(self, prompt: str) -> int:
         return len(prompt) // MAX_CHARACTERS_PER_TOKEN

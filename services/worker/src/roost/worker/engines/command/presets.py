@@ -9,6 +9,8 @@ from typing import Final
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
 
 BATCHING_PARALLEL: Final = 64  # concurrent requests for a server with continuous batching
+# Weights that are not in the page cache: 21.8 GiB took 18 s in vllm-project/vllm#44881, and 12.7 GiB 25 s in vllm-project/vllm#38820.
+READ_BYTES_PER_S: Final = 1.0e9
 TRANSCRIPTIONS: Final = "/v1/audio/transcriptions"
 
 
@@ -46,6 +48,7 @@ class Preset:
     - `routes`: the paths that the server serves; None if that depends on the model.
     - `context_tokens`, `parallel`: the defaults of the entry's limits.
     - `needs_gguf`: a hub repository is converted to GGUF. Other servers get the repository's name and download it themselves.
+    - `start_s`: the typical seconds from launch until ready, without reading the weights. A measured load time replaces the estimate.
     - `install`: how to get the program, for the error when it is missing.
     """
 
@@ -68,6 +71,7 @@ class Preset:
     context_tokens: int = 0
     parallel: int = 16
     needs_gguf: bool = False
+    start_s: float = 1.0
     install: str = "install it"
 
 
@@ -83,6 +87,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         context_tokens=DEFAULT_CONTEXT_TOKENS,
         parallel=4,
         needs_gguf=True,
+        start_s=1.0,  # a whole load of an 8-bit model takes under 3 s in ggml-org/llama.cpp#8323
         install="install llama.cpp",
     ),
     "sglang": Preset(
@@ -102,6 +107,8 @@ PRESETS: Final[Mapping[str, Preset]] = {
         sleep_endpoints="sglang",
         sleep_args="--enable-memory-saver --enable-weights-cpu-backup",  # without the backup it wakes with random weights
         parallel=BATCHING_PARALLEL,
+        # 1-2 minutes with the weights in sgl-project/sglang#509. Like vLLM, it imports PyTorch in several processes and captures graphs.
+        start_s=55.0,
         install="install SGLang",
     ),
     "transformers": Preset(
@@ -110,6 +117,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         served_name="{file}",
         pinned_file="{file}@{revision}",
         parallel=1,
+        # Extrapolated: importing PyTorch and transformers takes 3 s in agentic-os-org/ANOLISA#303, and PyTorch alone 20 s on a cold
+        # container in AUTOMATIC1111/stable-diffusion-webui#14308.
+        start_s=10.0,
         install='pip install "transformers[serving]" torch',
     ),
     "vllm": Preset(
@@ -133,6 +143,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         sleep_args="--enable-sleep-mode",
         sleep_env={"VLLM_SERVER_DEV_MODE": "1"},
         parallel=BATCHING_PARALLEL,
+        # 59 s until the first response for 3.4 GiB of weights, with a warm compile cache, in vllm-project/vllm#20264.
+        # Under Roost, vLLM 0.32 took 30-104 s to start models of up to 135M parameters on a busy CPU.
+        start_s=55.0,
         install="pip install vllm",
     ),
     "whisper.cpp": Preset(
@@ -140,6 +153,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         f"--inference-path {TRANSCRIPTIONS}",
         routes=frozenset({TRANSCRIPTIONS}),
         parallel=1,
+        start_s=0.5,  # loading 464 MB takes 0.3 s in all in ggml-org/whisper.cpp#456; the rest is for the process and its first probe
         install="install whisper.cpp",
     ),
 }
