@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
 from roost.cluster.catalogue import ModelSpec
+from roost.cluster.models.groups import ModelGroup
 from roost.placement.plans.registry import DEFAULT_PLANS
 from roost.placement.registry import DEFAULT_POLICY
 from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
@@ -54,6 +55,7 @@ class Simulation:
       first token arrives after the fraction `first_token_share` of it. Without `service`, token counts determine the time.
     - `tokens`: prompt and output lengths; by default log-normal, with means 200 and 100.
     - `models`, `popularity`: a count or a list of `ModelSpec`; `zipf`, `uniform` (the default) or `shares`.
+    - `groups`: model groups by name. A trace asks for them by number, counting on from the last model.
     - `max_attempts`, `timeout_s`: the clients' limits. The timeout defaults to 300 s, and schedulers see it only if it is set.
 
     Workers:
@@ -120,6 +122,7 @@ class Simulation:
         host_bytes: int | None = None,
         storage: Storage = NO_TIERS,
         tuning: Tuning = DEFAULT_TUNING,
+        groups: Mapping[str, ModelGroup] | None = None,
     ) -> None:
         check(
             workers=workers,
@@ -181,14 +184,14 @@ class Simulation:
             else SampledTiming(self.agenda, loads, load_rng, speeds, first_share=first_token_share)
         )
         hardware = SimGpus(gpus, gpu_bytes, host_bytes, limits_total=cache_models is not None or memory_bytes is not None)
-        equipped = {tier: hardware.equip(worker_config, tier, specs) for tier in dict.fromkeys(tiers or (Tier(),))}
+        equipped = {tier: hardware.equip(worker_config, tier, specs, groups or {}) for tier in dict.fromkeys(tiers or (Tier(),))}
         disks: list[SimDisk] = []
         self.machines = [
             SimWorker(f"worker-{number:0{len(str(workers - 1))}}", number, *equipped[tier], timing, self.agenda, disks=disks)
             for number, tier in zip(range(workers), tiers or (Tier(),) * workers, strict=True)
         ]
         inject_load_failures(self.machines, failing_loads, [spec.name for spec in specs])
-        self.ledger = RequestLog([spec.name for spec in specs], [worker.node_id for worker in self.machines])
+        self.ledger = RequestLog([*(spec.name for spec in specs), *(groups or ())], [worker.node_id for worker in self.machines])
         self.events: list[tuple[float, str]] = []
         setting = GossipSetting(entries, gossip_model, gossip_interval_s, tuple(granted))
         self.plane = ControlPlaneBuilder(self.agenda, self.machines, view_settings, schedulers, self.note).plane(plane, setting)
@@ -212,7 +215,7 @@ class Simulation:
         parts = self.agenda, self.ledger, self._clients, min(workers, setting.entries_of(workers))
         self._traffic: TrafficSource
         if arrivals is None:
-            self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(specs)), drawn_service, seed))
+            self._traffic = OpenSource(*parts, with_service(checked_trace(trace or (), len(self.ledger.models)), drawn_service, seed))
         elif isinstance(arrivals, ClosedLoop):
             self._traffic = ClosedSource(*parts, loop=arrivals, sampler=sampler, rng=rng_for(seed, "think"))
         else:

@@ -221,6 +221,8 @@ def models_table(models: Sequence[ModelSnapshot]) -> ResponsiveTable:
     new_table = table("MODEL", "ENGINE", "SIZE", "READY ON", "LOADING ON", *fails, right=("SIZE",))
     for snapshot in models:
         engine = Text(snapshot.model.engine)
+        if snapshot.model.group is not None:
+            engine.append(f" of {', '.join(snapshot.model.group.models)}")
         if snapshot.model.base:
             engine.append(f" (adapter of {snapshot.model.base})")
         if snapshot.model.is_simulated:

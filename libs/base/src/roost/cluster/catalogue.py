@@ -7,19 +7,21 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from importlib.resources import files
+from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, cycle_from, members_of
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
-from roost.cluster.models.toml_entries import base_model_of, check_keys, check_table, read_adapter, read_model
+from roost.cluster.models.toml_entries import base_model_of, check_keys, check_table, read_adapter, read_group, read_model
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import Path, TomlLines
-from roost.cluster.names import nearest_names
+from roost.cluster.names import check_model_name, nearest_names
 from roost.cluster.values import Table
 from roost.cluster.worker_state import CatalogueModel
 
@@ -42,9 +44,9 @@ class CatalogueError(ValueError):
 
 
 class Catalogue:
-    """The configured models: an immutable set of model specs with unique names and aliases."""
+    """The configured models: an immutable set of model specs with unique names and aliases, and the `groups` of those models."""
 
-    def __init__(self, specs: Iterable[ModelSpec] = ()) -> None:
+    def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = MappingProxyType({})) -> None:
         """Validate and index the model specs. Raises InvalidField, whose field names the model and its bad key as "NAME.KEY"."""
         self._specs: dict[str, ModelSpec] = {}
         for spec in specs:
@@ -56,8 +58,24 @@ class Catalogue:
         for spec in self._specs.values():
             self._check_base(spec)
             self._check_aliases(spec)
-        if len(self._specs) > MAX_MODELS:
-            raise InvalidField("models", f"lists {len(self._specs)} models; at most {MAX_MODELS} are allowed")
+        if (count := len(self._specs) + len(groups)) > MAX_MODELS:
+            raise InvalidField("models", f"lists {count} models; at most {MAX_MODELS} are allowed")
+        self.groups = groups
+        for name in groups:
+            self._check_group(name)
+
+    def _check_group(self, name: str) -> None:
+        if check_model_name(name, name) in self._specs or name in self._aliases:
+            raise InvalidField(name, f"is already a name of the model {self.resolve_alias(name)}; give the group another name")
+        for member in self.groups[name].models:
+            if self.resolve_alias(member) not in self._specs and member not in self.groups:
+                nearest = nearest_names(member, (*self._specs, *self._aliases, *self.groups))
+                fix = f"did you mean {nearest[0]}?" if nearest else "add its entry"
+                raise InvalidField(f"{name}.models", f"has {member!r}, which is not listed; {fix}")
+        if cycle := cycle_from(name, self.groups):
+            raise InvalidField(f"{name}.models", f"contains the group itself: {' -> '.join(cycle)}")
+        if len(members_of(name, self.groups.get)) > MAX_MEMBERS:
+            raise InvalidField(f"{name}.models", f"has more than {MAX_MEMBERS} models with those of its groups")
 
     def _check_base(self, spec: ModelSpec) -> None:
         if spec.quantized_from is None:
@@ -82,7 +100,9 @@ class Catalogue:
         """Return the spec for a model name or alias. Raises UnknownModel, with similar names."""
         spec = self._specs.get(name) or self._specs.get(self.resolve_alias(name))
         if spec is None:
-            raise UnknownModel(name, nearest_names(name, (*self._specs, *self._aliases)))
+            raise UnknownModel(
+                name, self.groups[name].models if name in self.groups else nearest_names(name, (*self._specs, *self._aliases))
+            )
         return spec
 
     def resolve_alias(self, name: str) -> str:
@@ -112,9 +132,13 @@ class Catalogue:
         A minimum replica count that follows a cron schedule takes its value at Unix time `wall_s`. A GGUF model with no configured size or
         replica limits is left out, because schedulers learn of it from the workers.
         """
-        return tuple(
-            spec.to_catalogue_model(wall_s) for spec in self if spec.size_bytes or not spec.has_file or spec.copies != NO_REPLICA_BOUNDS
-        )
+        known = (spec for spec in self if spec.size_bytes or not spec.has_file or spec.copies != NO_REPLICA_BOUNDS)
+        return self.with_groups(tuple(spec.to_catalogue_model(wall_s) for spec in known))
+
+    def with_groups(self, models: tuple[CatalogueModel, ...]) -> tuple[CatalogueModel, ...]:
+        """Add the groups to a list of models that is sorted by name."""
+        entries = [CatalogueModel(name, GROUP, 0, group=group) for name, group in self.groups.items()]
+        return tuple(sorted((*models, *entries), key=lambda model: model.name)) if entries else models
 
     def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
         """Return the model list for a worker's state report, sorted by name. `load_s` maps each model to its expected load seconds.
@@ -138,7 +162,7 @@ class LiveCatalogue(Catalogue):
     """A model catalogue that can be reloaded at runtime. Each model's memory use is filled in once its files are available."""
 
     def __init__(self, catalogue: Catalogue) -> None:
-        super().__init__(catalogue)
+        super().__init__(catalogue, catalogue.groups)
         self._complete: Callable[[ModelSpec], ModelSpec] = lambda spec: spec
         self._server_contexts: dict[tuple[str, str], int] = {}  # by name and source
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server
@@ -188,6 +212,7 @@ class LiveCatalogue(Catalogue):
         kept = {name: self._specs[name] for name in keep if name in self._specs}
         self._specs = {**kept, **{spec.name: spec for spec in catalogue}}
         self._aliases = names_by_alias(catalogue)
+        self.groups = {name: group for name, group in catalogue.groups.items() if name not in kept}
 
 
 def parse_catalogue(text: str, origin: str) -> Catalogue:
@@ -195,9 +220,10 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
     document = _parse_toml(text, origin)
     lines = TomlLines(text)
     specs: list[ModelSpec] = []
+    groups: dict[str, ModelGroup] = {}
     path: Path = ()
     try:
-        check_keys(document, ("models",), "a table of a model catalogue")
+        check_keys(document, ("models", "groups"), "a table of a model catalogue")
         path = ("models",)
         entries = check_table(document.get("models", {}), "")
         models: dict[str, ModelSpec] = {}
@@ -215,17 +241,24 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
             specs.append(read_adapter(name, adapter, base))
             models[base.name] = base if base.has_adapters else replace(base, has_adapters=True)
         path, specs = ("models",), [*models.values(), *specs]
-        return Catalogue(specs)
+        catalogue = Catalogue(specs)
+        path = ("groups",)
+        for name, entry in check_table(document.get("groups", {}), "").items():
+            path = ("groups", name)
+            groups[name] = read_group(name, check_table(entry, ""))
+        path = ("groups",)
+        return Catalogue(specs, groups) if groups else catalogue
     except InvalidField as error:
-        at = (*path, *_key_path(error.field, [spec.name for spec in specs] if path == ("models",) else []))
+        names = [spec.name for spec in specs] if path == ("models",) else list(groups) if path == ("groups",) else []
+        at = (*path, *_key_path(error.field, names))
         raise CatalogueError(origin, lines.line_of(at), f"{'.'.join(at)}: {error.problem}") from error
 
 
 def _key_path(key: str, names: Iterable[str]) -> Path:
     """Split a key such as "limits.parallel" or "NAME.source" into its path. A model name may itself contain dots."""
     for name in names:
-        if key.startswith(f"{name}."):
-            return (name, *key.removeprefix(f"{name}.").split("."))
+        if key == name or key.startswith(f"{name}."):
+            return (name, *key[len(name) :].split(".")[1:])
     return tuple(part for part in key.split(".") if part)
 
 

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Final
 
 from roost.cluster.errors import NoCapacity, NoWorkers, UnknownWorker
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.known_models import KnownModels, SharedCatalogue
 from roost.cluster.names import nearest_names
 from roost.cluster.tracking.silence import SUSPECT_AFTER_S, NameConflicts, SilenceTracker
@@ -223,6 +224,11 @@ class ClusterView:
     def resolve_alias(self, name: str) -> str:
         """Return the canonical name for an alias. Any other name is returned unchanged."""
         return self._models.resolve_alias(name)
+
+    def group_of(self, name: str) -> ModelGroup | None:
+        """Return the group of this name, or None."""
+        known = self._models.get(name)
+        return None if known is None else known.group
 
     def base_of(self, name: str) -> str:
         """Return the base model of a LoRA adapter. Any other name is returned unchanged."""

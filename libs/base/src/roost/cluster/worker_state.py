@@ -10,6 +10,7 @@ from types import MappingProxyType
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MAX_GPUS, Footprint, MemoryPool
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import MAX_STORED_MODELS, NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import PRIORITIES, check_aliases, check_model_name, check_worker_name
 from roost.cluster.values import value
@@ -147,6 +148,7 @@ class CatalogueModel:
     download_bytes: int = 0  # above 0 if a worker must fetch the model, unless its report lists it as stored; 1 if the size is unknown
     base: str = ""  # for a LoRA adapter, the model that it is loaded into
     lacks_tools: bool = False  # its server is known to be unable to call tools
+    group: ModelGroup | None = None  # set if the entry is a group of other entries, which no worker loads
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "catalogue.name")

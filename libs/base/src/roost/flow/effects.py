@@ -25,6 +25,8 @@ class CallScheduler(Generic[TargetT]):
     excluded: frozenset[str]
     may_wait: bool
     deadline_s: float
+    model: str = ""  # for a group's request that has output, the model that must finish it
+    failed_models: tuple[str, ...] = ()  # for any other, the models that have failed it
 
 
 @value

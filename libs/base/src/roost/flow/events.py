@@ -13,10 +13,16 @@ from roost.relay.messages import HttpChunk
 
 
 class WorkerChoice(Protocol):
-    """The part of a scheduling decision that the client's retry logic needs: the chosen worker's name."""
+    """The part of a scheduling decision that the client's retry logic needs: the chosen worker's name and, for a group, the model."""
 
     @property
     def worker_id(self) -> str: ...
+
+    @property
+    def model(self) -> str: ...
+
+    @property
+    def has_fallback(self) -> bool: ...
 
 
 DecisionT = TypeVar("DecisionT", bound=WorkerChoice)

@@ -5,6 +5,8 @@
 3. If the worker rejects the request or is lost, exclude it, back off, and return to step 1.
 4. After the first token, send the tokens so far to the next worker, which resumes from there.
 
+A request for a group tries the next model if one fails before the first token. After that token it keeps its model.
+
 Invariants: tokens are emitted once each and in order, across workers; an event with no transition raises InvalidTransition; DONE and FAILED
 are final; the flow ends by its deadline if the driver calls `handle_timer` at `next_timer`.
 """
@@ -25,7 +27,7 @@ from roost.flow.schedulers import SchedulerPool, SchedulerRound
 from roost.flow.stream_events import Accepted, Completed, Phase, Progress, Resumed, ResumePolicy, Started, Token
 from roost.flow.transcript import Transcript
 from roost.flow.transitions import FlowAction, FlowState, Trigger, transition_of
-from roost.flow.worker_failures import FailureKind, WorkerFailures
+from roost.flow.worker_failures import FailureKind, WorkerFailures, is_model_failure, rejection_for_length
 from roost.placement.rng import Rng
 from roost.relay.messages import HttpChunk
 
@@ -141,6 +143,8 @@ class Flow(Generic[TargetT, DecisionT]):
         self._last_message_at = now
         if self.state is FlowState.ASKING and type(event) is not Unreachable:
             self._round.record_success(now)
+        if self._decision is not None and self._decision.has_fallback and not self._transcript.has_output:
+            event = _with_fallback(event)
         if type(event) is Token:
             if event.index != self._transcript.tokens.count:
                 event = WorkerLost(f"sent token {event.index}, expected token {self._transcript.tokens.count}")
@@ -249,7 +253,13 @@ class Flow(Generic[TargetT, DecisionT]):
         deadline_s = left_s if config.is_timeout_explicit else 0.0
         if self._run.high_s and deadline_s and not self._transcript.has_output:  # a resumed stream needs only the rest of its run time
             deadline_s -= self._run.reserve_s(left_s)
-        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s)
+        failed_models = () if failures is None else failures.failed_models
+        return CallScheduler(self._round.next(), excluded, self._may_wait and not excluded, deadline_s, self._kept_model, failed_models)
+
+    @property
+    def _kept_model(self) -> str:
+        """The group's model that has begun the response, or ""."""
+        return self._decision.model if self._decision is not None and self._transcript.has_output else ""
 
     def _try_next_scheduler(self, event: FlowEvent[DecisionT] | None, now: float) -> Effect[TargetT, DecisionT]:
         assert isinstance(event, Unreachable)  # noqa: S101  # guaranteed by TABLE
@@ -259,7 +269,7 @@ class Flow(Generic[TargetT, DecisionT]):
         failures = self._failures
         if failures is None or failures.count + RESERVED_ATTEMPTS < failures.limit:
             decision = self._recall(_NO_WORKERS if failures is None else failures.excluded)
-            if decision is not None:
+            if decision is not None and self._kept_model in ("", decision.model):
                 self._round.end_failed_round()
                 return self._step(Trigger.RECALLED, Decided(decision), now)
         return self._step(Trigger.ALL_TRIED, None, now)
@@ -363,6 +373,9 @@ class Flow(Generic[TargetT, DecisionT]):
         assert self._decision is not None  # noqa: S101  # a worker was called
         failures = self._failures = self._failures or WorkerFailures(self._config.max_attempts)
         worker_id = self._decision.worker_id
+        if isinstance(event, WorkerRejected) and event.kind is FailureKind.MODEL_FAILED:
+            failures.record_model_failure(self._decision.model, Failure(worker_id, str(event.error)))
+            return self._back_off(0.0, now, is_planned=True)
         if isinstance(event, WorkerRejected) and event.kind is not None:
             failures.record_rejection(worker_id, event.error, event.kind, event.retry_after_s)
             if isinstance(event.error, HandedOver):  # a migration or re-route does not use up an attempt
@@ -424,6 +437,15 @@ class Flow(Generic[TargetT, DecisionT]):
     def __repr__(self) -> str:
         worker = "" if self._decision is None else f" {self._decision.worker_id}"
         return f"<Flow {self.state.value}{worker}, attempt {self.attempt}, {self.token_count} tokens, {self._failures or 'no failures'}>"
+
+
+def _with_fallback(event: FlowEvent[DecisionT]) -> FlowEvent[DecisionT]:
+    """Turn a failure of a group's model into the event that makes the request try the next model."""
+    if type(event) is HttpChunk and (error := rejection_for_length(event)) is not None:
+        return WorkerRejected(error, FailureKind.MODEL_FAILED)
+    if type(event) is WorkerRejected and is_model_failure(event.error, event.kind):
+        return WorkerRejected(event.error, FailureKind.MODEL_FAILED)
+    return event
 
 
 def _classify_rejection(event: object) -> Trigger:

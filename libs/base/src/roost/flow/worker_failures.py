@@ -19,6 +19,7 @@ from roost.cluster.errors import (
 )
 from roost.flow.errors import Failure, NoWorkerTookIt
 from roost.placement.request import MAX_EXCLUDED
+from roost.relay.messages import HttpChunk
 
 
 class FailureKind(enum.Enum):
@@ -31,6 +32,7 @@ class FailureKind(enum.Enum):
     CANNOT_LOAD = "cannot load"  # the model fails to load there, so a retry would fail too
     TOO_SMALL = "too small"  # the request exceeds this worker's limits
     CANNOT_RESUME = "cannot resume"  # it cannot resume the stream, or not exactly enough
+    MODEL_FAILED = "model failed"  # its model failed before the first token, and the request's group has another
 
 
 _KIND_BY_ERROR: Final[Mapping[type[RoostError], FailureKind]] = {
@@ -45,6 +47,7 @@ _KIND_BY_ERROR: Final[Mapping[type[RoostError], FailureKind]] = {
 _PERMANENT: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL, FailureKind.CANNOT_RESUME})
 _RAISED_AS_IS: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})  # raised as is if no other worker is left
 _NO_RESPONSE: Final = frozenset({FailureKind.LOST, FailureKind.SILENT})
+_MODEL_FAILURES: Final = frozenset({FailureKind.BUSY, FailureKind.LOST, FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL})
 MAX_TOO_SMALL: Final = 2  # workers to try with an oversized request; each try may cost a model load
 _WORKER_SPECIFIC_FIELDS: Final = frozenset({"input", "max_tokens", "messages", "prompt", "request"})  # their limits differ between workers
 
@@ -56,15 +59,37 @@ def failure_kind_of(error: RoostError) -> FailureKind | None:
     return _KIND_BY_ERROR.get(type(error))
 
 
+def is_model_failure(error: RoostError, kind: FailureKind | None) -> bool:
+    """Return whether a worker's error is a reason to try another model of a group. A drain or a migration is not."""
+    return kind in _MODEL_FAILURES and not isinstance(error, StaleAttempt)
+
+
+def rejection_for_length(chunk: HttpChunk) -> InvalidField | None:
+    """Return the error of a relayed response that rejects the prompt as too long, or None for any other."""
+    is_too_long = chunk.status == 413 or (chunk.status >= 400 and b"context_length_exceeded" in chunk.body)
+    return InvalidField("messages", "is too long for the model's context") if is_too_long else None
+
+
 class WorkerFailures:
     """One request's failed attempts, and the workers that its retries must avoid. `limit` is the most failed attempts allowed."""
 
-    __slots__ = ("_busy", "_busy_retry_after_s", "_last_retry_after_s", "_latest", "_worker_error", "exclusions", "failures", "limit")
+    __slots__ = (
+        "_busy",
+        "_busy_retry_after_s",
+        "_last_retry_after_s",
+        "_latest",
+        "_worker_error",
+        "exclusions",
+        "failed_models",
+        "failures",
+        "limit",
+    )
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.failures: list[Failure] = []
         self.exclusions: dict[str, FailureKind] = {}
+        self.failed_models: tuple[str, ...] = ()
         self._busy = 0  # failures of kind BUSY
         self._busy_retry_after_s: float | None = None
         self._last_retry_after_s = 0.0
@@ -99,6 +124,12 @@ class WorkerFailures:
         if kind is FailureKind.BUSY:
             self._busy, self._last_retry_after_s = self._busy + 1, retry_after_s
             self._busy_retry_after_s = retry_after_s if self._busy_retry_after_s is None else min(retry_after_s, self._busy_retry_after_s)
+
+    def record_model_failure(self, model: str, failure: Failure) -> None:
+        """Record that a group's model failed the request. That uses up no attempt, and the worker may serve another model."""
+        self.failures.append(failure)
+        self.failed_models += (model,)
+        self.limit += 1
 
     def record_failure(self, failure: Failure, kind: FailureKind) -> None:
         """Record that a worker failed the request, and exclude that worker from the next attempts."""

@@ -12,6 +12,7 @@ With the default `expected-wait` policy, every arrival, worker report and timer 
 4. Replicate (`plans/replication/`). Load another replica once the model's queueing delay exceeds the replica's cost.
 
 Sidecars schedule from stale state, so they wait in step 3 only for loads, and correct mistakes by re-routing (`rerouting.py`).
+A request for a group of models first gets one of them (`groups.py`).
 `tuning/` has the constants, and the name and switch of each rule within these steps.
 
 The driver passes events to `handle_event` and requests to `schedule`, drains `effects` after each call, and calls `handle_timer` at
@@ -28,6 +29,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from roost.cluster.errors import DeadlineImpossible, NoCapacity, NoWorkers, RoostError, ServerStopping
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.tracking.worker_entry import ViewSnapshot, has_restarted
 from roost.cluster.tracking.worker_memory import has_gained_memory
 from roost.cluster.view import ClusterView, LivenessChange, WorkerEntry
@@ -37,6 +39,7 @@ from roost.placement.config import SchedulerConfig
 from roost.placement.decision import Action, Decision
 from roost.placement.effects import Effect, LivenessEffect, ResultEffect, WorkerChangedEffect
 from roost.placement.explain.records import DecisionRecords
+from roost.placement.groups import RECHECK_S, GroupRouter
 from roost.placement.placer import Placer, PlacerSnapshot
 from roost.placement.planning import Planner
 from roost.placement.queueing.dispatcher import OUTAGE_S, RETRY_S, Dispatcher
@@ -109,6 +112,7 @@ class Decider:
             on_deferred=self.planner.on_deferred if self.planner.has_plans else None,
             longest_wait_s=config.longest_wait_s,
         )
+        self.groups = GroupRouter(view, self.placer, self.dispatcher, self.planner)
         self._timeouts: list[tuple[float, int, Ticket]] = []  # min-heap of queue timeouts
         self._stopping: ServerStopping | None = None
         self._handlers: Mapping[type, Callable[..., bool]] = {
@@ -133,6 +137,8 @@ class Decider:
         ServerStopping.
         """
         if request.model in self._indirect_names:
+            if request.group is None and (group := self.view.group_of(request.model)) is not None:
+                return self._schedule_group(request, group, now)
             request = self.placer.resolve_alias(request)
         try:
             decision = self.dispatcher.place(request, now)
@@ -149,13 +155,25 @@ class Decider:
             self.planner.on_hit(request, now)
         return decision
 
+    def _schedule_group(self, request: PlacementRequest, group: ModelGroup, now: float) -> Decision | Ticket:
+        try:
+            request, preferred = self.groups.resolve(request, group, now)
+        except RoostError as error:
+            self._record_rejection(request, error, now)
+            raise
+        result = self.schedule(request, now)
+        if preferred is not None:
+            self.groups.count_diversion(preferred, group.max_wait_s, now)
+        return result
+
     def preview(self, request: PlacementRequest, now: float) -> Decision:
         """Return the worker that the request would get, as a dry run. Reserves nothing, but is logged for `roost explain`.
 
         Raises UnknownModel, ModelTooLarge, DeadlineImpossible or NoWorkers.
         """
-        request = self.placer.resolve_alias(request)
         try:
+            group = self.view.group_of(request.model)
+            request = self.placer.resolve_alias(request) if group is None else self.groups.resolve(request, group, now)[0]
             return self.placer.preview(request, now)
         except RoostError as error:
             if self.records is not None:
@@ -177,8 +195,25 @@ class Decider:
         return min(request.deadline_s or math.inf, self.config.longest_wait_s)
 
     def _check_at(self, ticket: Ticket, now: float) -> float:
-        """Return the earliest time at which a queued request may have to be rejected."""
+        """Return the earliest time at which a queued request may have to be rejected, or moved to another model of its group."""
+        group = ticket.request.group
+        return min(self._timeout_at(ticket, now), now + RECHECK_S if group is not None and group.fallbacks else math.inf)
+
+    def _timeout_at(self, ticket: Ticket, now: float) -> float:
         return min(ticket.since + self._longest_wait_s(ticket.request), min(now, self.dispatcher.stuck_since(ticket)) + OUTAGE_S)
+
+    def _switch_model(self, ticket: Ticket, now: float) -> bool:
+        """Send a queued request to another model of its group, if that is better now. Return whether it has left the queue."""
+        group = ticket.request.group
+        if group is None or not group.fallbacks or (request := self.groups.better_model(ticket, group, now)) is None:
+            return False
+        try:
+            decision = self.placer.decide(request, now)
+        except RoostError:
+            return False
+        self.dispatcher.remove(ticket)
+        self._resolve(ticket, decision, now)
+        return True
 
     def _timeout_error(self, ticket: Ticket, now: float) -> RoostError:
         """Build the error for a request that timed out in the queue: NoCapacity if its workers are only busy, else NoWorkers."""
@@ -216,7 +251,7 @@ class Decider:
         timeouts = self._timeouts
         while timeouts and timeouts[0][0] <= now:
             ticket = heapq.heappop(timeouts)[2]
-            if ticket not in self.dispatcher:
+            if ticket not in self.dispatcher or self._switch_model(ticket, now):
                 continue
             if (check_at := self._check_at(ticket, now)) > now:
                 heapq.heappush(timeouts, (check_at, ticket.number, ticket))
@@ -366,6 +401,7 @@ class Decider:
         """Restore the scheduler's queues and estimates from a snapshot. The caller restores the table of workers separately."""
         self.placer.restore(snapshot.placer, rng)
         self.planner.reset()
+        self.groups.reset()
         self._rerouter = self._make_rerouter()
         self.dispatcher.restore(snapshot.queues, snapshot.last_ticket)
         self._timeouts = [(self._check_at(each, each.since), each.number, each) for each in self.dispatcher.tickets()]

@@ -36,6 +36,7 @@ class Decision:
     - `waited_for_load`: the request was queued in the scheduler until its model was loaded.
     - `moves`: migrations that must free memory first.
     - `spare_copies`: models that the worker should evict first, because they have replicas elsewhere.
+    - `model`: if the request named a group, the model that was chosen. `has_fallback`: the group has another to try.
     """
 
     decision_id: str
@@ -50,6 +51,8 @@ class Decision:
     waited_for_load: bool = False
     moves: tuple[Move, ...] = ()
     spare_copies: tuple[str, ...] = ()
+    model: str = ""
+    has_fallback: bool = False
 
 
 @value

@@ -354,6 +354,9 @@ class Placer:
             moves=moves,
             spare_copies=spare_copies,
         )
+        if (group := request.group) is not None:
+            model = request.adapter or request.model
+            decision = replace(decision, reason=f"{group.why}; {decision.reason}", model=model, has_fallback=bool(group.fallbacks))
         if records is not None:
             records.record_decision(request, decision, considered, now, skipped)
         return decision

@@ -84,6 +84,11 @@ class Planner:
             why = "a request could not wait for the load, and may be retried"
             self._start_charged_load(PlannedLoad(choice.candidate.node_id, model, why), request, now)
 
+    def load_for(self, request: PlacementRequest, node_id: str, why: str, now: float) -> None:
+        """Start loading the model of a request that went elsewhere, at its tenant's expense."""
+        if self._config.can_send_commands:
+            self._start_charged_load(PlannedLoad(node_id, request.model, why), request, now)
+
     def start_migrations(self, decision: Decision) -> None:
         """Order the worker chosen for a request to move running streams elsewhere, if the decision requires that to free memory."""
         for model in dict.fromkeys(move.model for move in decision.moves):

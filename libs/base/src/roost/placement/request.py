@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, check_priority, check_request_id
@@ -13,6 +14,15 @@ from roost.placement.queueing.fairness import Tenant
 
 MAX_EXCLUDED = 256  # most workers that a caller may exclude; more rejections than this indicate another problem
 NO_WORKERS: frozenset[str] = frozenset()
+
+
+class GroupChoice(NamedTuple):
+    """How a request for the group `name` came to its model. `why` is for `roost explain`. `fallbacks` are the group's other models."""
+
+    name: str
+    why: str
+    max_wait_s: float
+    fallbacks: tuple[str, ...]
 
 
 @value
@@ -32,6 +42,8 @@ class PlacementRequest:
     requested_priority: int = 0  # the client's priority if the tenant's cap lowered it to `priority`, else 0
     adapter: str = ""  # set by the scheduler for a LoRA adapter; `model` is then its base model
     lacking_adapter: frozenset[str] = NO_WORKERS  # the workers added to `excluded` because they lack `adapter`, or only simulate `model`
+    failed_models: tuple[str, ...] = ()  # if `model` is a group, its models that have failed this request
+    group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -66,4 +78,6 @@ class PlacementRequest:
             self.requested_priority,
             self.adapter,
             self.lacking_adapter,
+            self.failed_models,
+            self.group,
         )

@@ -35,6 +35,7 @@ class CatalogueChanges:
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
+    has_changed_groups: bool = False
 
     @property
     def outdated(self) -> tuple[str, ...]:
@@ -42,7 +43,7 @@ class CatalogueChanges:
         return (*self.removed, *self.changed)
 
     def __bool__(self) -> bool:
-        return bool(self.added or self.outdated)
+        return bool(self.added or self.outdated or self.has_changed_groups)
 
 
 class CatalogueFile:
@@ -122,24 +123,28 @@ class CatalogueFile:
     def apply(self, found: Catalogue, *, keep: Iterable[str] = ()) -> None:
         """Make `found` the active model list. The models named in `keep` stay even if `found` omits them."""
         kept = (replace(self._written.get(name), aliases=()) for name in keep if name in self._written)
-        self._written = Catalogue([*kept, *found])
         self.catalogue.replace_with(found, keep=keep)
+        self._written = Catalogue([*kept, *found], self.catalogue.groups)
         self._scheduled_models = _with_keep_warm(self._written)
 
 
 def _with_adopted(written: Catalogue, adopted: Iterable[ModelSpec]) -> Catalogue:
     """Add models discovered on running model servers (`adopted`) to the configured ones, skipping duplicates, up to MAX_MODELS."""
     specs = list(written)
-    taken = {name for spec in specs for name in (spec.name, spec.source, *spec.aliases)}
+    taken = {name for spec in specs for name in (spec.name, spec.source, *spec.aliases)} | written.groups.keys()
     servers = {spec.name: spec.source.partition("#")[0] for spec in specs}
     for spec in adopted:
         server = spec.source.partition("#")[0]
         has_base = not spec.base or servers.get(spec.base) == server
-        if len(specs) < MAX_MODELS and has_base and taken.isdisjoint(names := (spec.name, spec.source, *spec.aliases)):
+        if (
+            len(specs) + len(written.groups) < MAX_MODELS
+            and has_base
+            and taken.isdisjoint(names := (spec.name, spec.source, *spec.aliases))
+        ):
             servers[spec.name] = server
             taken.update(names)
             specs.append(spec)
-    return Catalogue(specs)
+    return Catalogue(specs, written.groups)
 
 
 def _with_keep_warm(catalogue: Catalogue) -> tuple[ModelSpec, ...]:
@@ -163,6 +168,7 @@ def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
         added=tuple(name for name in new.names if name not in old),
         removed=tuple(name for name in old.names if name not in new),
         changed=tuple(name for name in new.names if name in old and fingerprint(new, name) != fingerprint(old, name)),
+        has_changed_groups=old.groups != new.groups,
     )
 
 

@@ -371,6 +371,7 @@ class Scheduled(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """The worker's name."""
     action: _messages_pb2.Action.ValueType
@@ -383,6 +384,8 @@ class Scheduled(_message.Message):
     """The attempt number for this request, from 1."""
     request_id: _builtins.str
     """The request's id."""
+    model: _builtins.str
+    """If the request named a group: the model that was chosen. Empty: not a group."""
     def __init__(
         self,
         *,
@@ -392,10 +395,11 @@ class Scheduled(_message.Message):
         reason: _builtins.str = ...,
         attempt: _builtins.int = ...,
         request_id: _builtins.str = ...,
+        model: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "estimated_wait_s", b"estimated_wait_s", "reason", b"reason", "request_id", b"request_id", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "estimated_wait_s", b"estimated_wait_s", "model", b"model", "reason", b"reason", "request_id", b"request_id", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

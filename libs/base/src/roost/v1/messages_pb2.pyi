@@ -362,6 +362,7 @@ class ScheduleRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     ASKED_PRIORITY_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    FAILED_MODELS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -398,6 +399,10 @@ class ScheduleRequest(_message.Message):
         of its block. Any hash works if all callers use the same one. Empty: not provided.
         """
 
+    @_builtins.property
+    def failed_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If model_required is a group: its models that have failed this request, at most 32. They are not chosen again."""
+
     def __init__(
         self,
         *,
@@ -414,10 +419,11 @@ class ScheduleRequest(_message.Message):
         tenant: _builtins.str = ...,
         asked_priority: _builtins.int = ...,
         traceparent: _builtins.str = ...,
+        failed_models: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -443,6 +449,8 @@ class ScheduleResponse(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    HAS_FALLBACK_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -469,6 +477,10 @@ class ScheduleResponse(_message.Message):
     """
     dry_run: _builtins.bool
     """True if this is only a preview: nothing was reserved or counted."""
+    model: _builtins.str
+    """If the request named a group: the model that was chosen. Pass it to Worker.Generate in place of the group. Empty: not a group."""
+    has_fallback: _builtins.bool
+    """True if the group has another model to try when this one fails before its first token."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -496,10 +508,12 @@ class ScheduleResponse(_message.Message):
         dry_run: _builtins.bool = ...,
         moves: _abc.Iterable[Global___Move] | None = ...,
         spare_copies: _abc.Iterable[_builtins.str] | None = ...,
+        model: _builtins.str = ...,
+        has_fallback: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -882,6 +896,7 @@ class CatalogueModel(_message.Message):
     DOWNLOAD_BYTES_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
     LACKS_TOOLS_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     engine: _builtins.str
@@ -910,6 +925,10 @@ class CatalogueModel(_message.Message):
         size_bytes is in the host pool.
         """
 
+    @_builtins.property
+    def group(self) -> Global___ModelGroup:
+        """Present if the entry is a group. Its engine is then "group", and no worker loads it."""
+
     def __init__(
         self,
         *,
@@ -924,14 +943,49 @@ class CatalogueModel(_message.Message):
         download_bytes: _builtins.int = ...,
         base: _builtins.str = ...,
         lacks_tools: _builtins.bool = ...,
+        group: Global___ModelGroup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["footprint", b"footprint", "group", b"group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "base", b"base", "context_tokens", b"context_tokens", "download_bytes", b"download_bytes", "engine", b"engine", "footprint", b"footprint", "group", b"group", "lacks_tools", b"lacks_tools", "load_time_s", b"load_time_s", "name", b"name", "simulated", b"simulated", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CatalogueModel: _TypeAlias = CatalogueModel  # noqa: Y015
+
+@_typing.final
+class ModelGroup(_message.Message):
+    """A name for several acceptable models."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODELS_FIELD_NUMBER: _builtins.int
+    MAX_WAIT_S_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    max_wait_s: _builtins.float
+    """A request goes to the first model whose expected wait is at most this many seconds, else to the one with the shortest."""
+    @_builtins.property
+    def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of models or other groups, in order of preference, 1-32."""
+
+    @_builtins.property
+    def weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """One per model: how often, relative to the others, a request tries it first. Empty: the first model always."""
+
+    def __init__(
+        self,
+        *,
+        models: _abc.Iterable[_builtins.str] | None = ...,
+        max_wait_s: _builtins.float = ...,
+        weights: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_wait_s", b"max_wait_s", "models", b"models", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelGroup: _TypeAlias = ModelGroup  # noqa: Y015
 
 @_typing.final
 class Catalogue(_message.Message):

@@ -30,6 +30,7 @@ from roost.v1.messages_pb2 import MODEL_PHASE_LOADING as MODEL_PHASE_LOADING
 from roost.v1.messages_pb2 import MODEL_PHASE_READY as MODEL_PHASE_READY
 from roost.v1.messages_pb2 import MODEL_PHASE_UNSPECIFIED as MODEL_PHASE_UNSPECIFIED
 from roost.v1.messages_pb2 import MemoryPool as MemoryPool
+from roost.v1.messages_pb2 import ModelGroup as ModelGroup
 from roost.v1.messages_pb2 import ModelPhase as ModelPhase
 from roost.v1.messages_pb2 import ModelStatus as ModelStatus
 from roost.v1.messages_pb2 import ModelTiming as ModelTiming

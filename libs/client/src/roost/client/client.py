@@ -204,7 +204,7 @@ class RoostClient:
 
         def call_scheduler(effect: CallScheduler[Target]) -> PendingSchedule:
             self._prober.ensure_probing()
-            schedule_request = _schedule_request(request, prefix, effect)
+            schedule_request = _schedule_request(request, model, prefix, effect)
             schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
             return self._schedule_streams.submit(effect.target, schedule_request)
 
@@ -388,18 +388,19 @@ class RoostClient:
 
 
 def _schedule_request(
-    request: worker_pb2.GenerateRequest, prefix: tuple[int, ...], effect: CallScheduler[Target]
+    request: worker_pb2.GenerateRequest, model: str, prefix: tuple[int, ...], effect: CallScheduler[Target]
 ) -> scheduler_pb2.ScheduleRequest:
     """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
     schedule_request = PlacementRequest(
         request_id=request.request_id,
-        model=request.model,
+        model=effect.model or model,
         priority=request.priority,
         max_tokens=request.max_tokens,
         deadline_s=effect.deadline_s,
         excluded=effect.excluded,
         may_queue=effect.may_wait,
         prefix=prefix,
+        failed_models=effect.failed_models,
     )
     wire = request_to_wire(schedule_request)
     wire.traceparent = request.traceparent

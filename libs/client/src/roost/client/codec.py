@@ -27,7 +27,7 @@ from roost.flow.stream_events import Exactness, Phase, ResumePolicy, Started
 from roost.flow.transcript import ResumeState
 from roost.placement.decision import Action, Move
 from roost.service.codec.decisions import ACTION_OF
-from roost.service.codec.workers import LIVENESSES, state_from_wire
+from roost.service.codec.workers import LIVENESSES, group_from_wire, state_from_wire
 from roost.v1 import coordinator_pb2, scheduler_pb2, state_pb2, worker_pb2
 
 _PLANES = {scheduler_pb2.PLANE_CENTRAL: Plane.CENTRAL, scheduler_pb2.PLANE_GOSSIP: Plane.GOSSIP}
@@ -79,6 +79,8 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         is_dry_run=wire.dry_run,
         moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
         spare_copies=tuple(wire.spare_copies),
+        model=wire.model,
+        has_fallback=wire.has_fallback,
     )
 
 
@@ -153,6 +155,7 @@ def _model_from_wire(wire: scheduler_pb2.ModelView) -> ModelSnapshot:
         download_bytes=entry.download_bytes,
         base=entry.base,
         lacks_tools=entry.lacks_tools,
+        group=group_from_wire(entry),
     )
     return ModelSnapshot(model, tuple(wire.ready_on), tuple(wire.loading_on), tuple(map(skipped_worker_from_wire, wire.passed_over)))
 

@@ -292,6 +292,8 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decisio
     """Update `request` for this attempt: add the scheduler's routing decision and any earlier output that the worker must continue."""
     decision = call.decision
     request.request_id, request.decision_id = decision.request_id, decision.decision_id
+    if decision.model:
+        request.model = decision.model
     request.waited_s, request.waited_for_load = call.waited_s, decision.waited_for_load
     request.spare_copies[:] = decision.spare_copies
     request.attempt, request.time_left_s = call.attempt, call.time_left_s

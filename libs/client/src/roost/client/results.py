@@ -68,6 +68,7 @@ class Decision:
     - `is_dry_run`: nothing was reserved or counted.
     - `moves`: if `action` is MIGRATE, the requests that first move to other workers.
     - `spare_copies`: models with enough replicas elsewhere, which the worker should evict first if it needs memory.
+    - `model`: if the request named a group, the model that was chosen, else empty. `has_fallback`: the group has another to try.
     """
 
     worker_id: str
@@ -84,6 +85,8 @@ class Decision:
     is_dry_run: bool = False
     moves: tuple[Move, ...] = ()
     spare_copies: tuple[str, ...] = ()
+    model: str = ""
+    has_fallback: bool = False
 
     def again(self, request_id: str) -> Self:
         """Copy this routing decision for a new request, so that a client can use the same worker while no scheduler is reachable.
@@ -102,6 +105,7 @@ class Decision:
             waited_for_load=False,
             moves=(),
             spare_copies=(),
+            has_fallback=False,
         )
 
 

@@ -98,6 +98,7 @@ def _scheduled(scheduled: Scheduled) -> inference_pb2.Scheduled:
         reason=decision.reason,
         attempt=scheduled.attempt,
         request_id=decision.request_id,
+        model=decision.model,
     )
 
 

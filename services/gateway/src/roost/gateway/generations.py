@@ -101,6 +101,7 @@ class ServedRequest:
         self.resumes = 0
         self.is_rejected = False  # by the model server
         self.attempts = 0
+        self.model = request.model  # for a group, the model that it chose
         self.worker_id = ""
         self.action = ""
         self.reason = ""
@@ -142,7 +143,7 @@ class ServedRequest:
             self.resumes += event.is_stream and self.tokens > 0
             self.tokens = event.tokens + (self.tokens if event.is_continuation else 0)
         elif isinstance(event, Scheduled):
-            self.attempts = event.attempt
+            self.attempts, self.model = event.attempt, event.decision.model or self.model
             self.worker_id, self.action, self.reason = event.decision.worker_id, event.decision.action.value, event.decision.reason
         elif isinstance(event, Progress):
             self.queued_at = now
@@ -282,6 +283,8 @@ class Generations:
         request, seconds = served.request, self._clock() - served.began_at
         self._metrics.record_end(request.protocol, served.tenant, result, tokens=served.tokens, resumes=served.resumes)
         self._metrics.record_latency(request.protocol, seconds, served.exemplar)
+        if served.model != request.model:
+            self._metrics.record_group_choice(request.model, served.model, result)
         if not self._should_log():
             return
         self._log.info(
@@ -291,7 +294,8 @@ class Generations:
             protocol=request.protocol,
             tenant=served.tenant,
             user=request.user,
-            model=request.model,
+            model=served.model,
+            **({} if served.model == request.model else {"group": request.model}),
             worker_id=served.worker_id,
             action=served.action,
             attempts=served.attempts,

@@ -34,6 +34,13 @@ class GatewayMetrics:
             ["tenant", "result"],
             registry=registry,
         )
+        self._names = BoundedLabels()
+        self._group_requests = Counter(
+            "roost_gateway_group_requests",
+            "Finished requests for a model group, by the model that got them last and their result.",
+            ["group", "model", "result"],
+            registry=registry,
+        )
         self._seconds = Histogram(
             "roost_gateway_request_seconds",
             "Latency from arrival to the last token.",
@@ -66,6 +73,9 @@ class GatewayMetrics:
 
     def record_latency(self, protocol: str, seconds: float, exemplar: Exemplar = None) -> None:
         self._seconds.labels(protocol).observe(seconds, exemplar)
+
+    def record_group_choice(self, group: str, model: str, result: str) -> None:
+        self._group_requests.labels(self._names.label_for(group), self._names.label_for(model), result).inc()
 
     def record_end(self, protocol: str, tenant: str, result: str, *, tokens: int, resumes: int) -> None:
         self._running.dec()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from roost.client import ClusterUnreachable, RoostClient
-from roost.cluster.errors import NoWorkers, RoostError
+from roost.cluster.errors import InvalidField, NoWorkers, RoostError
 from roost.cluster.worker_state import Liveness
 from roost.placement.request import MAX_EXCLUDED
 
@@ -40,6 +40,8 @@ class UpstreamPicker:
                 raise NoWorkers(_NO_ADDRESS)
             excluded = excluded[: MAX_EXCLUDED - 1]
             first = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=excluded)
+            if first.model:
+                raise InvalidField("model", f"{model} is a group, which the endpoint picker cannot resolve; send it to the gateway's API")
             try:
                 others = [first.worker_id, *excluded]
                 second = await self._client.schedule(model, request_id=request_id, priority=priority, excluded=others, dry_run=True)

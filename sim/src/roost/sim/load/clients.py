@@ -155,6 +155,9 @@ class Clients(SchedulerClient):
                 decision = effect.decision
                 worker = self._workers[decision.worker_id]
                 req.decision, req.time_left_s = decision, effect.time_left_s
+                if decision.model:
+                    req.group, req.model = req.group or req.model, decision.model
+                    self._request_log.model[req.number] = self._request_log.models.index(decision.model)
                 self._request_log.sent(req.number, worker.number, decision.action)
                 if delays.send_s:
                     self._event_queue.at(now + self._jittered_s(delays.send_s), self._arrive_at_worker, (req, worker))
@@ -200,16 +203,17 @@ class Clients(SchedulerClient):
         self._endpoints[call.target].schedule(req, self._request(req, call), self)
 
     def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
-        if call.excluded or call.deadline_s or req.excluded:
+        if call.excluded or call.deadline_s or req.excluded or req.group:
             return PlacementRequest(
                 "",
-                req.model,
+                call.model or req.group or req.model,
                 req.priority,
                 max_tokens=req.output_tokens if self._flow_config.has_deadline else 0,
                 deadline_s=call.deadline_s,
                 excluded=call.excluded | req.excluded,
                 may_queue=call.may_wait,
                 tenant=req.tenant,
+                failed_models=call.failed_models,
             )
         key = (req.model, req.priority, call.may_wait, req.tenant)
         request = self._requests.get(key)

@@ -41,6 +41,7 @@ class SimRequest:
     priority: int = 0
     tenant: Tenant | None = None
     requested_priority: int = 0  # always 0: the simulator caps no priorities
+    group: str = ""  # the group that it asked for, once `model` is the one that was chosen
     excluded: frozenset[str] = frozenset()
     decision: Decision | None = None  # the latest decision
     waited_for_load: bool = False  # it waited in the scheduler for a model load, so it counts as a join, not a hit

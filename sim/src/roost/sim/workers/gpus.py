@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from roost.cluster.catalogue import Catalogue, ModelSpec
 from roost.cluster.memory.pools import HOST, Footprint, FreeMemory, Holding, MemoryPool
+from roost.cluster.models.groups import ModelGroup
 from roost.sim.workers.worker import SimWorkerConfig, Tier
 
 GPU_BYTES = 24_000_000_000  # default memory for models on each GPU: an L4, A10 or RTX 4090
@@ -26,7 +27,9 @@ class SimGpus:
     host_bytes: int | None
     limits_total: bool
 
-    def equip(self, common: SimWorkerConfig, tier: Tier, specs: Sequence[ModelSpec]) -> tuple[SimWorkerConfig, Catalogue]:
+    def equip(
+        self, common: SimWorkerConfig, tier: Tier, specs: Sequence[ModelSpec], groups: Mapping[str, ModelGroup]
+    ) -> tuple[SimWorkerConfig, Catalogue]:
         """Add these GPUs to a simulated worker's configuration, and return that configuration with the worker's model list.
 
         `tier` scales this worker's memory and load time, and may override its GPU count. Raises ValueError if preloaded models do not fit.
@@ -45,7 +48,7 @@ class SimGpus:
             config = replace(config, capacity=replace(config.capacity, memory_bytes=total))
         if config.warm and (count or self.host_bytes is not None or any(spec.gpus for spec in specs)):
             _check_all_fit(holdings, FreeMemory(config.capacity.memory_bytes, host_bytes, [gpu_bytes] * count))
-        return config, Catalogue(planned)
+        return config, Catalogue(planned, groups)
 
 
 def _with_footprint(spec: ModelSpec, count: int, gpu_bytes: int) -> ModelSpec:

@@ -81,7 +81,9 @@ class SimDisk:
     def attach(self, core: WorkerCore) -> None:
         """Tell a worker that has just started which models are on its disk."""
         self.core = core
-        core.fetches.set_files({each.name: ModelFiles(each.name in self.files, each.size_bytes) for each in core.catalogue_models()})
+        core.fetches.set_files(
+            {each.name: ModelFiles(each.name in self.files, each.size_bytes) for each in core.catalogue_models() if not each.group}
+        )
 
     def touch(self, model: str) -> None:
         """Mark a model's files as most recently used."""

@@ -22,7 +22,7 @@ MAX_HINTS = 256  # cached spelling suggestions, because clients repeat the same 
 class SharedCatalogue:
     """The models that a worker can load. Workers with identical lists share one instance, so it is compared by identity.
 
-    LoRA adapters appear in `models`, but not in `names` or the memory totals, because their requests are routed by base model.
+    LoRA adapters and groups appear in `models`, but not in `names` or the memory totals, because their requests are routed by another name.
     """
 
     __slots__ = ("host_bytes", "largest_bytes", "models", "names", "names_by_holding", "needs_gpu", "source", "users")
@@ -30,7 +30,7 @@ class SharedCatalogue:
     def __init__(self, source: tuple[CatalogueModel, ...]) -> None:
         self.source = source
         self.models: Mapping[str, CatalogueModel] = MappingProxyType({model.name: model for model in source})
-        placed = [model for model in source if not model.base]
+        placed = [model for model in source if not model.base and model.group is None]
         self.names = frozenset([model.name for model in placed])
         self.largest_bytes = max((model.size_bytes for model in placed), default=0)
         self.names_by_holding: dict[Holding, list[str]] = {}
@@ -55,7 +55,7 @@ class KnownModels:
         self.bounded: tuple[CatalogueModel, ...] = ()  # own entries with `min_copies` or `max_copies`
         self.aliases: dict[str, str] = {}  # alias -> name; updated in place, so references stay valid
         self.shadowed: set[str] = set()  # built-in simulated models whose name a real model has, or had before its worker left
-        self.indirect: dict[str, None] = {}  # the aliases, LoRA adapters and shadowed names; also updated in place
+        self.indirect: dict[str, None] = {}  # the aliases, LoRA adapters, groups and shadowed names; also updated in place
         self._resident_on: dict[str, int] = {}  # how many workers list the model as loading or ready
         self._seen: dict[str, CatalogueModel] = {}  # entries derived from resident models, with the last reported size
         self._union: Mapping[str, CatalogueModel] | None = None
@@ -201,9 +201,8 @@ class KnownModels:
         self.aliases.update({alias: name for alias, name in names_by_alias(unserved.values()).items() if alias not in catalogued})
         self.aliases.update(names_by_alias(self._catalogued.values()))
         self.indirect.clear()
-        self.indirect.update(
-            dict.fromkeys([*self.aliases, *self.shadowed, *[name for name, model in self._catalogued.items() if model.base]])
-        )
+        routed_otherwise = [name for name, model in self._catalogued.items() if model.base or model.group is not None]
+        self.indirect.update(dict.fromkeys([*self.aliases, *self.shadowed, *routed_otherwise]))
         self._unlisted = {name: model for name, model in unlisted.items() if name not in self._catalogued and name not in self.aliases}
         self._union = None
 

@@ -1,4 +1,4 @@
-"""Parse the table of one model or LoRA adapter in models.toml into a `ModelSpec`."""
+"""Parse the table of one model, LoRA adapter or group in models.toml."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from roost.cluster.model_spec import (
     engine_kind,
 )
 from roost.cluster.models.aliases import canonical_name
+from roost.cluster.models.groups import DEFAULT_MAX_WAIT_S, ModelGroup
 from roost.cluster.models.options import Option, unknown_key
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS, ReplicaBounds
 from roost.cluster.models.sources import is_gguf, is_server, normalize_entry
@@ -133,6 +134,19 @@ def read_adapter(name: str, entry: Table, base: ModelSpec) -> ModelSpec:
         gpus=None,
         has_adapters=False,
     )
+
+
+def read_group(name: str, entry: Table) -> ModelGroup:
+    """Parse a group's table. Raises InvalidField."""
+    for key, value in entry.items():
+        if isinstance(value, dict) and "models" in value:
+            raise InvalidField(key, f'a name with dots needs quotes: [groups."{name}.{key}"]')
+    check_keys(entry, ("models", "max_wait_s", "weights"), "a key of a group")
+    weights = entry.get("weights", [])
+    if not isinstance(weights, list) or not all(type(weight) in (int, float) for weight in weights):
+        raise InvalidField("weights", f"must be a list with one number per model, such as [95, 5] (got {weights!r:.80})")
+    max_wait_s = _seconds(entry, "max_wait_s") if "max_wait_s" in entry else DEFAULT_MAX_WAIT_S
+    return ModelGroup(_names(entry, "models", '["large", "small"]'), max_wait_s, tuple(map(float, weights)))
 
 
 def _engine(entry: Table) -> str:

@@ -89,7 +89,7 @@ class Dispatcher:
             return self._placer.decide(request, now)
         try:
             self._placer.record_arrival(request, now)
-            result = self._placer.decide_or_defer(request, self._queue_state_for(request, now), now)
+            result = self._placer.decide_or_defer(request, self.queue_state_for(request, now), now)
         except NoWorkers:
             backoff_s = self._placer.failures.backoff_remaining_s(request, self._placer.fleet, now)
             if self._backoff_outlasts_wait(request, backoff_s):
@@ -327,7 +327,8 @@ class Dispatcher:
         """Return how long the model's oldest queued request may wait before it is given a worker even if that delays other requests."""
         return self._deadlines.deadline_s(model, len(self._queues), self._longest_wait_s, now)
 
-    def _queue_state_for(self, request: PlacementRequest, now: float) -> QueueState:
+    def queue_state_for(self, request: PlacementRequest, now: float) -> QueueState:
+        """Return the state of the queue that a new request would join."""
         queue = self._queues.get((request.model, request.excluded))
         ahead = 0 if queue is None else queue.ahead_of(request, now)
         if request.tenant is not None and self._replica_exceeds_share(request, now):

@@ -178,6 +178,8 @@ class LineParser:
             bool(fields.get("waited_for_load")),
             tuple(Move(model=model, requests=requests, to=to) for model, requests, to in moves),
             tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
+            fields.get("model", ""),
+            bool(fields.get("has_fallback")),
         )
 
 

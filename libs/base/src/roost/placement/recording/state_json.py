@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from roost.cluster.memory.pool_checks import check_footprint, check_pools
 from roost.cluster.memory.pools import Footprint, MemoryPool
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tier_checks import check_rates, check_stored
 from roost.cluster.models.tiers import NOTHING_STORED, FetchRates, StorageTier, StoredModel
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values
@@ -31,7 +32,7 @@ from roost.cluster.worker_state import (
 )
 from roost.placement.decision import Action
 from roost.placement.queueing.fairness import Tenant
-from roost.placement.request import PlacementRequest
+from roost.placement.request import GroupChoice, PlacementRequest
 
 E = TypeVar("E")
 Json = None | bool | int | float | str | Sequence["Json"] | Mapping[str, "Json"]
@@ -335,6 +336,7 @@ def _named_columns(model: CatalogueModel) -> Sequence[Fields]:
         "download_bytes": model.download_bytes,
         "base": model.base,
         "lacks_tools": model.lacks_tools,
+        "group": None if model.group is None else (model.group.models, model.group.max_wait_s, model.group.weights),
     }
     named: Fields = {key: value for key, value in optional.items() if value}
     return [named] if named else []
@@ -365,6 +367,7 @@ def _model_from_json(row: Sequence[Any]) -> CatalogueModel:
         download_bytes=index(named.get("download_bytes", 0)),
         base=str(named.get("base", "")),
         lacks_tools=bool(named.get("lacks_tools")),
+        group=ModelGroup(tuple(group[0]), group[1], tuple(group[2])) if (group := named.get("group")) else None,
     )
 
 
@@ -381,6 +384,8 @@ def request_to_json(request: PlacementRequest) -> Fields:
         "prefix": request.prefix,
         "adapter": request.adapter,
         "lacking_adapter": sorted(request.lacking_adapter),
+        "failed_models": request.failed_models,
+        "group": request.group,
         "tenant": None if tenant is None else (tenant.name, tenant.weight, tenant.max_queued),
     }
     return {"id": request.request_id, "model": request.model, **{key: value for key, value in optional.items() if value}}
@@ -401,6 +406,8 @@ def request_from_json(value: Json) -> PlacementRequest:
         prefix=tuple(fields.get("prefix", ())),
         adapter=fields.get("adapter", ""),
         lacking_adapter=frozenset(fields.get("lacking_adapter", ())),
+        failed_models=tuple(fields.get("failed_models", ())),
+        group=GroupChoice(group[0], group[1], group[2], tuple(group[3])) if (group := fields.get("group")) else None,
         tenant=None if fields.get("tenant") is None else _tenant(fields["tenant"]),
     )
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from roost.cluster.errors import CommandFailed, NoCapacity, RoostError, WorkerUnreachable
+from roost.cluster.errors import CommandFailed, InvalidField, NoCapacity, RoostError, WorkerUnreachable
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.names import check_model_name, check_worker_name
 from roost.cluster.view import WorkerEntry
@@ -71,7 +71,7 @@ class Operations:
 
     async def load(self, request: LoadRequest, timeout_s: float) -> list[OperationResult]:
         """Load a model and wait until it is ready on all target workers. Raises an error if no suitable workers can be chosen."""
-        request = replace(request, model=self._scheduler.view.resolve_alias(request.model))
+        request = replace(request, model=self._resolve(request.model))
         targets = load_targets(self._scheduler.view, request, self._scheduler.placer.reserved, self._router.__contains__)
         done = await self._command(targets.to_load, LoadModel(request.model, request.is_pinned), timeout_s)
         return _sort_by_worker([*done, *(OperationResult(worker_id, is_unchanged=True) for worker_id in targets.unchanged)])
@@ -84,9 +84,15 @@ class Operations:
         """Let one worker evict a pinned model again, or all live workers if `worker_id` is empty. Raises UnknownModel, UnknownWorker."""
         return await self._command_replicas(UnpinModel(model), worker_id, timeout_s)
 
+    def _resolve(self, name: str) -> str:
+        """Return a model's canonical name. Raises InvalidField for a group."""
+        if (group := self._scheduler.view.group_of(name)) is not None:
+            raise InvalidField("model", f"{name} is a group; name one of its models: {', '.join(group.models)}")
+        return self._scheduler.view.resolve_alias(name)
+
     async def _command_replicas(self, action: UnloadModel | UnpinModel, worker_id: str, timeout_s: float) -> list[OperationResult]:
         view = self._scheduler.view
-        model = view.resolve_alias(check_model_name(action.model))
+        model = self._resolve(check_model_name(action.model))
         action = replace(action, model=model)
         view.check_known(model)
         if worker_id:

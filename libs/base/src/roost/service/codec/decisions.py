@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Final
 
 from roost.cluster.errors import InvalidField
-from roost.cluster.names import check_priority, check_worker_name
+from roost.cluster.models.groups import MAX_MEMBERS
+from roost.cluster.names import check_model_name, check_priority, check_worker_name
 from roost.placement.decision import Action, Decision, Move
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import MAX_EXCLUDED, NO_WORKERS, PlacementRequest
@@ -40,6 +41,9 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         wire.allow_queueing,
         tuple(wire.prefix_blocks[:]),  # see `workers.bounded_list`
     )
+    if wire.failed_models:
+        check_length("failed_models", len(wire.failed_models), MAX_MEMBERS)
+        request = replace(request, failed_models=tuple([check_model_name(name, "failed_models") for name in wire.failed_models]))
     if not wire.tenant:
         return request
     tenant = Tenant(check_worker_name(wire.tenant, "tenant"))
@@ -59,6 +63,7 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         prefix_blocks=request.prefix,
         tenant="" if request.tenant is None else request.tenant.name,
         asked_priority=request.requested_priority,
+        failed_models=request.failed_models,
     )
 
 
@@ -83,9 +88,10 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.plane = plane
     wire.request_id = decision.request_id
     wire.policy = decision.policy
-    if decision.decision_id and not (decision.waited_for_load or decision.spare_copies or decision.moves):
+    if decision.decision_id and not (decision.waited_for_load or decision.spare_copies or decision.moves or decision.model):
         return True
     wire.waited_for_load = decision.waited_for_load
+    wire.model, wire.has_fallback = decision.model, decision.has_fallback
     wire.dry_run = not decision.decision_id
     wire.spare_copies.extend(decision.spare_copies)
     for move in decision.moves:
@@ -111,4 +117,6 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         waited_for_load=wire.waited_for_load,
         moves=tuple(Move(move.model, move.requests, move.to_worker_id) for move in wire.moves),
         spare_copies=tuple(wire.spare_copies),
+        model=wire.model,
+        has_fallback=wire.has_fallback,
     )

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from functools import lru_cache
 from types import MappingProxyType
 from typing import Final, TypeVar
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.memory.pools import MemoryPool
+from roost.cluster.models.groups import ModelGroup
 from roost.cluster.models.tiers import NOTHING_STORED, UNMEASURED_RATES, FetchRates, StoredModel
 from roost.cluster.names import MAX_REQUEST_ID, NAME_CACHE_SIZE, PRIORITIES, check_model_name
 from roost.cluster.report_fields import WIRE_NAMES, scalar_values, state_copier
@@ -135,6 +137,7 @@ def catalogue_model_to_wire(model: CatalogueModel) -> state_pb2.CatalogueModel:
         download_bytes=model.download_bytes,
         base=model.base,
         lacks_tools=model.lacks_tools,
+        group=None if model.group is None else state_pb2.ModelGroup(**asdict(model.group)),
     )
 
 
@@ -156,7 +159,13 @@ def catalogue_model_from_wire(wire: state_pb2.CatalogueModel) -> CatalogueModel:
         download_bytes=wire.download_bytes,
         base=wire.base and check_model_name(wire.base, "catalogue.base"),
         lacks_tools=wire.lacks_tools,
+        group=group_from_wire(wire),
     )
+
+
+def group_from_wire(wire: state_pb2.CatalogueModel) -> ModelGroup | None:
+    """Decode the group of a catalogue entry, or return None if it is a model. Raises InvalidField."""
+    return ModelGroup(tuple(wire.group.models), wire.group.max_wait_s, tuple(wire.group.weights)) if wire.HasField("group") else None
 
 
 def catalogue_to_wire(models: Iterable[CatalogueModel]) -> state_pb2.Catalogue:

@@ -82,7 +82,7 @@ class BuiltinResponse:
             {"object": "embedding", "index": index, "embedding": one if self.request.is_base64 else decode_embedding(one)}
             for index, one in enumerate(encoded)
         ]
-        body = {"object": "list", "data": data, "model": self.request.model, "usage": _usage(self._usage)}
+        body = {"object": "list", "data": data, "model": self.head["model"], "usage": _usage(self._usage)}
         try:
             return json.dumps(body, allow_nan=False).encode()
         except ValueError as error:  # most clients cannot parse NaN or infinity

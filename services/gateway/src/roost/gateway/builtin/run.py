@@ -9,12 +9,14 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
+from dataclasses import replace
 from typing import Final
 
 from roost.client import Scheduled
 from roost.cluster.errors import RoostError
 from roost.gateway.builtin.request import Body, BuiltinRequest, read_body, read_chat, read_completion, read_embedding
 from roost.gateway.builtin.response import BuiltinResponse
+from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.forwarding.summary import RequestSummary
 from roost.gateway.generations import GatewayEvent, GatewayRequest, Generations
 from roost.gateway.http.call import EVENT_STREAM, JSON, FullResponse, HttpCall, RawHeaders, Reply, StreamStart
@@ -33,13 +35,15 @@ COPIES_PER_CHOICE: Final = 2  # of the prompt: the message to the worker, and th
 _Events = AsyncGenerator[GatewayEvent, None]
 
 
-async def run_builtin(generations: Generations, call: HttpCall, route: Route, summary: RequestSummary) -> Reply:
+async def run_builtin(generations: Generations, models: ModelDirectory, call: HttpCall, route: Route, summary: RequestSummary) -> Reply:  # noqa: C901
     """Run an OpenAI request through the `Worker.Generate` RPC and yield the reply in OpenAI's format. Raises RoostError."""
     try:
         parsed = BUILTIN_ROUTES[route](read_body(summary.body))
     except RoostError as error:
         generations.log_rejection(call.protocol, call.request_id, error)
         raise
+    if parsed.choices > 1:  # all must come from the same model
+        parsed = replace(parsed, model=await models.choose(parsed.model, call.request_id))
     parsed.options["priority"] = summary.priority
     if summary.has_deadline:
         parsed.options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
@@ -50,8 +54,10 @@ async def run_builtin(generations: Generations, call: HttpCall, route: Route, su
     with generations.request_memory.holding(extra_bytes) if extra_bytes else nullcontext():
         async with aclosing(_single(streams[0]) if len(streams) == 1 else _merged(streams)) as events:
             async for index, event in events:
-                if isinstance(event, Scheduled | HttpChunk):
-                    routing = worker_headers(event.decision) if isinstance(event, Scheduled) else routing
+                if isinstance(event, Scheduled):
+                    routing, response.head["model"] = worker_headers(event.decision), event.decision.model or response.head["model"]
+                elif isinstance(event, HttpChunk):
+                    continue
                 elif not parsed.is_stream:
                     response.choices[index].collect(event)
                 elif part := response.choices[index].stream(event):

@@ -117,7 +117,7 @@ class Backend:
                 return
         if route not in BUILTIN_ROUTES:
             raise RouteUnsupported(summary.model, route.path)
-        async with aclosing(run_builtin(self._generations, call, route, summary)) as items:
+        async with aclosing(run_builtin(self._generations, self.models, call, route, summary)) as items:
             async for item in items:
                 if not (reply.has_started and type(item) is StreamStart):  # keep-alive comments may have started the stream
                     yield item
@@ -159,6 +159,7 @@ class _ForwardedReply:
         self.has_started = False
         self._summary = summary
         self._heartbeats = 0
+        self._chosen = ""
         self._routing: RawHeaders = []
         self._whole: FullResponse | None = None
 
@@ -167,13 +168,15 @@ class _ForwardedReply:
         if type(event) is HttpChunk:
             if event.is_stream:
                 self._heartbeats = 0
+                if self._chosen:  # a rerun must stay on the group's model that has begun the response
+                    self._summary.model = self._chosen
                 return self.failover.accept(event)
             if event.status:
                 self._whole = FullResponse(event.status, _encoded(event) + self._routing, [event.body])
             elif self._whole is not None:
                 self._whole.parts.append(event.body)
         elif type(event) is Scheduled:
-            self._whole, self._routing = None, worker_headers(event.decision)
+            self._whole, self._routing, self._chosen = None, worker_headers(event.decision), event.decision.model
         elif type(event) is Progress and self._summary.is_stream:
             self._heartbeats += 1
             return keepalive_comment(event, self._summary.model, self._heartbeats)

@@ -10,6 +10,7 @@ from typing import Final
 from roost.client import ModelSnapshot, RoostClient
 from roost.cluster.model_spec import may_have_http_server
 from roost.cluster.models.aliases import canonical_name, names_by_alias
+from roost.cluster.models.groups import GROUP, ModelGroup, members_of
 
 REFRESH_S: Final = 5.0
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a list that lacks its model
@@ -27,6 +28,7 @@ class ModelDirectory:
         self._clock = clock
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
+        self._groups: dict[str, ModelGroup] = {}
         self._listed_at = -math.inf
         self._refreshing: asyncio.Task[tuple[ModelSnapshot, ...]] | None = None
         self._not_forwarded_until: dict[str, float] = {}
@@ -36,10 +38,24 @@ class ModelDirectory:
         models = await self._client.models()
         self._engines = {snapshot.model.name: snapshot.model.engine for snapshot in models}
         self._aliases = dict(names_by_alias(snapshot.model for snapshot in models))
+        self._groups = {snapshot.model.name: snapshot.model.group for snapshot in models if snapshot.model.group is not None}
+        for name in self._groups:
+            members = members_of(name, self._groups.get)
+            engines = {self._engines.get(canonical_name(member, self._engines, self._aliases), GROUP) for member in members}
+            self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
         return models
 
+    async def choose(self, name: str, request_id: str) -> str:
+        """Return the model that a request for a group would get now, or the name itself if it is no group. Raises as `schedule` does."""
+        if name not in self._groups:
+            return name
+        return (await self._client.schedule(name, request_id=request_id, dry_run=True)).model or name
+
     async def engine_of(self, name: str) -> str:
-        """Return the model's engine name, or "" if unknown. On a cache miss, wait up to FIRST_LIST_S for a new model list."""
+        """Return the model's engine name, or "" if unknown. On a cache miss, wait up to FIRST_LIST_S for a new model list.
+
+        A group has the engine of its models, or GROUP if they differ.
+        """
         engine = self._engines.get(name) or self._engines.get(canonical_name(name, self._engines, self._aliases), "")
         if self._refreshing is None and (not engine or self._clock() >= self._listed_at + REFRESH_S):
             self._listed_at = self._clock()

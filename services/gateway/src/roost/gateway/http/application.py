@@ -110,6 +110,7 @@ class HttpApplication:
                 "parent": snapshot.model.base or None,
                 "max_model_len": snapshot.model.context_tokens or None,
                 "loaded": bool(snapshot.ready_on),
+                **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
             }
             for snapshot in await self._backend.models.fresh()
             for name in snapshot.names

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import quote
 
 from roost.client import Decision, Phase, Progress
 from roost.cluster.sizes import format_size
@@ -11,6 +12,7 @@ from roost.gateway.http.call import RawHeaders
 # A comment starts the stream with status 200, so the first heartbeats (1 per second) are skipped: a rejection keeps its own status.
 QUIET_HEARTBEATS: Final = 3
 _WORKER: Final = b"x-roost-worker"
+MODEL_HEADER: Final = b"x-roost-model"
 _PHASES: Final = {Phase.LOADING: "loading", Phase.QUEUED: "waiting for", Phase.PREFILL: "reading the prompt for", Phase.DECODE: "running"}
 
 
@@ -27,10 +29,11 @@ def keepalive_comment(progress: Progress, model: str, heartbeats: int) -> bytes:
 
 
 def stream_headers(routing: RawHeaders, first_part: bytes) -> RawHeaders:
-    """Return the `worker_headers` of a stream. One that starts with a keep-alive comment names no worker, as another may yet serve it."""
-    return [header for header in routing if header[0] != _WORKER] if first_part.startswith(b":") else routing
+    """Return the `worker_headers` of a stream. One that starts with a keep-alive comment names no worker or model, as that may change."""
+    return [header for header in routing if header[0] not in (_WORKER, MODEL_HEADER)] if first_part.startswith(b":") else routing
 
 
 def worker_headers(decision: Decision) -> RawHeaders:
-    """Return the response headers that name the chosen worker and the scheduler's action, such as using a loaded model or loading it."""
-    return [(_WORKER, decision.worker_id.encode("latin-1", "replace")), (b"x-roost-action", decision.action.value.encode())]
+    """Return the response headers that name the chosen worker, the scheduler's action and, for a group, the chosen model."""
+    headers = [(_WORKER, decision.worker_id.encode("latin-1", "replace")), (b"x-roost-action", decision.action.value.encode())]
+    return [*headers, (MODEL_HEADER, quote(decision.model, safe="/:@+").encode())] if decision.model else headers

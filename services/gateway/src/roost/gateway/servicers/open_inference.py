@@ -10,7 +10,7 @@ from typing import Final
 
 from grpc import aio
 
-from roost.client import ModelSnapshot, RoostClient, Token
+from roost.client import ModelSnapshot, RoostClient, Scheduled, Token
 from roost.cluster.errors import RoostError, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.gateway.errors import REQUEST_MEMORY_FACTOR, translate_errors, with_translated_errors
@@ -149,3 +149,5 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
                 async for event in events:
                     if isinstance(event, Token) and event.text:
                         yield event.text
+                    elif isinstance(event, Scheduled) and event.decision.model:  # the responses then name the group's choice
+                        request.model_name = event.decision.model

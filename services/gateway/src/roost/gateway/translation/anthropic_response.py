@@ -37,7 +37,7 @@ class MessageWriter:
         piece = self._output.read_whole(response)
         content = [_text_block(kind, text) for kind, text in (("thinking", piece.thinking), ("text", piece.text)) if text]
         content += [_tool_block(call, arguments) for call, arguments in self._output.complete_calls()]
-        return json.dumps({**self._head, "content": content, **self._stop(), "usage": self._usage()}).encode()
+        return json.dumps({**self._named_head(), "content": content, **self._stop(), "usage": self._usage()}).encode()
 
     def feed(self, chunk: bytes) -> bytes:
         """Translate a chunk of the chat completion's stream into Anthropic events. SSE keep-alive comments pass through."""
@@ -65,12 +65,16 @@ class MessageWriter:
         self._emit("message_stop")
         return self._take()
 
+    def _named_head(self) -> Json:
+        return {**self._head, "model": self._output.model or self._head["model"]}
+
     def _read(self, data: Json) -> None:
         piece = self._output.read(data)
         if not self._has_started:
             self._has_started = True
             self._emit(
-                "message_start", message={**self._head, "content": [], "stop_reason": None, "stop_sequence": None, "usage": self._usage()}
+                "message_start",
+                message={**self._named_head(), "content": [], "stop_reason": None, "stop_sequence": None, "usage": self._usage()},
             )
         for kind, text in (("thinking", piece.thinking), ("text", piece.text)):
             if not self._sent_fragments:

@@ -51,6 +51,7 @@ class ChatOutput:
     def __init__(self, request_id: str) -> None:
         self._request_id = request_id
         self._by_index: dict[int, CollectedCall] = {}
+        self.model = ""  # that answered: the name in the request, or the model that its group chose
         self.calls: list[CollectedCall] = []
         self.finish_reason = ""
         self.matched_stop: object = None  # only vLLM and SGLang report it
@@ -59,6 +60,7 @@ class ChatOutput:
 
     def read(self, data: Json) -> TextPiece:
         """Parse one stream event or a complete chat completion: record its tool calls and token usage, and return its text."""
+        self.model = self.model or _text(data.get("model"))
         self.usage = _object(data.get("usage")) or self.usage
         self.timings = _object(data.get("timings")) or self.timings
         choice = _object(next(iter(_list(data.get("choices"))), None))

@@ -61,6 +61,7 @@ class _OllamaRoutes:
         request, others = decode_body(call.body, OllamaChatBody) if is_chat else decode_body(call.body, OllamaGenerateBody)
         writer = OllamaWriter(request.model or request.name, call.request_id, time.time(), is_chat=is_chat)
         model, engine = await self._resolve(request)
+        writer.sent_as = model
         if only_loads(request):
             await self._load(call, request, model)
             yield FullResponse(200, [JSON], [writer.loaded(time.time())])

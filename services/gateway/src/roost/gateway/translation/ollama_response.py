@@ -25,7 +25,7 @@ class OllamaWriter:
     """Converts one OpenAI response to Ollama's format. Call `whole()`, or `feed()` per chunk and then `finish()`. All raise ApiError."""
 
     def __init__(self, model: str, request_id: str, started_at: float, *, is_chat: bool) -> None:
-        self._model = model
+        self._model = self.sent_as = model  # the cluster's name may lack the client's ":latest"
         self._is_chat = is_chat
         self._output = ChatOutput(request_id)
         self._started_at = started_at
@@ -71,7 +71,8 @@ class OllamaWriter:
 
     def _line(self, piece: TextPiece, now: float, calls: list[Json], **more: object) -> bytes:
         thinking = {"thinking": piece.thinking} if piece.thinking else {}
-        line: Json = {"model": self._model, "created_at": datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
+        model = self._model if self._output.model in ("", self.sent_as) else self._output.model
+        line: Json = {"model": model, "created_at": datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
         if self._is_chat:
             line["message"] = {"role": "assistant", "content": piece.text, **thinking, **({"tool_calls": calls} if calls else {})}
         else:

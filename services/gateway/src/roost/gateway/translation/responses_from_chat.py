@@ -115,6 +115,8 @@ class ResponseBuilder:
         return self._take_events()
 
     def _add_chunk(self, chunk: Json) -> None:
+        if isinstance(chunk.get("model"), str):  # for a group, the model that it chose
+            self._head["model"] = chunk["model"]
         if not self._sequence_number:
             self._emit("response.created", response=self._response("in_progress"))
             self._emit("response.in_progress", response=self._response("in_progress"))

@@ -339,7 +339,7 @@ class WorkerCore:
 
     def catalogue_models(self) -> tuple[CatalogueModel, ...]:
         """Return the worker's configured models for reporting to schedulers: sorted by name, with expected load times."""
-        return self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s))
+        return self.catalogue.with_groups(self.tiers.with_download_sizes(self.catalogue.as_reported(self.expected.load_s)))
 
     # --- tenants ---
 

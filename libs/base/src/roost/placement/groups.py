@@ -1,0 +1,156 @@
+"""Choose the model for a request that names a group: the first whose expected wait is within the bound, else the one with the shortest.
+
+A request that is diverted from a model still counts as demand for it. Each is charged the bound, which is what the operator finds a
+substitute to be worth. The model is loaded once the sum pays for its evictions, or the diversions outlast its starvation deadline.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from roost.cluster.errors import NoWorkers
+from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
+from roost.cluster.view import ClusterView
+from roost.placement.placer import Placer
+from roost.placement.planning import Planner
+from roost.placement.policies.policy import Choice, Deferral, QueueState
+from roost.placement.queueing.dispatcher import Dispatcher
+from roost.placement.queueing.model_queue import Ticket
+from roost.placement.request import GroupChoice, PlacementRequest
+from roost.placement.state.failures import exclude_skipped
+
+RECHECK_S: Final = 0.5  # between checks of a queued request's other models: about one report interval
+SUSTAINED_LOADS: Final = 2.0  # diversions that are further apart than this many load times are not sustained demand
+
+
+class Option(NamedTuple):
+    """One model of a group: the request for it, and its expected wait, which is infinite if no worker can take it."""
+
+    request: PlacementRequest
+    wait_s: float
+
+    @property
+    def name(self) -> str:
+        return self.request.adapter or self.request.model
+
+
+class _Diversions(NamedTuple):
+    first_at: float
+    last_at: float
+    requests: int
+
+
+class GroupRouter:
+    """Turns requests for groups into requests for models."""
+
+    def __init__(self, view: ClusterView, placer: Placer, dispatcher: Dispatcher, planner: Planner) -> None:
+        self._view = view
+        self._placer = placer
+        self._dispatcher = dispatcher
+        self._planner = planner
+        self._diverted: dict[str, _Diversions] = {}  # by model, while it is not loaded
+
+    def reset(self) -> None:
+        """Forget the diverted requests, which snapshots do not hold."""
+        self._diverted = {}
+
+    def resolve(self, request: PlacementRequest, group: ModelGroup, now: float) -> tuple[PlacementRequest, PlacementRequest | None]:
+        """Return the request for the chosen model, and for the preferred one if it differs. Raises NoWorkers if all have failed it."""
+        seed = request.request_id or repr(now)
+        members = members_of(request.model, self._view.group_of, lambda name: _draw(f"{name} {seed}"))[:MAX_MEMBERS]
+        names = [name for name in dict.fromkeys(map(self._view.resolve_alias, members)) if name not in request.failed_models]
+        if not names:
+            raise NoWorkers(f"every model of the group {request.model} has failed this request")
+        options = self.options(request, names, min(group.max_wait_s, request.deadline_s or math.inf), now)
+        chosen = min(options, key=lambda option: option.wait_s)
+        passed = [option for option in options if option is not chosen]
+        preferred = next((option for option in options if option.wait_s < math.inf), chosen)
+        notes = [*[f"{name} failed" for name in request.failed_models], *map(_describe, passed)]
+        why = f"group {request.model} chose {chosen.name}" + (f" ({', '.join(notes)})" if notes else "")
+        unable = {chosen.name, *[option.name for option in passed if option.wait_s == math.inf]}
+        fallbacks = tuple([name for name in names if name not in unable or (chosen.wait_s == math.inf and name != chosen.name)])
+        choice = GroupChoice(request.model, why, group.max_wait_s, fallbacks)
+        return replace(chosen.request, group=choice), None if preferred is chosen else preferred.request
+
+    def options(self, request: PlacementRequest, names: list[str], bound_s: float, now: float) -> list[Option]:
+        """Price the models in order, up to the first whose wait is within the bound."""
+        self._placer.advance(now)
+        options = []
+        for name in names:
+            member = self._placer.resolve_alias(_for_model(request, name))
+            options.append(Option(member, self._wait_s(member, now)))
+            if options[-1].wait_s <= bound_s:
+                break
+        return options
+
+    def better_model(self, ticket: Ticket, group: GroupChoice, now: float) -> PlacementRequest | None:
+        """Return a queued request's request for another model, if its own has fallen behind the bound and the other can start it soon."""
+        request, waited_s = ticket.request, now - ticket.since
+        ahead, _ = self._dispatcher.queue_position(ticket, now)
+        own = Option(request, self._wait_s(request, now, ahead))
+        if waited_s + own.wait_s <= group.max_wait_s:
+            return None
+        other = min(self.options(request, list(group.fallbacks), group.max_wait_s, now), key=lambda option: option.wait_s)
+        if other.wait_s >= own.wait_s or (other.wait_s > group.max_wait_s and own.wait_s < math.inf):
+            return None
+        why = f"group {group.name} chose {other.name} after {waited_s:.1f} s ({_describe(own)})"
+        fallbacks = (*[name for name in group.fallbacks if name != other.name], own.name)
+        return replace(other.request, group=GroupChoice(group.name, why, group.max_wait_s, fallbacks))
+
+    def _wait_s(self, request: PlacementRequest, now: float, ahead: int | None = None) -> float:
+        """Estimate when a request would start. `ahead` is its place in the scheduler's queue, if it is there already."""
+        placer, model = self._placer, request.model
+        known = self._view.model(model)
+        if known is None or 0 < known.context_tokens <= request.prompt_tokens:
+            return math.inf
+        request = exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now))
+        if not isinstance(choice := placer.choose(request), Choice):
+            return math.inf
+        candidate, state = choice.candidate, self._dispatcher.queue_state_for(request, now)
+        wait_s = placer.estimates.of(candidate, request, now).wait_s
+        if backlog := state.backlog if ahead is None else ahead:
+            wait_s += placer.plan_context.costs.backlog_s(candidate, model, backlog)
+        if not candidate.has_or_loads(model) and request.may_queue and placer.can_defer:
+            deferral = placer.choose(request, state)
+            if isinstance(deferral, Deferral) and deferral.rule == "load-deferral":
+                wait_s += min(deferral.retry_in_s, self._dispatcher.starvation_deadline_s(model, now))
+        return wait_s
+
+    def count_diversion(self, request: PlacementRequest, bound_s: float, now: float) -> None:
+        """Count a request that its preferred model did not get as demand for that model, and load the model if that is due.
+
+        Call this after the request has been placed, so that its substitute counts as in demand too and is not evicted first.
+        """
+        placer, model = self._placer, request.model
+        placer.record_arrival(request, now)
+        if placer.fleet.replica_count(model) or placer.fleet.about_to_load(model):
+            self._diverted.pop(model, None)
+            return
+        request = exclude_skipped(request, placer.failures.skipped_workers(request, placer.fleet, now))
+        if not isinstance(choice := placer.choose(request), Choice):
+            return
+        before = self._diverted.get(model)
+        if before is None or now - before.last_at > SUSTAINED_LOADS * placer.estimates.full_load_s(choice.candidate, model):
+            before = _Diversions(now, now, 0)
+        diverted = self._diverted[model] = _Diversions(before.first_at, now, before.requests + 1)
+        is_due = now - diverted.first_at >= self._dispatcher.starvation_deadline_s(model, now)
+        if isinstance(choice := placer.choose(request, QueueState(0, diverted.requests * bound_s, 1.0, is_due)), Choice):
+            del self._diverted[model]
+            self._planner.load_for(request, choice.candidate.node_id, "a group prefers it, and its requests go to another model", now)
+
+
+def _for_model(request: PlacementRequest, name: str) -> PlacementRequest:
+    excluded = request.excluded - request.lacking_adapter
+    return replace(request, model=name, adapter="", excluded=excluded, lacking_adapter=frozenset(), group=None)
+
+
+def _draw(seed: str) -> float:
+    """Return a number in [0, 1) that is the same for all attempts of a request, on every scheduler."""
+    return int.from_bytes(blake2b(seed.encode(errors="replace"), digest_size=6).digest()) / 2**48
+
+
+def _describe(option: Option) -> str:
+    return f"no worker can take {option.name}" if option.wait_s == math.inf else f"{option.name} would wait {option.wait_s:.1f} s"
