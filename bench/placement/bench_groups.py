@@ -1,7 +1,7 @@
 """Compare 3 ways to choose a group's model in the simulator: by expected wait (Roost), the first loaded one, and spilling at N requests.
 
-`bench_groups.py [--seeds 3]`. Eight groups each prefer a model of their own and share a substitute that is always loaded. Memory holds
-half of the preferred models. All ways load a preferred model by Roost's rule, so only the choice differs. Each way is run at the setting
+`bench_groups.py [--seeds 3]`. Eight groups each prefer a model of their own and share a substitute that needs no load, as at a provider.
+Memory holds 5 of the preferred models. All ways load a preferred model by Roost's rule, so only the choice differs. Each way is run at the setting
 whose share of substituted requests is nearest to that of "first loaded", which has no setting.
 """
 
@@ -23,12 +23,14 @@ from roost.sim import Reports, Simulation
 from roost.sim.summary import quantile
 from roost.sim.workers.models import equal_models
 from roost.sim.workload import Ask
+from roost.worker.core.published_speeds import BANDWIDTH_BY_TIER, DEFAULT_TIER
 
 GROUPS, WORKERS, SLOTS = 8, 5, 16
-SERVICE_S, LOAD_S, DURATION_S = 12.0, 60.0, 1800.0
-RATES = (1.0, 3.5)  # requests per second: 15% and 53% of all slots
-BOUNDS_S = (1.0, 2.0, 5.0, 10.0, 20.0, 40.0)
-SPILLS = (1, 2, 3, 4, 6, 8, 12, 16)
+SERVICE_S, LOAD_S, DURATION_S = 12.0, 60.0, 900.0
+RATE = 3.5  # requests per second: 53% of all slots
+BOUNDS_S = (1.0, 5.0, 20.0)
+SPILLS = (4, 6, 8, 12, 16, 24)
+SUBSTITUTE = "provider"
 BUSY_S = 1e6  # a wait beyond every bound
 
 Wait = Callable[[GroupRouter, PlacementRequest], float]
@@ -43,31 +45,31 @@ class Result(NamedTuple):
 
 
 def first_loaded(router: GroupRouter, request: PlacementRequest) -> float:
-    return 0.0 if router._placer.fleet.has_ready(request.model) else BUSY_S  # noqa: SLF001
+    return 0.0 if request.model == SUBSTITUTE or router._placer.fleet.has_ready(request.model) else BUSY_S  # noqa: SLF001
 
 
 def spill_at(limit: int) -> Wait:
     def wait_s(router: GroupRouter, request: PlacementRequest) -> float:
         placer = router._placer  # noqa: SLF001
         on_workers = sum(each.outstanding for each in placer.fleet.candidates() if each.has_or_loads(request.model))
-        is_substitute = request.model == equal_models(GROUPS + 1, SLOTS)[-1].name
-        return 0.0 if is_substitute or on_workers + placer.demand.queued(request.model) < limit else BUSY_S
+        return 0.0 if request.model == SUBSTITUTE or on_workers + placer.demand.queued(request.model) < limit else BUSY_S
 
     return wait_s
 
 
 def requests(rate: float, seed: int) -> Iterator[Ask]:
-    """Yield requests for the groups, with Zipf popularity. The first one loads the substitute."""
-    rng, at_s = Random(seed), 2 * LOAD_S
-    yield Ask(0.0, GROUPS, service_s=SERVICE_S)
+    """Yield requests for the groups, with Zipf popularity."""
+    rng, at_s = Random(seed), 0.0
     while (at_s := at_s + rng.expovariate(rate)) < DURATION_S:
         [group] = rng.choices(range(GROUPS), [1 / (rank + 1) for rank in range(GROUPS)])
         yield Ask(at_s, GROUPS + 1 + group, service_s=rng.expovariate(1 / SERVICE_S))
 
 
 def run(rate: float, seeds: int, bound_s: float = 5.0, wait: Wait | None = None) -> Result:
-    *preferred, substitute = specs = equal_models(GROUPS + 1, SLOTS)
-    groups = {f"group-{spec.name}": ModelGroup((spec.name, substitute.name), bound_s) for spec in preferred}
+    *preferred, last = equal_models(GROUPS + 1, SLOTS)
+    time_scale = LOAD_S * BANDWIDTH_BY_TIER[DEFAULT_TIER] / last.size_bytes
+    preferred = [replace(spec, options={"time_scale": time_scale}) for spec in preferred]
+    groups = {f"group-{spec.name}": ModelGroup((spec.name, SUBSTITUTE), bound_s) for spec in preferred}
     results = []
     with ExitStack() as stack:
         if wait is not None:
@@ -78,12 +80,11 @@ def run(rate: float, seeds: int, bound_s: float = 5.0, wait: Wait | None = None)
                 Simulation(
                     workers=WORKERS,
                     slots=SLOTS,
-                    models=(*specs[:-1], replace(substitute, size_bytes=1)),  # it fits beside any other
+                    models=(*preferred, replace(last, name=SUBSTITUTE, size_bytes=1, options={"time_scale": 0.001})),
                     memory_bytes=preferred[0].size_bytes + 1,
                     groups=groups,
                     trace=requests(rate, seed),
                     service="trace",
-                    load=LOAD_S,
                     warm=False,
                     reports=Reports(),
                     may_queue=True,
@@ -92,7 +93,7 @@ def run(rate: float, seeds: int, bound_s: float = 5.0, wait: Wait | None = None)
                 .run()
                 .ledger
             )
-            served = list(log.served())[1:]
+            served = list(log.served())
             waits_s = sorted(log.wait_s[number] for number in served)
             results.append(Result(fmean(log.model[number] == GROUPS for number in served), fmean(waits_s), quantile(waits_s, 0.95)))
     return Result(*map(fmean, zip(*results, strict=True)))
@@ -105,9 +106,10 @@ def nearest(results: Sequence[tuple[str, Result]], share: float) -> tuple[str, R
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--rate", type=float, action="append", help="requests per second; repeatable")
     parser.add_argument("--all", action="store_true", help="print every setting")
     options = parser.parse_args()
-    for rate in RATES:
+    for rate in options.rate or [RATE]:
         loaded = run(rate, options.seeds, wait=first_loaded)
         by_wait = [(f"expected wait within {bound_s:g} s", run(rate, options.seeds, bound_s)) for bound_s in BOUNDS_S]
         spills = [(f"spill at {limit}", run(rate, options.seeds, wait=spill_at(limit))) for limit in SPILLS]
