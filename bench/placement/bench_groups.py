@@ -1,8 +1,8 @@
 """Compare 3 ways to choose a group's model in the simulator: by expected wait (Roost), the first loaded one, and spilling at N requests.
 
 `bench_groups.py [--seeds 3]`. Eight groups each prefer a model of their own and share a substitute that needs no load, as at a provider.
-Memory holds 5 of the preferred models. All ways load a preferred model by Roost's rule, so only the choice differs. Each way is run at the setting
-whose share of substituted requests is nearest to that of "first loaded", which has no setting.
+Memory holds 5 of the preferred models. All ways load a preferred model by Roost's rule, so only the choice differs.
+Each way is run at the setting whose share of substituted requests is nearest to that of "first loaded", which has no setting.
 """
 
 from __future__ import annotations

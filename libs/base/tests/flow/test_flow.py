@@ -52,6 +52,8 @@ from roost.flow.worker_failures import failure_kind_of
 @dataclass(frozen=True)
 class To:
     worker_id: str
+    model: str = ""
+    has_fallback: bool = False
 
 
 AFlow = Flow[str, To]

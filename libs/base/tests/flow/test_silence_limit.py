@@ -21,6 +21,8 @@ TOO_LONG = InvalidField("prompt", "is too long")
 @dataclass(frozen=True)
 class To:
     worker_id: str
+    model: str = ""
+    has_fallback: bool = False
 
 
 def calling(timeout_s=600.0, **config):
