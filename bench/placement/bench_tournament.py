@@ -1,6 +1,7 @@
 """Compare the default policy with all baselines on random clusters and workloads.
 
     python bench/placement/bench_tournament.py --regimes 200 --seed 1 --jobs 2
+    python bench/placement/bench_tournament.py --loads long --regimes 40 --policies affinity --again 0 --faster 30
 
 A regime is a cluster and a workload (`tournament.regimes`), simulated with the same requests for every policy. The report lists
 regimes in which the best baseline beats the default by over 10% in mean, p50, p95 or p99 TTFT, and counts the reverse case. A baseline with
@@ -8,6 +9,9 @@ more failed requests than the default cannot win.
 
 The best of 5 baselines benefits from noise: the p99 of 300 requests rests on 3 of them. So each lost regime is rerun with `--again` new
 seeds, and only those runs count. The number of initial losses is reported too. Initial wins are not rerun.
+
+`--loads long` draws overcommitted clusters with loads of 15-120 s and 16-64 slots. `--faster N` also runs the default policy with every
+time divided by N. A scheduler without a time scale of its own then waits 1/N as long, apart from network delays and report intervals.
 
 `--keep FILE` caches results. Baseline results stay valid when the default policy changes; `--label` names the default policy's version.
 """
@@ -25,7 +29,7 @@ from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
-from tournament.regimes import ALIKE, UNLIKE, Regime, random_regimes
+from tournament.regimes import ALIKE, LONG, SHORT, UNLIKE, Regime, long_load_regimes, random_regimes
 from tournament.scoring import (
     Comparison,
     PolicyRun,
@@ -34,6 +38,7 @@ from tournament.scoring import (
     failed_more,
     lost_in_any,
     mean_of,
+    ratio_of,
     simulate_policy,
     tallied,
 )
@@ -91,6 +96,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Compare the default policy with all baselines on random clusters and workloads.")
     parser.add_argument("--regimes", type=int, default=60, help="number of regimes")
     parser.add_argument("--seed", type=int, default=1, help="seed for the regimes")
+    parser.add_argument("--loads", choices=(SHORT, LONG), default=SHORT, help="short: 0.3-10 s, 1-8 slots; long: 15-120 s, 16-64 slots")
+    parser.add_argument("--faster", type=float, default=0.0, help="also compare with a run that is this many times faster; 0: none")
     parser.add_argument("--repeats", type=int, default=1, help="runs to average per regime")
     parser.add_argument("--again", type=int, default=3, help="reruns that decide an initially lost regime; 0: none")
     parser.add_argument("--answers", choices=(ALIKE, UNLIKE), default=ALIKE, help="unlike: some models' responses are 5 or 25 times longer")
@@ -101,7 +108,8 @@ def main() -> None:
     parser.add_argument("--label", default="", help="the default policy's label in the cache file")
     parser.add_argument("--json", action="store_true", help="one JSON object for each regime")
     options = parser.parse_args()
-    regimes = [replace(regime, answers=options.answers) for regime in random_regimes(options.regimes, options.seed)]
+    draw = long_load_regimes if options.loads == LONG else random_regimes
+    regimes = [replace(regime, answers=options.answers) for regime in draw(options.regimes, options.seed)]
     cache = ResultCache(options.keep, options.label)
     for plane in options.planes.split(","):
         run_tournament(plane, regimes, cache, options)
@@ -131,6 +139,24 @@ def run_tournament(plane: str, regimes: list[Regime], cache: ResultCache, option
             f"{plane} {tally.measure}: beaten by over 10% in {tally.lost} of {tally.regimes} regimes ({tally.lost_share:.1%}; "
             f"{lost_at_first[tally.measure]} at first), at worst × {tally.worst_ratio:.2f}; beats all by over 10% in {tally.won}"
         )
+    print_ratios(plane, first, cache, options)
+
+
+def print_ratios(plane: str, results: Outcomes, cache: ResultCache, options: argparse.Namespace) -> None:
+    """Print the default policy's TTFT over each baseline's and over its own faster run, as geometric means, and count the rejections."""
+    ours = [outcomes[DEFAULT_POLICY] for outcomes in results.values()]
+    for policy in options.policies.split(","):
+        theirs = [outcomes[policy] for outcomes in results.values()]
+        print(
+            f"{plane} against {policy}: mean × {ratio_of(ours, theirs, 'mean'):.2f}, p95 × {ratio_of(ours, theirs, 'p95'):.2f}; "
+            f"rejected or unfinished: {sum(each.failed for each in ours)} against {sum(each.failed for each in theirs)} "
+            f"of {sum(each.served + each.failed for each in ours)} requests"
+        )
+    if options.faster > 0:
+        regimes = [replace(regime, speedup=options.faster) for regime in results]
+        faster = outcomes_of(plane, regimes, range(1, options.repeats + 1), (DEFAULT_POLICY,), cache, options.jobs)
+        ratio = ratio_of(ours, [faster[regime][DEFAULT_POLICY] for regime in regimes], "mean")
+        print(f"{plane} real time over {options.faster:g} × faster: mean × {ratio:.2f}")
 
 
 def outcomes_of(plane: str, regimes: list[Regime], seeds: range, policies: tuple[str, ...], cache: ResultCache, jobs: int) -> Outcomes:

@@ -35,6 +35,10 @@ QUEUE_CAPACITY = 256  # the worker's default
 TARGET_REQUESTS = 3_000  # target number of requests, unless the run would be shorter than SHORTEST_S
 SHORTEST_S, LONGEST_S = 40.0, 300.0
 HIGHEST_RATE_PER_S = 400.0  # regimes with higher rates take minutes to simulate
+SHORT, LONG = "short", "long"  # the scale of load times
+LONGEST_SHORT_LOAD_S = 10.0
+LONG_TARGET_REQUESTS, LONG_SHORTEST_S, LONG_LONGEST_S = 2_500, 1200.0, 3600.0  # the same for long loads
+LONG_HIGHEST_RATE_PER_S = 4.0
 DELAYS = Delays(ask_s=0.001, send_s=0.0005, reply_s=0.0005, spread=0.5)
 REPORTS = Reports()
 
@@ -47,6 +51,7 @@ class Regime:
     - `busy`: the offered load, as a fraction of all slots.
     - `answers`: whether the models have the same mean response length or different ones.
     - `service_s`: the mean time that a request holds a slot.
+    - `speedup`: divides every time of the workload and the models, but not of the network. The other fields hold the undivided times.
     """
 
     workers: int
@@ -61,6 +66,12 @@ class Regime:
     sizes: str = EQUAL
     popularity: str = STEADY
     answers: str = ALIKE
+    speedup: float = 1.0
+
+    @property
+    def is_overcommitted(self) -> bool:
+        """Whether there are more models than fit in the cluster's memory."""
+        return self.models > self.workers * self.spaces
 
     @property
     def rate_per_s(self) -> float:
@@ -68,8 +79,10 @@ class Regime:
 
     @property
     def duration_s(self) -> float:
-        """The seconds of traffic to simulate, from 40 to 300. Workloads with higher request rates get shorter runs."""
+        """The seconds of traffic to simulate, from 40 to 300, or 1,200 to 3,600 with long loads. Higher rates get shorter runs."""
         rate = self.rate_per_s
+        if self.load_s > LONGEST_SHORT_LOAD_S:
+            return min(LONG_LONGEST_S, max(LONG_SHORTEST_S, LONG_TARGET_REQUESTS / rate))
         wanted_s = min(max(60.0, 20.0 * self.load_s), TARGET_REQUESTS / rate) if rate > 10.0 else LONGEST_S
         return max(SHORTEST_S, wanted_s)
 
@@ -98,7 +111,7 @@ class Regime:
         pick = popularity.picker(rng_for(seed, "models"))
         service, service_rng = exponential(self.service_s), rng_for(seed, "service")
         for at_s in takewhile(lambda at_s: at_s <= self.duration_s, self._times(rng_for(seed, "arrivals"))):
-            yield Ask(at_s, popularity.at(pick(), at_s), service_s=service.sample(service_rng))
+            yield Ask(at_s / self.speedup, popularity.at(pick(), at_s), service_s=service.sample(service_rng) / self.speedup)
 
     def _times(self, rng: Random) -> Iterator[float]:
         mean_s = 1.0 / self.rate_per_s
@@ -119,7 +132,7 @@ class Regime:
         )
 
     def _time_scale(self, spec: ModelSpec) -> float:
-        return self.load_s * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
+        return self.load_s / self.speedup * BANDWIDTH_BY_TIER[DEFAULT_TIER] / spec.size_bytes
 
     def simulation(
         self, policy: str, seed: int, plane: str = "central", *, tuning: Tuning = DEFAULT_TUNING, requests: Iterable[Ask] | None = None
@@ -156,6 +169,27 @@ def endless_regimes(seed: int) -> Iterator[Regime]:
     """Yield random cluster and workload configurations without end, skipping those above HIGHEST_RATE_PER_S."""
     rng = rng_for(seed, "regimes")
     return (regime for regime in iter(lambda: _random_regime(rng), None) if regime.rate_per_s <= HIGHEST_RATE_PER_S)
+
+
+def long_load_regimes(number: int, seed: int) -> list[Regime]:
+    """Return `number` overcommitted clusters of batching servers that load slowly, skipping those above LONG_HIGHEST_RATE_PER_S."""
+    rng = rng_for(seed, "long-load regimes")
+    drawn = iter(lambda: _long_load_regime(rng), None)
+    return list(islice((each for each in drawn if each.is_overcommitted and each.rate_per_s <= LONG_HIGHEST_RATE_PER_S), number))
+
+
+def _long_load_regime(rng: Random) -> Regime:
+    workers, spaces = rng.choice([1, 2, 4, 8]), rng.choice([1, 1, 2, 3])
+    return Regime(
+        workers=workers,
+        slots=rng.choice([16, 32, 64]),
+        spaces=spaces,
+        models=max(2, round(workers * spaces * rng.choice([1.0, 1.5, 2.5, 4.0]))),
+        skew=rng.choice([0.6, 1.0, 1.5]),
+        service_s=rng.choice([4.0, 12.0, 40.0]),
+        load_s=rng.choice([15.0, 45.0, 120.0]),
+        busy=rng.choice([0.02, 0.05, 0.15, 0.4]),
+    )
 
 
 def _random_regime(rng: Random) -> Regime:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
-from statistics import fmean
+from statistics import fmean, geometric_mean
 
 from roost.sim.run import Run
 from roost.sim.summary import jains_index, quantile
@@ -47,11 +47,12 @@ class PolicyRun:
 
 
 def simulate_policy(policy_run: PolicyRun) -> PolicyScore:
-    """Simulate one policy on one cluster and workload, and return its request counts and TTFT statistics."""
+    """Simulate one policy on one cluster and workload, and return its request counts and TTFT statistics, without the speedup."""
     regime = policy_run.regime
-    outcome = outcome_of(regime.simulation(policy_run.policy, policy_run.seed, policy_run.plane).run(duration_s=regime.duration_s))
+    simulation = regime.simulation(policy_run.policy, policy_run.seed, policy_run.plane)
+    outcome = outcome_of(simulation.run(duration_s=regime.duration_s / regime.speedup))
     gc.collect()
-    return outcome
+    return replace(outcome, **{name: getattr(outcome, name) * regime.speedup for name in (*MEASURES, "worst")})
 
 
 def outcome_of(run: Run) -> PolicyScore:
@@ -139,6 +140,12 @@ def failed_more(outcomes: Mapping[str, PolicyScore], ours: str) -> str:
     own = outcomes[ours]
     fewest = min((policy for policy in outcomes if policy != ours), key=lambda policy: outcomes[policy].failed, default=ours)
     return fewest if own.failed - outcomes[fewest].failed > 0.01 * (own.served + own.failed) else ""
+
+
+def ratio_of(ours: Iterable[PolicyScore], others: Iterable[PolicyScore], measure: str) -> float:
+    """Return the geometric mean of one TTFT statistic's ratio between paired runs. Times count as at least NOTICEABLE_S."""
+    pairs = zip(ours, others, strict=True)
+    return geometric_mean([max(NOTICEABLE_S, getattr(own, measure)) / max(NOTICEABLE_S, getattr(other, measure)) for own, other in pairs])
 
 
 def mean_of(outcomes: Sequence[PolicyScore]) -> PolicyScore:

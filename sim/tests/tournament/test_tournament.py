@@ -7,7 +7,7 @@ from itertools import pairwise
 from statistics import fmean
 
 import pytest
-from tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, random_regimes
+from tournament.regimes import BURST, DRIFTING, HIGHEST_RATE_PER_S, UNEQUAL, UNLIKE, Regime, long_load_regimes, random_regimes
 from tournament.scoring import (
     Comparison,
     PolicyRun,
@@ -16,6 +16,7 @@ from tournament.scoring import (
     failed_more,
     lost_in_any,
     mean_of,
+    ratio_of,
     simulate_policy,
     tallied,
 )
@@ -30,6 +31,19 @@ def test_the_same_seed_draws_the_same_regimes_and_each_can_be_simulated() -> Non
     assert regimes != random_regimes(50, 8)
     assert all(regime.rate_per_s <= HIGHEST_RATE_PER_S for regime in regimes)
     assert len({regime.arrivals for regime in regimes}) == 3
+
+
+def test_long_load_regimes_are_overcommitted_and_last_many_loads() -> None:
+    regimes = long_load_regimes(50, 7)
+    assert regimes == long_load_regimes(50, 7)
+    assert all(regime.is_overcommitted and regime.duration_s >= 10 * regime.load_s >= 150 for regime in regimes)
+
+
+def test_a_faster_regime_is_scored_in_the_original_time() -> None:
+    regime = replace(SMALL, models=6, load_s=8.0)
+    real, faster = (simulate_policy(PolicyRun(replace(regime, speedup=speedup), "affinity", 1)) for speedup in (1.0, 4.0))
+    assert faster.served == real.served
+    assert ratio_of([real], [faster], "mean") == pytest.approx(1.0, rel=0.3)
 
 
 def test_requests_are_in_order_and_have_the_requested_count() -> None:
