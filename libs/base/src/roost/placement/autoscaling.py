@@ -14,8 +14,9 @@ from typing import Final
 from roost.placement.cost.peaks import SlidingPeak
 from roost.placement.plans.plan import PlanContext
 
-PEAK_FOR_S: Final = 300.0
-MIN_REQUESTS: Final = 0.1  # per demand window; a single request keeps its model in demand for about 1 minute
+PEAK_FOR_LOADS: Final = 10.0  # a worker that is removed and wanted again must load its models
+PEAK_FOR_S: Final = 300.0  # the minimum of that time
+MIN_REQUESTS: Final = 0.1  # per demand window; a single request keeps its model in demand for about 2 windows
 
 
 class WorkersWanted:
@@ -25,13 +26,14 @@ class WorkersWanted:
         self._peak = SlidingPeak()
 
     def update(self, context: PlanContext, now: float) -> int:
-        """Sample the request rates and return the highest worker count recommended in the last PEAK_FOR_S seconds; 0 without traffic."""
-        return self._peak.add(_workers_needed(context, now), now, for_s=PEAK_FOR_S)
+        """Sample the request rates and return the highest worker count recommended recently; 0 without traffic."""
+        for_s = context.costs.estimates.duration_s(PEAK_FOR_LOADS, PEAK_FOR_S)
+        return self._peak.add(_workers_needed(context, now), now, for_s=for_s)
 
 
 def _workers_needed(context: PlanContext, now: float) -> int:
     estimates, tuning = context.costs.estimates, context.fleet.tuning
-    rates = estimates.demand.local_rates(now, MIN_REQUESTS / tuning.demand_window_s)
+    rates = estimates.demand.local_rates(now, MIN_REQUESTS / estimates.demand.window_s)
     workers = tuple(context.fleet.candidates())
     if not rates or not workers:
         return min(1, len(rates))

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from roost.cluster.catalogue import MAX_MODELS
-from roost.placement.cost.demand import Demand, eviction_delay_s
+from roost.placement.cost.demand import Demand, eviction_delay_s, swap_delay_s
 
 
 def poisson(demand: Demand, model: str, rate: float, until_s: float, rng: random.Random) -> None:
@@ -103,3 +103,18 @@ def test_without_a_popularity_shift_a_models_rate_decays_normally(a: float, b: f
 def test_a_model_that_comes_after_days_without_any_request_has_its_rate() -> None:
     demand = demand_after((10.0, {"a": 100.0}), (1e6, {"a": 1e-12}), (1e6 + 100.0, {"b": 100.0}))
     assert (demand.rate("a", 1e6 + 100.0), demand.rate("b", 1e6 + 100.0)) == pytest.approx((0.0, 100.0), abs=10.0)
+
+
+def test_a_new_window_keeps_the_rates() -> None:
+    demand = Demand(30.0)
+    for second in range(100):
+        demand.record_arrival("m", float(second))
+    before = demand.rate("m", 99.0)
+    demand.set_window(600.0)
+    assert demand.rate("m", 99.0) == pytest.approx(before, rel=0.05)
+    assert demand.rate("m", 159.0) > before / 2, "a pause of 2 old windows no longer erases the demand"
+
+
+def test_a_swap_costs_more_if_responses_are_long() -> None:
+    assert swap_delay_s(1.0, 10.0, 0.0, 64) == pytest.approx(20.0 * 20.0 / 2), "2 loads, and requests wait half of them"
+    assert swap_delay_s(1.0, 10.0, 40.0, 64) > 100 * swap_delay_s(1.0, 10.0, 0.0, 64)

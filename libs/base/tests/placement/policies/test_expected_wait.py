@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from placement_cases import GB, Case, idle_workers, timings, worker
 
 from roost.cluster.worker_state import ModelFailure, ModelPhase, ModelStatus, ModelTiming, ReportDelta, WorkerState
+from roost.placement.cost.demand import swap_delay_s
 from roost.placement.decision import Action
 from roost.placement.policies.expected_wait.policy import ExpectedWait
 from roost.placement.policies.expected_wait.ready_workers import ReadyWorkerKeys
@@ -101,7 +102,7 @@ def test_cost_components_are_reported_separately() -> None:
     cost, _ = placer._costs.of(candidate, PlacementRequest("r", "llama-7b"))
     rate = placer._estimates.demand.rate("phi-2", 2.0)
     assert cost.load_s == 2.0
-    assert cost.eviction_s == pytest.approx(rate * 1.0 * 1.0)
+    assert cost.eviction_s == pytest.approx(swap_delay_s(rate, load_s=1.0, service_s=0.1, slots=8))
     assert cost.first_token_s == pytest.approx(0.005)
     assert cost.total_s == pytest.approx(cost.own_s + cost.eviction_s + cost.crowding_s)
 
@@ -291,7 +292,7 @@ def test_a_model_is_not_loaded_where_other_requests_wait_for_the_slots() -> None
     case = Case("expected-wait", states)
     case.placer.demand.record_arrival("other", 0.0)
     assert case.placer.preview(PlacementRequest("r", "llama-7b"), 0.1).worker_id == "crowded"
-    case.placer.demand.add_queued("phi-2", 20)
+    case.placer.demand.add_queued("phi-2", 60)
     assert case.decide(now=0.1).worker_id == "w"
 
 
@@ -335,10 +336,14 @@ def test_a_load_into_full_memory_is_given_the_list_of_spare_replicas(elsewhere: 
     assert Case("expected-wait", [crowded, worker("b", *elsewhere)]).decide(excluded=["b"]).spare_copies == spare
 
 
-@pytest.mark.parametrize(("requested", "waits"), [(1, False), (60, False), (240, True)])
-def test_a_load_is_not_deferred_for_sharing_if_few_requests_are_expected(requested: int, waits: bool) -> None:  # noqa: FBT001
+@pytest.mark.parametrize(
+    ("for_victim", "requested", "waits"),
+    [(60, 1, False), (150, 30, True), (150, 240, False)],
+    ids=["a cheap eviction and no batch to expect", "a busier victim", "a batch that the load itself gathers"],
+)
+def test_a_load_is_deferred_only_while_that_saves_time(for_victim: int, requested: int, *, waits: bool) -> None:
     case = Case("expected-wait", [worker("a", "phi-2", timings=MEASURED, memory_capacity_bytes=14 * GB, memory_used_bytes=5 * GB)])
-    for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * 15, *[("llama-7b", 100.0)] * requested):
+    for model, now in (("phi-2", 0.0), *[("phi-2", 100.0)] * for_victim, *[("llama-7b", 100.0)] * requested):
         case.placer.record_arrival(PlacementRequest("r", model), now)
     assert isinstance(case.placer.choose(PlacementRequest("r", "llama-7b"), QueueState()), Deferral) == waits
 

@@ -159,6 +159,8 @@ def test_a_load_that_would_evict_a_model_in_demand_waits_until_it_pays_off() -> 
         harness.report(holding("w", "phi-2", slots=8, sequence=2 + number, outcomes=harness.outcomes("w")), 0.02 * number)
     assert not harness.submit("waits", now=1.0)
     assert harness.bind(1.1) == []
+    for _ in range(50):  # the demand goes on
+        harness.case.placer.demand.record_arrival("phi-2", 3.0)
     assert harness.bind(3.0) == []
     turn_s = harness.dispatcher.starvation_deadline_s("llama-7b", 3.0)
     cycle_s = 2 * (1.5 * 2.0 + 0.1 * (1 + math.log(8)))  # two loads, two stays, two drains
@@ -201,15 +203,16 @@ def test_a_longer_queue_is_deferred_for_less_time() -> None:
         harness = Harness(holding("w", "phi-2", slots=8))
         harness.submit("phi", "phi-2")
         harness.report(holding("w", "phi-2", slots=8, sequence=2, outcomes=harness.outcomes("w")), 0.5)
-        for _ in range(20):  # more are to be expected
-            harness.case.placer.demand.record_arrival("llama-7b", 1.0)
+        for _ in range(100):  # the loaded model is in demand
+            harness.case.placer.demand.record_arrival("phi-2", 1.0)
         for number in range(burst):
             assert not harness.submit(f"r{number}", now=1.0)
         now = 1.0
         while not harness.bind(now):
             now = max(now + 0.001, harness.dispatcher.next_timer())
+            harness.case.placer.demand.record_arrival("phi-2", now)
         times[burst] = now - 1.0
-    assert times[10] < times[1] / 5
+    assert times[10] < times[1] / 3
 
 
 def test_a_starved_queue_waits_for_a_slot_without_constant_retries() -> None:

@@ -59,5 +59,5 @@ def test_queues_for_slots_do_not_extend_the_deadline_if_all_models_fit(queued_mo
     for model in queued_models:
         placer.demand.add_queued(model)
     assert StarvationDeadlines(placer.fleet, placer.estimates).deadline_s("llama-7b", 2, math.inf, 1.0) == pytest.approx(
-        min(cycles * 2 * (1.5 * 2.0 + 0.1), DEFAULT_TUNING.starvation_stretch_share * DEFAULT_TUNING.starvation_horizon_s)
+        cycles * 2 * (1.5 * 2.0 + 0.1)
     )

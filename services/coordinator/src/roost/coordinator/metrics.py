@@ -36,7 +36,7 @@ class CoordinatorMetrics(DecisionMetrics):
         self._reservations = Gauge("roost_reservations", "Decisions not yet confirmed by a worker report.", registry=registry)
         self._view_version = Gauge("roost_view_version", "Changes to the cluster view since startup.", registry=registry)
         self._workers_wanted = Gauge(
-            "roost_workers_wanted", "Workers needed for the demand of the last 5 minutes, for an autoscaler.", registry=registry
+            "roost_workers_wanted", "Workers needed for the recent peak of demand, for an autoscaler.", registry=registry
         )
         self._wanted = WorkersWanted()
         self._regret = Histogram(

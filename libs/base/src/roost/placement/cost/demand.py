@@ -16,6 +16,7 @@ from roost.placement.tuning.values import DEFAULT_TUNING, Tuning
 
 # Popularity shifts are checked after this many requests (plus 1 per model), and at most once per this many seconds.
 SHIFT_CHECK_REQUESTS, SHIFT_CHECK_INTERVAL_S = 100, 1.0
+MIN_OBSERVED_SHARE = 1 / 30  # of the window; keeps the first requests from looking like a huge rate
 _NEGLIGIBLE_COUNT = 1e-3  # the weight of one arrival after 7 windows
 
 
@@ -62,7 +63,7 @@ class Demand:
         self._until_check = SHIFT_CHECK_REQUESTS if follows_shifts else -1  # in requests
         self._checked_at = -math.inf
         self._seen: dict[str, float] = {}  # decayed arrivals at the last check
-        self._window_s = window_s
+        self.window_s = window_s  # read-only; see `set_window`
         self._recent: dict[str, tuple[float, float]] = {}  # model -> (decayed arrivals, as of)
         self._remote: dict[str, Mapping[str, float]] = {}  # rates by reporting scheduler
         self._remote_totals: dict[str, float] = {}  # their sums, by model
@@ -81,19 +82,31 @@ class Demand:
         known = self._recent.get(model)
         if known is not None:
             decayed, as_of = known
-            self._recent[model] = (decayed * exp((as_of - now) / self._window_s) + 1.0, now)
+            self._recent[model] = (decayed * exp((as_of - now) / self.window_s) + 1.0, now)
             return
         if len(self._recent) >= MAX_MODELS:
             self._drop_decayed(now)
         if len(self._recent) < MAX_MODELS:
             self._recent[model] = (1.0, now)
 
+    def set_window(self, window_s: float) -> None:
+        """Change the averaging window. Counts are rescaled, so that each model keeps the rate that it had at its last request."""
+        before_s, since = self.window_s, self._since
+        if window_s == before_s:
+            return
+        self.window_s, self._seen, self._divisor = window_s, {}, (-math.inf, 1.0)
+        if since is not None:
+            for model, (decayed, as_of) in self._recent.items():
+                if decayed > 1.0 and as_of > since:  # the last request counts once in any window
+                    growth = window_s * math.expm1((since - as_of) / window_s) / (before_s * math.expm1((since - as_of) / before_s))
+                    self._recent[model] = 1.0 + (decayed - 1.0) * growth, as_of
+
     def _check_shifts(self, now: float, since: float) -> None:
         """Detect models whose request rate changed abruptly since the last check, and rescale their rate estimates to match."""
         if now < self._checked_at + SHIFT_CHECK_INTERVAL_S:
             self._until_check = SHIFT_CHECK_REQUESTS // 10
             return
-        window_s, seen = self._window_s, self._seen
+        window_s, seen = self.window_s, self._seen
         counts = {model: decayed * exp((as_of - now) / window_s) for model, (decayed, as_of) in self._recent.items()}
         # After more than a third of the window, decay alone has followed the shift.
         if (all_seen := math.fsum(seen.values())) >= 1.0 and self._checked_at >= max(since + SHIFT_CHECK_INTERVAL_S, now - window_s / 3):
@@ -117,9 +130,24 @@ class Demand:
         if known is None or self._since is None:
             return remote
         if self._divisor[0] != now:
-            observed_s = max(1.0, now - self._since)
-            self._divisor = (now, self._window_s * (1.0 - exp(-observed_s / self._window_s)))
-        return known[0] * exp((known[1] - now) / self._window_s) / self._divisor[1] + remote
+            self._divisor = (now, _observed_s(self.window_s, now - self._since))
+        return known[0] * exp((known[1] - now) / self.window_s) / self._divisor[1] + remote
+
+    def active_share(self, model: str, now: float, pause_s: float) -> float:
+        """Return the share of the model's rate that is likely to continue, from 0 to 1.
+
+        A long window is slow to show that traffic has stopped. A silence in which many requests were expected shows it sooner. The first
+        `pause_s` of a silence do not count, because traffic comes in bursts.
+        """
+        known = self._recent.get(model)
+        if known is None or self._since is None:
+            return 1.0
+        decayed, as_of = known
+        missing = decayed / _observed_s(self.window_s, as_of - self._since) * (now - as_of - pause_s) - self._tuning.silence_requests
+        if missing <= 0:
+            return 1.0
+        local, remote = self.rate(model, now, is_local=True), self.remote_rate(model)
+        return (local * exp(-missing) + remote) / (local + remote) if remote else exp(-missing)
 
     @property
     def queued_by_model(self) -> Mapping[str, int]:
@@ -175,7 +203,7 @@ class Demand:
 
     def is_known(self, now: float) -> bool:
         """Return whether requests have been counted for a full averaging window, so that the rates are reliable."""
-        return self._since is not None and now - self._since >= self._window_s
+        return self._since is not None and now - self._since >= self.window_s
 
     def snapshot(self) -> DemandSnapshot:
         recent = tuple((model, decayed, as_of) for model, (decayed, as_of) in self._recent.items())
@@ -193,8 +221,13 @@ class Demand:
         self._recent = {
             model: (decayed, as_of)
             for model, (decayed, as_of) in self._recent.items()
-            if decayed * exp((as_of - now) / self._window_s) >= _NEGLIGIBLE_COUNT
+            if decayed * exp((as_of - now) / self.window_s) >= _NEGLIGIBLE_COUNT
         }
+
+
+def _observed_s(window_s: float, elapsed_s: float) -> float:
+    """Return the part of the window observed after `elapsed_s`, in decayed seconds. Divides a count to give a rate."""
+    return window_s * (1.0 - exp(-max(MIN_OBSERVED_SHARE * window_s, elapsed_s) / window_s))
 
 
 def eviction_delay_s(rate: float, downtime_s: float, waiting: float = 0.0) -> float:
@@ -203,3 +236,16 @@ def eviction_delay_s(rate: float, downtime_s: float, waiting: float = 0.0) -> fl
     `waiting` requests are already queued, and `rate` more arrive per second. Each is assumed to wait the full `downtime_s`.
     """
     return (waiting + rate * downtime_s) * downtime_s
+
+
+def swap_delay_s(rate: float, load_s: float, service_s: float, slots: int) -> float:
+    """Estimate the cost of evicting a model's only replica, as the sum of the delays to its requests.
+
+    The model admits no request during 4 steps: its running responses drain, the other model loads, that model serves its batch, and this
+    one reloads. The other model is assumed to be like this one. Requests arrive evenly, so they wait half of that time on average.
+    """
+    # The last of n responses ends after about ln(1 + n) service times.
+    drain_s = service_s * math.log1p(min(slots, rate * service_s))
+    turn_s = service_s * math.log1p(min(slots, rate * load_s))
+    downtime_s = drain_s + load_s + turn_s + load_s
+    return rate * downtime_s * downtime_s / 2.0

@@ -58,6 +58,7 @@ class WaitEstimator:
         self.demand = Demand(tuning.demand_window_s, tuning=tuning)
         self.services = ServiceTimes(tuning)
         self._load_time_s: dict[str, float] = {}
+        self._mean_load_s = 0.0  # over all measured models; 0.0 before the first measurement
 
     def learn(self, before: WorkerEntry | None, after: WorkerEntry | None, delta: ReportDelta | None = None) -> None:
         """Update the service and load time estimates from a worker's report.
@@ -77,11 +78,24 @@ class WaitEstimator:
         if entry is None or not measured:
             return
         self.services.learn(entry.node_id, measured, known, timings)
+        has_new_load = False
         for model in measured:
             load_s = timings.get(model, NEVER_MEASURED).load_time_s
             is_kept = model in self._load_time_s or len(self._load_time_s) < MAX_MODELS
             if load_s and load_s != known.get(model, NEVER_MEASURED).load_time_s and is_kept:
                 self._load_time_s[model] = load_s
+                has_new_load = True
+        if has_new_load:
+            self._follow_load_times()
+
+    def _follow_load_times(self) -> None:
+        """Update the mean load time, and the demand window that is a multiple of it."""
+        self._mean_load_s = math.fsum(self._load_time_s.values()) / max(1, len(self._load_time_s))
+        self.demand.set_window(self.duration_s(self._tuning.demand_window_loads, self._tuning.demand_window_s))
+
+    def duration_s(self, loads: float, at_least_s: float) -> float:
+        """Return `loads` times the mean measured load time, or `at_least_s` if that is longer."""
+        return max(at_least_s, loads * self._mean_load_s)
 
     def snapshot(self) -> LearnedSnapshot:
         return LearnedSnapshot(tuple(self.services.by_model.items()), tuple(self._load_time_s.items()), self.demand.snapshot())
@@ -90,6 +104,7 @@ class WaitEstimator:
         """Replace the estimated service times, load times and request rates with those of a snapshot."""
         self.services.restore(snapshot.service_time_s)
         self._load_time_s = dict(snapshot.load_time_s)
+        self._follow_load_times()
         self.demand.restore(snapshot.demand)
 
     def of(self, candidate: Candidate, request: PlacementRequest, now: float) -> Estimate:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from roost.cluster.names import MAX_NAMED_VICTIMS
 from roost.cluster.values import value
-from roost.placement.cost.demand import eviction_delay_s
+from roost.placement.cost.demand import eviction_delay_s, swap_delay_s
 from roost.placement.cost.estimates import WaitEstimator
 from roost.placement.cost.memory import EvictionCache, EvictionPlan, Residents, Victim
 from roost.placement.cost.pooled_memory import ExpectedMemory
@@ -21,7 +21,7 @@ from roost.placement.state.candidate import Candidate
 from roost.placement.state.fleet import Fleet
 from roost.placement.state.occupancy import unattributed_queue
 
-CACHE_TTL_S = 0.5  # a rate with a 30 s window changes by less than 2% in this time
+CACHE_TTL_S = 0.5  # a rate with the shortest window changes by less than 2% in this time
 LOAD_START_TIMEOUT_S = 0.2  # a load not reported by then is assumed not to happen: some clients never use their placement
 
 
@@ -266,7 +266,11 @@ class EvictionCosts:
     def _eviction_cost_s(self, candidate: Candidate, model: str, usage: ModelUsage) -> float:
         replicas, slots, busy_slots = max(1, usage.replicas), candidate.slots_for(model), usage.rate * usage.service_s
         others = (replicas - 1) * slots
-        if not others or busy_slots > self._tuning.spare_utilization * others:
+        if not others:
+            load_s = self.estimates.disk_load_s(candidate, model)
+            share = 1.0 if model in self.demand.queued_by_model else self.demand.active_share(model, self.now, pause_s=load_s)
+            return swap_delay_s(share * usage.rate, load_s, usage.service_s, slots)
+        if busy_slots > self._tuning.spare_utilization * others:
             return eviction_delay_s(usage.rate / replicas, self.estimates.disk_load_s(candidate, model))
         more_wait = mean_waiting(busy_slots, others) - mean_waiting(busy_slots, others + slots) if others <= self._tuning.few_slots else 0.0
         if more_wait <= self._tuning.few_slots_extra_queue:

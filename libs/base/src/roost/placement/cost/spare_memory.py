@@ -65,5 +65,5 @@ class SpareMemory:
         for name, worker in {name: group.members[0] for group in fleet.groups() for name in group.loadable}.items():
             if fleet.has_ready(name) or fleet.loading_on(name):
                 continue
-            if not is_known or eviction.demand.rate(name, now) * self._tuning.demand_window_s > self._tuning.reserve_min_requests:
+            if not is_known or eviction.demand.rate(name, now) * eviction.demand.window_s > self._tuning.reserve_min_requests:
                 yield eviction.estimates.size_bytes(worker, name)

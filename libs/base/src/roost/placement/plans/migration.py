@@ -4,7 +4,7 @@ A load normally waits for the requests of the models it evicts to finish. If ano
 streams can resume there from their last token. A migration's cost adds up the wait of the request that needs the load, the pause of the
 migrated streams, and the eviction cost.
 
-A migrated model neither moves again nor returns for `migration_model_cooldown_s`. A worker takes part in one migration per
+A migrated model neither moves again nor returns for `migration_model_cooldown_loads`. A worker takes part in one migration per
 `migration_worker_cooldown_s`.
 
 It suits clusters where long streams hold all memory and popular models have replicas. It gains nothing if the streams were about to finish,
@@ -125,7 +125,8 @@ class Migration(Plan):
 
     def _moves(self, candidate: Candidate, model: str, running: int, promised: Counter[str], now: float) -> list[Move]:
         """Plan migrations of the model's `running` requests to other workers that have it loaded. Return [] if they lack free slots."""
-        here, cooldown_s = (model, candidate.node_id), self._tuning.migration_model_cooldown_s
+        here, tuning = (model, candidate.node_id), self._tuning
+        cooldown_s = self._costs.estimates.duration_s(tuning.migration_model_cooldown_loads, tuning.migration_model_cooldown_s)
         if _is_within(self._moved_out_at, here, cooldown_s, now) or _is_within(self._moved_in_at, here, cooldown_s, now):
             return []
         others = [

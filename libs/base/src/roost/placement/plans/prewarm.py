@@ -70,8 +70,8 @@ class Release(Plan):
     """The `release` rule: scale an idle model to zero once keeping its last replica is no longer worth the memory.
 
     Without it, a model stays until its memory is needed. The keep-alive time is learned from the model's idle gaps (`IdleGaps`). A model is
-    kept if it has `min_copies`, is expected back soon, or has no usage history. It must qualify for `release_steady_s` without a break,
-    which prevents flapping.
+    kept if it has `min_copies`, is expected back soon, or has no usage history. It must qualify for `release_steady_loads` without a
+    break, which prevents flapping.
 
     It suits machines where free memory has value. A model that returns after an unusually long gap gets a cold start.
     """
@@ -90,8 +90,9 @@ class Release(Plan):
             if model not in kept and model not in queued_models and fleet.replica_count(model) == 1
         }
         self._since = {model: min(now, self._since.get(model, now)) for model in idle}
+        steady_s = costs.estimates.duration_s(self._tuning.release_steady_loads, self._tuning.release_steady_s)
         for model, since in self._since.items():
-            if now - since < self._tuning.release_steady_s:
+            if now - since < steady_s:
                 continue
             for node_id, candidate in fleet.ready_on(model).items():
                 if not candidate.state.models[model].is_pinned and model not in candidate.reserved.by_model:

@@ -2,7 +2,8 @@
 
 There is one queue per (model, excluded workers), with priority aging. Invariants: the number of queued requests is bounded; each is
 assigned, rejected or removed exactly once; a queue serves its head first. A queue with an eligible
-worker is retried at least every RETRY_S. After a maximum wait, it is served even if that delays others.
+worker is retried at least every RETRY_S, or every tick if it needs a slow load.
+After a maximum wait, it is served even if that delays others.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ HARD_QUEUE_LIMIT = 100_000
 MIN_RETRY_HINT_S, MAX_RETRY_HINT_S = 0.1, 10.0  # range of the retry hint when the queue is full
 RETRY_S = 0.1  # catches changes that no report signals: falling request rates, and models that become evictable
 MIN_RETRY_S = 0.005
+TICK_TURNS = 0.04  # longest retry tick of a queue that needs a load, as a share of its load time plus service time
 OUTAGE_S = 30.0  # a request for which no worker is eligible for this long fails, so that callers see the outage
 AGING_S = 10.0  # a queued request gains 1 priority level per this time
 
@@ -169,7 +171,7 @@ class Dispatcher:
         if self._shares.is_contended:
             self._bind_fairly(tried, now, bound)
         else:
-            for queue in tried if len(tried) == 1 else sorted(tried, key=lambda queue: queue.serving_key(now)):
+            for queue in tried if len(tried) == 1 else self._serving_order(tried, now):
                 self._bind_queue(queue, now, bound)
         self.count -= len(bound)
         self._queues = {key: queue for key, queue in self._queues.items() if queue.tickets}
@@ -230,6 +232,19 @@ class Dispatcher:
             self._placer.demand.add_queued(request.model, len(tickets))
         self.count = sum(len(queue.tickets) for queue in self._queues.values())
 
+    def _serving_order(self, queues: list[ModelQueue], now: float) -> list[ModelQueue]:
+        """Sort the queues by aged priority. Those that need a load then trade places, so that the most urgent load gets the next memory."""
+        ordered = sorted(queues, key=lambda queue: queue.serving_key(now))
+        places = [at for at, queue in enumerate(ordered) if not self._placer.fleet.has_ready(queue.model)]
+        if len(places) > 1:
+            for at, queue in zip(places, sorted([ordered[at] for at in places], key=lambda each: self._load_key(each, now)), strict=True):
+                ordered[at] = queue
+        return ordered
+
+    def _load_key(self, queue: ModelQueue, now: float) -> tuple[float, float]:
+        """Return the sort key of a queue that needs a load: the most overdue first, then the highest total wait, weighted by priority."""
+        return min(0.0, self._due_in_s(queue, next(iter(queue.tickets)).request, now)), -queue.waited_s(now)
+
     def _bind_queue(self, queue: ModelQueue, now: float, bound: list[Binding]) -> None:
         while (ticket := queue.first(now)) is not None and self._bind_one(queue, ticket, now, bound):
             pass
@@ -249,7 +264,7 @@ class Dispatcher:
         if result is None:
             return False
         queue.remove(ticket)
-        if ticket.request.tenant is not None and self._placer.rules.apply("tenant-deadline"):
+        if ticket.request.tenant is None or self._placer.rules.apply("tenant-deadline"):
             queue.served_at = now
         self._placer.demand.add_queued(ticket.request.model, -1)
         bound.append(Binding(ticket, result))
@@ -298,13 +313,24 @@ class Dispatcher:
             if self._on_deferred is not None:
                 self._on_deferred(request, result, now)
             queue.held_by = result.rule
-            until_due_s = due_in_s if due_in_s > 0 else RETRY_S  # an overdue queue still has to wait for a slot
-            queue.retry_at = now + max(MIN_RETRY_S, min(RETRY_S, result.retry_in_s, until_due_s))
+            queue.retry_at = self._retry_at(request.model, result, due_in_s, now)
             return None
         if result.action is Action.SERVE and not ticket.found_ready:
             self._placer.statistics.recount_as_join(result.decision_id)
             return replace(result, waited_for_load=True)
         return result
+
+    def _retry_at(self, model: str, deferral: Deferral, due_in_s: float, now: float) -> float:
+        """Return when to try a deferred queue again.
+
+        Queues that need a load are tried on common ticks, so that `_serving_order` decides between them and not the phase of their timers.
+        """
+        retry_in_s = min(deferral.retry_in_s, due_in_s) if due_in_s > 0 else deferral.retry_in_s  # an overdue queue may still wait
+        if self._placer.fleet.has_ready(model):
+            return now + max(MIN_RETRY_S, min(RETRY_S, retry_in_s))
+        # Ticks are powers of 2, so that those of models with different load times coincide.
+        tick_s = math.pow(2.0, math.floor(math.log2(max(2.0 * MIN_RETRY_S, TICK_TURNS * self._deadlines.turn_s(model)))))
+        return (math.floor((now + max(0.0, min(RETRY_S, retry_in_s) - tick_s)) / tick_s) + 1.0) * tick_s
 
     def _due_in_s(self, queue: ModelQueue, request: PlacementRequest, now: float) -> float:
         """Return the seconds until the queue's starvation deadline, when its model must be loaded even if that delays other requests."""
@@ -316,7 +342,10 @@ class Dispatcher:
             and self._placer.rules.apply("tenant-deadline")
         ):
             return 0.0
-        return self.starvation_deadline_s(request.model, now) - (now - max(queue.oldest_since(), queue.served_at))
+        # The rest of a partly served queue starts a new deadline. Otherwise long queues are always overdue, and evict each other at once.
+        restarts = tenant is not None or not self._placer.fleet.has_ready(request.model)
+        since = max(queue.oldest_since(), queue.served_at) if restarts else queue.oldest_since()
+        return self.starvation_deadline_s(request.model, now) - (now - since)
 
     def _backoff_outlasts_wait(self, request: PlacementRequest, backoff_s: float, waited_s: float = 0.0, stuck_s: float = 0.0) -> bool:
         """Return whether the request would time out before any of its workers leaves failure backoff, which takes `backoff_s` seconds."""
@@ -345,9 +374,10 @@ class Dispatcher:
         if tenant is None or not self._shares.has_several_tenants:
             return False
         load_s = self._placer.replica_load_s(request)
+        active_s = self._placer.estimates.duration_s(self._tuning.tenant_active_loads, self._tuning.tenant_active_s)
         return (
             load_s is not None
-            and self._shares.would_exceed_share(tenant, load_s, since=now - self._tuning.tenant_active_s)
+            and self._shares.would_exceed_share(tenant, load_s, since=now - active_s)
             and self._placer.rules.apply("tenant-replicas")
         )
 

@@ -110,6 +110,11 @@ class ModelQueue:
         others = [(other, len(queue)) for other, queue in self._queues.items() if other != tenant]
         return ahead + served_meanwhile(ahead + 1, tenant, others)
 
+    @property
+    def model(self) -> str:
+        """The model that the requests ask for. The queue must not be empty."""
+        return next(iter(self.tickets)).request.model
+
     def waited_s(self, now: float) -> float:
         return max(0.0, self.weight * now - self.weighted_arrivals)
 

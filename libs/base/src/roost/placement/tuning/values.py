@@ -20,21 +20,24 @@ class Tuning:
 
     A name's ending gives the unit: `_s` is seconds, `_loads` is load times of the model, `_deviations` is standard deviations,
     `_utilization` is a fraction of request slots, and `_ratio`, `_factor`, `_weight`, `_margin` and `_share` are plain multipliers.
+    Where a duration has both a `_loads` and an `_s` field, the longer one applies, and the load time is the mean over all models.
     """
 
     disabled_rules: frozenset[str] = frozenset()  # names from `RULES`
 
     # --- Order the queue ---
     starvation_min_loads: float = 2.0  # if all models fit, a request should not wait longer to spare others a load
-    starvation_min_s: float = 1.0  # covers very fast loads
+    starvation_min_s: float = 1.0  # one idle report interval, for very fast loads
     starvation_max_cycles: float = 3.0  # rounds of models taking turns in memory; fewer raise the mean wait, more raise p99
-    starvation_horizon_s: float = 30.0  # bounds the starvation deadline, unless the queue timeout is shorter
-    starvation_stretch_share: float = 0.5  # share of that bound that the extra rounds may take
-    starvation_latest_share: float = 0.9  # share of that bound; the load must start before requests time out
-    tenant_active_s: float = 10.0  # a tenant competes for its fair share for this long after a placement
+    starvation_stretch_share: float = 0.5  # share of the queue timeout that the extra rounds may take
+    starvation_latest_share: float = 0.9  # share of the queue timeout; the load must start before requests time out
+    tenant_active_loads: float = 2.0  # a tenant competes for its fair share for this long after a placement
+    tenant_active_s: float = 10.0  # the minimum of that time, which covers a client's pause between requests
 
     # --- Estimate demand and durations ---
-    demand_window_s: float = 30.0  # long enough to detect 1 request per 10 s, short enough to follow a burst
+    demand_window_loads: float = 10.0  # long enough to detect a rate at which an eviction matters, short enough to follow a shift
+    demand_window_s: float = 30.0  # the shortest window, and the window until a load time is measured
+    silence_requests: float = 5.0  # expected but missing, before traffic counts as stopped; at most 1 Poisson gap in 150 is longer
     shift_deviations: float = 3.5  # standard deviations that mark a shift in demand: 1 false positive in 2,000 checks
     shift_factor: float = 1.5  # the moving average follows smaller changes in a request rate fast enough
     outlier_ratio: float = 1.5  # marks a worker's service time as its own: 3 standard deviations of a mean of 20 samples
@@ -86,11 +89,13 @@ class Tuning:
     # --- Migrate running streams ---
     migration_pause_s: float = 0.3  # a stream's pause, without prefill; measured totals are 0.03-0.36 s
     migration_margin: float = 1.25  # staying must cost this many times more than moving, because both estimates are rough
-    migration_model_cooldown_s: float = 30.0  # keeps a model from moving back and forth
+    migration_model_cooldown_loads: float = 3.0  # keeps a model from moving back and forth
+    migration_model_cooldown_s: float = 30.0  # the minimum of that time, because clients notice each move
     migration_worker_cooldown_s: float = 1.0  # until the worker's reports show the result
     remaining_share: float = 0.5  # the mean share of a running request that is still to do
     prewarm_likelihood_ratio: float = 2.0  # how much likelier than the evicted model; both probabilities are rough
-    release_steady_s: float = 30.0  # how long a replica must stay unneeded, so that a brief lull evicts nothing
+    release_steady_loads: float = 3.0  # how long a replica must stay unneeded, so that a brief lull evicts nothing
+    release_steady_s: float = 30.0  # the minimum of that time
 
     # --- Sidecars, which schedule independently from stale state ---
     reroute_pause_s: float = 0.02  # time for a re-routed request to reach its next worker

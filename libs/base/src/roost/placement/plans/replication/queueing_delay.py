@@ -33,7 +33,6 @@ class QueueingDelays:
     """Tracks each model's accumulated queueing delay."""
 
     def __init__(self, context: PlanContext) -> None:
-        self._tuning = context.fleet.tuning
         self._fleet, self._costs, _ = context
         self._delays: dict[str, QueueingDelay] = {}
 
@@ -48,7 +47,7 @@ class QueueingDelays:
             if len(self._delays) >= MAX_MODELS:
                 self._delays.clear()
             delay = self._delays[model] = QueueingDelay(now, now)
-        delay.total_s = delay.total_s * math.exp((delay.as_of - now) / self._tuning.demand_window_s) + (1 + request.priority) * waits_s
+        delay.total_s = delay.total_s * math.exp((delay.as_of - now) / self._costs.demand.window_s) + (1 + request.priority) * waits_s
         delay.as_of = now
         return delay
 

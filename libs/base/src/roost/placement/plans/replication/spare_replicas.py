@@ -30,7 +30,7 @@ class SpareReplicas:
         free = sum([each.free_slots_for(model) for each in holders])
         if free >= tuning.replica_headroom * math.sqrt(max(0, _slots(holders, model) - free - 1)):
             return False
-        return self._eviction.demand.rate(model, now) * tuning.demand_window_s >= tuning.headroom_min_requests
+        return self._eviction.demand.rate(model, now) * self._eviction.demand.window_s >= tuning.headroom_min_requests
 
     def is_burst(self, model: str, chosen: Candidate, backlog: int, now: float) -> bool:
         """Return whether a burst of requests justifies a second replica while worker `chosen` is still loading the first."""

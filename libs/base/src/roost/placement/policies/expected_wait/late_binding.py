@@ -110,9 +110,9 @@ class LateBinding:
         # Load the replica while the request stays queued, but not behind another load, which it would evict unused.
         if may_replicate and not (lacks_memory and candidate.loading_into_memory()):
             return Deferral(self._tuning.lookahead_s, cost, candidate.node_id, rule="queue-replica")
-        if lacks_memory:
+        if lacks_memory and (is_replica or not self._may_drain(request.model, queue_state, candidate, cost)):
             return Deferral(cost.memory_s - self._tuning.lookahead_s, cost)
-        break_even_s = self._tuning.deferral_factor * cost.eviction_s - self._remote_wait_s(request.model, queue_state)
+        break_even_s = self._break_even_s(request.model, queue_state, cost)
         if break_even_s <= max(queue_state.waited_s, self._tuning.negligible_eviction_loads * cost.load_s) or is_replica:
             return None
         is_cheap = break_even_s < self._tuning.cheap_eviction_loads * cost.load_s
@@ -120,6 +120,29 @@ class LateBinding:
             return None
         retry_in_s = (break_even_s - queue_state.waited_s) / max(1.0, queue_state.weight)
         return Deferral(retry_in_s, cost, rule="load-deferral") if self._fleet.rules.apply("load-deferral") else None
+
+    def _may_drain(self, model: str, queue_state: QueueState, candidate: Candidate, cost: Cost) -> bool:
+        """Return whether the worker should stop admitting requests for a busy model, to free its memory for `model`.
+
+        A batching server is rarely idle, so its memory is freed only by a drain. The worker must first finish its loads and serve its
+        queues, because a swap that leaves requests behind has to be repeated for them. A drain also ties the requests to this worker,
+        so they first wait as long as it would take, in case some worker's model falls idle.
+        """
+        if candidate.queue_depth or _has_loads(candidate) or queue_state.waited_s < self._break_even_s(model, queue_state, cost):
+            return False
+        if queue_state.waited_s < queue_state.weight * cost.memory_s:
+            return False
+        return not self._costs.other_queues_s(candidate, model)
+
+    def _break_even_s(self, model: str, queue_state: QueueState, cost: Cost) -> float:
+        """Return the total wait of the model's queued requests at which a swap pays off.
+
+        The mean wait is lowest if both models' requests lose the same time per swap. This model's requests, and those still to arrive, also
+        wait for the drain and the load, so that time counts as already waited.
+        """
+        ready_in_s = cost.memory_s + cost.load_s
+        ahead_s = (queue_state.weight + self._costs.demand.rate(model, self._costs.now) * ready_in_s / 2.0) * ready_in_s
+        return self._tuning.deferral_factor * cost.eviction_s - ahead_s - self._remote_wait_s(model, queue_state)
 
     def _remote_wait_s(self, model: str, queue_state: QueueState) -> float:
         """Estimate the total wait of the requests for this model that are queued in other schedulers, waiting for it to be loaded."""

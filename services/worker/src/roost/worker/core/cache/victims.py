@@ -41,15 +41,18 @@ class CostAware:
     """Evicts the model with the lowest expected reload cost per byte, based on its local request rate and load time.
 
     Newly loaded models are evicted last. The policy performs poorly with little history, when other workers have replicas, or when requests
-    are rarer than one per `window_s` seconds or come in bursts of about that length.
+    are rarer than one per averaging window or come in bursts of about that length. The window is at least `window_s`, and grows with the
+    longest load time seen.
     """
 
     def __init__(self, load_s: Callable[[str], float], window_s: float = DEFAULT_TUNING.demand_window_s) -> None:
         self._load_s = load_s
+        self._window_loads = DEFAULT_TUNING.demand_window_loads * window_s / DEFAULT_TUNING.demand_window_s
         self._demand = Demand(window_s, follows_shifts=False)
 
     def used(self, name: str, size_bytes: int, now: float) -> None:
         del size_bytes
+        self._demand.set_window(max(self._demand.window_s, self._window_loads * self._load_s(name)))
         self._demand.record_arrival(name, now)
 
     def rank(self, residency: Residency, now: float) -> Rank:
