@@ -10,7 +10,7 @@ from roost.cluster.catalogue import CatalogueError, parse_catalogue
 from roost.cluster.errors import NoWorkers
 from roost.cluster.models.groups import GROUP, ModelGroup
 from roost.cluster.view import ClusterView
-from roost.cluster.worker_state import CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
+from roost.cluster.worker_state import MIN_READY_IN_S, CatalogueModel, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.effects import LoadEffect, ResultEffect
@@ -82,6 +82,13 @@ def test_a_bound_above_the_load_time_waits_for_the_preferred_model():
 def test_the_shortest_wait_wins_if_none_is_within_the_bound():
     loading = replace(worker("w1"), models={"small": ModelStatus("small", ModelPhase.LOADING, GB, ready_in_s=20.0)}, memory_used_bytes=GB)
     assert ask(cluster(loading, worker("w2"))).model == "small"
+
+
+def test_a_load_time_that_is_only_guessed_or_has_passed_does_not_count_as_short():
+    unmeasured = [replace(each, timings={}) for each in (worker("w1", "small"), worker("w2"))]
+    assert ask(cluster(*unmeasured)).model == "small"
+    overdue = replace(worker("w2"), models={"large": ModelStatus("large", ModelPhase.LOADING, GB, ready_in_s=MIN_READY_IN_S)})
+    assert ask(cluster(worker("w1", "small"), overdue)).model == "small"
 
 
 def test_a_dry_run_loads_nothing():

@@ -12,8 +12,10 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from roost.cluster.errors import NoWorkers
+from roost.cluster.model_spec import OPENAI
 from roost.cluster.models.groups import MAX_MEMBERS, ModelGroup, members_of
 from roost.cluster.view import ClusterView
+from roost.cluster.worker_state import MIN_READY_IN_S
 from roost.placement.placer import Placer
 from roost.placement.planning import Planner
 from roost.placement.policies.policy import Choice, Deferral, QueueState
@@ -23,6 +25,7 @@ from roost.placement.request import GroupChoice, PlacementRequest
 from roost.placement.state.failures import exclude_skipped
 
 RECHECK_S: Final = 0.5  # between checks of a queued request's other models: about one report interval
+UNKNOWN_LOAD_S: Final = 60.0  # for a load that is overdue or was never measured: a low guess would break the bound
 SUSTAINED_LOADS: Final = 2.0  # diversions that are further apart than this many load times are not sustained demand
 
 
@@ -111,6 +114,10 @@ class GroupRouter:
             return math.inf
         candidate, state = choice.candidate, self._dispatcher.queue_state_for(request, now)
         wait_s = placer.estimates.of(candidate, request, now).wait_s
+        if model not in candidate.ready and (known.size_bytes or known.engine != OPENAI):  # a provider's model needs no load
+            status = candidate.state.models.get(model)
+            if not placer.estimates.is_load_measured(model) or (status is not None and status.ready_in_s <= MIN_READY_IN_S):
+                wait_s = max(wait_s, UNKNOWN_LOAD_S)
         if backlog := state.backlog if ahead is None else ahead:
             wait_s += placer.plan_context.costs.backlog_s(candidate, model, backlog)
         if not candidate.has_or_loads(model) and request.may_queue and placer.can_defer:
