@@ -20,6 +20,7 @@ from roost.cluster.models.groups import ModelGroup
 from roost.placement.groups import GroupRouter
 from roost.placement.request import PlacementRequest
 from roost.sim import Reports, Simulation
+from roost.sim.request_log import OPEN, RequestLog
 from roost.sim.summary import quantile
 from roost.sim.workers.models import equal_models
 from roost.sim.workload import Ask
@@ -29,11 +30,11 @@ GROUPS, WORKERS, SLOTS = 8, 5, 16
 SERVICE_S, LOAD_S, DURATION_S = 12.0, 60.0, 900.0
 RATE = 3.5  # requests per second: 53% of all slots
 BOUNDS_S = (1.0, 5.0, 20.0)
-SPILLS = (4, 6, 8, 12, 16, 24)
+SPILLS = (4, 8, 12, 16, 24)
 SUBSTITUTE = "provider"
 BUSY_S = 1e6  # a wait beyond every bound
 
-Wait = Callable[[GroupRouter, PlacementRequest], float]
+Wait = Callable[[GroupRouter, PlacementRequest, RequestLog], float]
 
 
 class Result(NamedTuple):
@@ -44,15 +45,16 @@ class Result(NamedTuple):
     p95_s: float
 
 
-def first_loaded(router: GroupRouter, request: PlacementRequest) -> float:
+def first_loaded(router: GroupRouter, request: PlacementRequest, _: RequestLog) -> float:
     return 0.0 if request.model == SUBSTITUTE or router._placer.fleet.has_ready(request.model) else BUSY_S  # noqa: SLF001
 
 
 def spill_at(limit: int) -> Wait:
-    def wait_s(router: GroupRouter, request: PlacementRequest) -> float:
-        placer = router._placer  # noqa: SLF001
-        on_workers = sum(each.outstanding for each in placer.fleet.candidates() if each.has_or_loads(request.model))
-        return 0.0 if request.model == SUBSTITUTE or on_workers + placer.demand.queued(request.model) < limit else BUSY_S
+    def wait_s(router: GroupRouter, request: PlacementRequest, log: RequestLog) -> float:
+        model = log.models.index(request.model)
+        on_workers = sum(log.result[number] == OPEN for number in range(len(log)) if log.model[number] == model)
+        queued = router._placer.demand.queued(request.model)  # noqa: SLF001
+        return 0.0 if request.model == SUBSTITUTE or on_workers + queued < limit else BUSY_S
 
     return wait_s
 
@@ -70,29 +72,27 @@ def run(rate: float, seeds: int, bound_s: float = 5.0, wait: Wait | None = None)
     time_scale = LOAD_S * BANDWIDTH_BY_TIER[DEFAULT_TIER] / last.size_bytes
     preferred = [replace(spec, options={"time_scale": time_scale}) for spec in preferred]
     groups = {f"group-{spec.name}": ModelGroup((spec.name, SUBSTITUTE), bound_s) for spec in preferred}
-    results = []
+    results, logs = [], list[RequestLog]()
     with ExitStack() as stack:
         if wait is not None:
-            stack.enter_context(patch.object(GroupRouter, "_wait_s", lambda router, request, *_: wait(router, request)))
+            stack.enter_context(patch.object(GroupRouter, "_wait_s", lambda router, request, *_: wait(router, request, logs[-1])))
             stack.enter_context(patch.object(GroupRouter, "better_model", return_value=None))
         for seed in range(seeds):
-            log = (
-                Simulation(
-                    workers=WORKERS,
-                    slots=SLOTS,
-                    models=(*preferred, replace(last, name=SUBSTITUTE, size_bytes=1, options={"time_scale": 0.001})),
-                    memory_bytes=preferred[0].size_bytes + 1,
-                    groups=groups,
-                    trace=requests(rate, seed),
-                    service="trace",
-                    warm=False,
-                    reports=Reports(),
-                    may_queue=True,
-                    seed=seed,
-                )
-                .run()
-                .ledger
+            simulation = Simulation(
+                workers=WORKERS,
+                slots=SLOTS,
+                models=(*preferred, replace(last, name=SUBSTITUTE, size_bytes=1, options={"time_scale": 0.001})),
+                memory_bytes=preferred[0].size_bytes + 1,
+                groups=groups,
+                trace=requests(rate, seed),
+                service="trace",
+                warm=False,
+                reports=Reports(),
+                may_queue=True,
+                seed=seed,
             )
+            logs.append(simulation.ledger)
+            log = simulation.run().ledger
             served = list(log.served())
             waits_s = sorted(log.wait_s[number] for number in served)
             results.append(Result(fmean(log.model[number] == GROUPS for number in served), fmean(waits_s), quantile(waits_s, 0.95)))
