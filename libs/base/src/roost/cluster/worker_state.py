@@ -20,6 +20,7 @@ MAX_FAILING = 256  # models; enough to show that a worker is broken
 MAX_FAILURE_TEXT = 200  # characters
 MIN_READY_IN_S = 0.05  # reported for an overdue or instant load, because 0 would mean ready or unknown
 MAX_OUTCOMES = 4_096  # per report; the rest go in the next one
+MAX_KV_TOKEN_BYTES = 2**32 - 1  # a uint32 on the wire
 MAX_DURATION_S = 1e12  # far above any real duration, yet sums and squares stay finite
 INVALID_DURATION = f"must be a finite number of seconds, 0 or more and at most {MAX_DURATION_S:g}"
 
@@ -102,7 +103,7 @@ MIN_DURATION_S = 1e-6  # smallest measured duration, because 0.0 means never mea
 class ModelTiming:
     """A worker's moving averages of one model's load and request times, in seconds; 0.0 means never measured.
 
-    `prompt_token_s` is the prefill time per token, reported only by engines with a prefix cache. `service_samples` counts the requests
+    `prompt_token_s` is the prefill time per token, reported only by engines that may cache prefixes. `service_samples` counts the requests
     behind `service_time_s`, up to ENOUGH_SAMPLES; 0 means unspecified.
     """
 
@@ -112,6 +113,7 @@ class ModelTiming:
     service_samples: int = 0
     wake_time_s: float = 0.0  # from asleep to ready
     unload_time_s: float = 0.0  # from its eviction until its memory is free, which includes going to sleep
+    kv_token_bytes: int = 0  # a saved conversation's size per token; 0 if the worker does not save this model's conversations
 
     def __post_init__(self) -> None:
         if (
@@ -120,11 +122,13 @@ class ModelTiming:
             and 0 <= self.prompt_token_s <= MAX_DURATION_S
             and 0 <= self.wake_time_s <= MAX_DURATION_S
             and 0 <= self.unload_time_s <= MAX_DURATION_S
+            and 0 <= self.kv_token_bytes <= MAX_KV_TOKEN_BYTES
         ):
             return  # NaN fails these comparisons
         for name in ("service_time_s", "load_time_s", "prompt_token_s", "wake_time_s", "unload_time_s"):
             if not 0 <= getattr(self, name) <= MAX_DURATION_S:
                 raise InvalidField(f"timings.{name}", INVALID_DURATION)
+        raise InvalidField("timings.kv_token_bytes", f"must be 0-{MAX_KV_TOKEN_BYTES} (got {self.kv_token_bytes})")
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ class Decision:
     - `moves`: migrations that must free memory first.
     - `spare_copies`: models that the worker should evict first, because they have replicas elsewhere.
     - `model`: if the request named a group, the model that was chosen. `has_fallback`: the group has another to try.
+    - `cache_peer`: a worker to copy the conversation's KV cache from, or empty.
     """
 
     decision_id: str
@@ -53,6 +54,7 @@ class Decision:
     spare_copies: tuple[str, ...] = ()
     model: str = ""
     has_fallback: bool = False
+    cache_peer: str = ""
 
 
 @value

@@ -451,6 +451,7 @@ class ScheduleResponse(_message.Message):
     SPARE_COPIES_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
     HAS_FALLBACK_FIELD_NUMBER: _builtins.int
+    CACHE_PEER_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """node_id of the chosen worker."""
     action: Global___Action.ValueType
@@ -481,6 +482,10 @@ class ScheduleResponse(_message.Message):
     """If the request named a group: the model that was chosen. Pass it to Worker.Generate in place of the group. Empty: not a group."""
     has_fallback: _builtins.bool
     """True if the group has another model to try when this one fails before its first token."""
+    cache_peer: _builtins.str
+    """node_id of a worker that probably has this conversation's KV cache, if copying it beats the prefill. Pass it to Worker.Generate.
+    Empty: none.
+    """
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]:
         """With ACTION_MIGRATE: the requests that first migrate off the chosen worker to free memory for the model."""
@@ -510,10 +515,11 @@ class ScheduleResponse(_message.Message):
         spare_copies: _abc.Iterable[_builtins.str] | None = ...,
         model: _builtins.str = ...,
         has_fallback: _builtins.bool = ...,
+        cache_peer: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cache_peer", b"cache_peer", "decision_id", b"decision_id", "dry_run", b"dry_run", "estimated_wait_time", b"estimated_wait_time", "has_fallback", b"has_fallback", "model", b"model", "moves", b"moves", "plane", b"plane", "policy", b"policy", "reason", b"reason", "request_id", b"request_id", "spare_copies", b"spare_copies", "view_age_s", b"view_age_s", "waited_for_load", b"waited_for_load", "worker_address", b"worker_address", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -804,6 +810,7 @@ class ModelTiming(_message.Message):
     SERVICE_SAMPLES_FIELD_NUMBER: _builtins.int
     WAKE_TIME_S_FIELD_NUMBER: _builtins.int
     UNLOAD_TIME_S_FIELD_NUMBER: _builtins.int
+    KV_TOKEN_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Catalogue name, 1-128 characters."""
     service_time_s: _builtins.float
@@ -820,6 +827,8 @@ class ModelTiming(_message.Message):
     """Smoothed seconds from asleep to ready. 0: never measured."""
     unload_time_s: _builtins.float
     """Smoothed seconds from an eviction until the memory is free, including going to sleep. 0: never measured."""
+    kv_token_bytes: _builtins.int
+    """Bytes per token of a saved conversation (KV cache), at most 2^32 - 1. 0: the worker does not save this model's conversations."""
     def __init__(
         self,
         *,
@@ -830,10 +839,11 @@ class ModelTiming(_message.Message):
         service_samples: _builtins.int = ...,
         wake_time_s: _builtins.float = ...,
         unload_time_s: _builtins.float = ...,
+        kv_token_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kv_token_bytes", b"kv_token_bytes", "load_time_s", b"load_time_s", "name", b"name", "prompt_token_s", b"prompt_token_s", "service_samples", b"service_samples", "service_time_s", b"service_time_s", "unload_time_s", b"unload_time_s", "wake_time_s", b"wake_time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

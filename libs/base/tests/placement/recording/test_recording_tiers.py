@@ -22,7 +22,7 @@ STORED = {
 }
 STATE = WorkerState(
     "w",
-    timings={"asleep": ModelTiming(wake_time_s=0.5), "disk": ModelTiming(unload_time_s=0.25)},
+    timings={"asleep": ModelTiming(wake_time_s=0.5), "disk": ModelTiming(unload_time_s=0.25), "saving": ModelTiming(kv_token_bytes=4096)},
     pools=(MemoryPool("host", 100, 8), MemoryPool("gpu0", 100, 2)),
     stored=STORED,
     fetch_rates=FetchRates(3e6, 4e8),

@@ -81,6 +81,7 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         spare_copies=tuple(wire.spare_copies),
         model=wire.model,
         has_fallback=wire.has_fallback,
+        cache_peer=wire.cache_peer,
     )
 
 

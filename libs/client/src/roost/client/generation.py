@@ -296,6 +296,7 @@ def _write_attempt(request: worker_pb2.GenerateRequest, call: CallWorker[Decisio
         request.model = decision.model
     request.waited_s, request.waited_for_load = call.waited_s, decision.waited_for_load
     request.spare_copies[:] = decision.spare_copies
+    request.cache_peer = decision.cache_peer
     request.attempt, request.time_left_s = call.attempt, call.time_left_s
     if call.seed is not None:
         request.seed = call.seed

@@ -69,6 +69,7 @@ class Decision:
     - `moves`: if `action` is MIGRATE, the requests that first move to other workers.
     - `spare_copies`: models with enough replicas elsewhere, which the worker should evict first if it needs memory.
     - `model`: if the request named a group, the model that was chosen, else empty. `has_fallback`: the group has another to try.
+    - `cache_peer`: a worker from which the chosen one should copy the conversation's KV cache, or empty.
     """
 
     worker_id: str
@@ -87,6 +88,7 @@ class Decision:
     spare_copies: tuple[str, ...] = ()
     model: str = ""
     has_fallback: bool = False
+    cache_peer: str = ""
 
     def again(self, request_id: str) -> Self:
         """Copy this routing decision for a new request, so that a client can use the same worker while no scheduler is reachable.
@@ -106,6 +108,7 @@ class Decision:
             moves=(),
             spare_copies=(),
             has_fallback=False,
+            cache_peer="",
         )
 
 

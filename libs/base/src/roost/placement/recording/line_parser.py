@@ -180,6 +180,7 @@ class LineParser:
             tuple(cast("Iterable[str]", fields.get("spare_copies", ()))),
             fields.get("model", ""),
             bool(fields.get("has_fallback")),
+            fields.get("cache_peer", ""),
         )
 
 

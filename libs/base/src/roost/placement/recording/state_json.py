@@ -263,7 +263,7 @@ def failing_from_json(row: object) -> ModelFailure:
 def _timings(rows: Json) -> Mapping[str, ModelTiming]:
     timings = {}
     for row in cast("Rows", rows):
-        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0)
+        name, service_s, load_s, prompt_token_s, samples, wake_s, unload_s, kv_bytes = columns(row, "", 0.0, 0.0, 0.0, 0, 0.0, 0.0, 0)
         timings[name] = ModelTiming(
             service_time_s=service_s,
             load_time_s=load_s,
@@ -271,6 +271,7 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
             service_samples=samples,
             wake_time_s=wake_s,
             unload_time_s=unload_s,
+            kv_token_bytes=kv_bytes,
         )
     return timings
 
@@ -278,6 +279,8 @@ def _timings(rows: Json) -> Mapping[str, ModelTiming]:
 def _timing_to_json(timing: ModelTiming) -> tuple[float, ...]:
     """Encode one model's measured load and request times as a JSON array, dropping trailing zeros but keeping at least 2 columns."""
     measured = (timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples)
+    if timing.kv_token_bytes:
+        return (*measured, timing.wake_time_s, timing.unload_time_s, timing.kv_token_bytes)
     if timing.wake_time_s or timing.unload_time_s:
         return (*measured, timing.wake_time_s, timing.unload_time_s)
     return measured if timing.service_samples else measured[: 3 if timing.prompt_token_s else 2]

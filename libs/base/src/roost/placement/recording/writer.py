@@ -187,6 +187,8 @@ def _answer(answer: events.Answer) -> Json:
             fields["moves"] = [(move.model, move.requests, move.to) for move in answer.moves]
         if answer.spare_copies:
             fields["spare_copies"] = answer.spare_copies
+        if answer.cache_peer:
+            fields["cache_peer"] = answer.cache_peer
         if answer.model:
             fields["model"], fields["has_fallback"] = answer.model, answer.has_fallback
         return fields

@@ -88,10 +88,13 @@ def write_decision(wire: scheduler_pb2.ScheduleResponse, decision: Decision, pla
     wire.plane = plane
     wire.request_id = decision.request_id
     wire.policy = decision.policy
-    if decision.decision_id and not (decision.waited_for_load or decision.spare_copies or decision.moves or decision.model):
+    if decision.decision_id and not (
+        decision.waited_for_load or decision.spare_copies or decision.moves or decision.model or decision.cache_peer
+    ):
         return True
     wire.waited_for_load = decision.waited_for_load
     wire.model, wire.has_fallback = decision.model, decision.has_fallback
+    wire.cache_peer = decision.cache_peer
     wire.dry_run = not decision.decision_id
     wire.spare_copies.extend(decision.spare_copies)
     for move in decision.moves:
@@ -119,4 +122,5 @@ def decision_from_wire(wire: scheduler_pb2.ScheduleResponse) -> Decision:
         spare_copies=tuple(wire.spare_copies),
         model=wire.model,
         has_fallback=wire.has_fallback,
+        cache_peer=wire.cache_peer,
     )

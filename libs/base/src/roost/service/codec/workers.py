@@ -331,7 +331,13 @@ def timings_from_wire(wire: state_pb2.WorkerLoadReport) -> dict[str, ModelTiming
 
 def _timing_from_wire(wire: state_pb2.ModelTiming) -> ModelTiming:
     return ModelTiming(
-        wire.service_time_s, wire.load_time_s, wire.prompt_token_s, wire.service_samples, wire.wake_time_s, wire.unload_time_s
+        wire.service_time_s,
+        wire.load_time_s,
+        wire.prompt_token_s,
+        wire.service_samples,
+        wire.wake_time_s,
+        wire.unload_time_s,
+        wire.kv_token_bytes,
     )
 
 
@@ -345,6 +351,8 @@ def timing_to_wire(name: str, timing: ModelTiming) -> state_pb2.ModelTiming:
     )
     if timing.unload_time_s or timing.wake_time_s:
         wire.wake_time_s, wire.unload_time_s = timing.wake_time_s, timing.unload_time_s
+    if timing.kv_token_bytes:
+        wire.kv_token_bytes = timing.kv_token_bytes
     return wire
 
 

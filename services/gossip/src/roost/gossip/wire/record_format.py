@@ -74,6 +74,7 @@ def _to_wire(record: Record) -> Message:  # noqa: C901, PLR0911  # one for each 
                 service_samples=record.service_samples,
                 wake_time_s=record.wake_time_s,
                 unload_time_s=record.unload_time_s,
+                kv_token_bytes=record.kv_token_bytes,
             )
         case DemandRecord(rate_per_s):
             return gossip_pb2.AskedRecord(rate_per_s=rate_per_s)
@@ -154,7 +155,13 @@ def _rates(data: bytes, _name: str) -> FetchRates:
 def _timing(data: bytes, _name: str) -> ModelTiming:
     timing = gossip_pb2.TimingRecord.FromString(data)
     return ModelTiming(
-        timing.service_time_s, timing.load_time_s, timing.prompt_token_s, timing.service_samples, timing.wake_time_s, timing.unload_time_s
+        timing.service_time_s,
+        timing.load_time_s,
+        timing.prompt_token_s,
+        timing.service_samples,
+        timing.wake_time_s,
+        timing.unload_time_s,
+        timing.kv_token_bytes,
     )
 
 

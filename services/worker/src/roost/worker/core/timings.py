@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from roost.cluster.tracking.change_log import ChangeLog
 from roost.cluster.tracking.table_versions import SMALL, edited
-from roost.cluster.worker_state import ENOUGH_SAMPLES, MIN_DURATION_S, ModelTiming
+from roost.cluster.worker_state import ENOUGH_SAMPLES, MAX_KV_TOKEN_BYTES, MIN_DURATION_S, ModelTiming
 
 MAX_TIMED_MODELS = 256  # the limit in a report; the least recently measured model is dropped first
 EWMA_WEIGHT = 0.2  # EWMA weight of a new load or prefill sample: about the last 10 count
@@ -57,7 +57,13 @@ class MeasuredTimes:
         self._store(
             name,
             ModelTiming(
-                mean_s, known.load_time_s, known.prompt_token_s, min(counted, ENOUGH_SAMPLES), known.wake_time_s, known.unload_time_s
+                mean_s,
+                known.load_time_s,
+                known.prompt_token_s,
+                min(counted, ENOUGH_SAMPLES),
+                known.wake_time_s,
+                known.unload_time_s,
+                known.kv_token_bytes,
             ),
         )
 
@@ -91,6 +97,12 @@ class MeasuredTimes:
         """Record the prefill time per uncached prompt token."""
         known = self._timings.get(name, UNMEASURED)
         self._store(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
+
+    def record_saving(self, name: str, token_bytes: int) -> None:
+        """Record that the worker saves the model's conversations, at this size per token. 0 means that it has stopped."""
+        known, token_bytes = self._timings.get(name, UNMEASURED), min(token_bytes, MAX_KV_TOKEN_BYTES)
+        if token_bytes != known.kv_token_bytes:
+            self._store(name, replace(known, kv_token_bytes=token_bytes))
 
     def measured_load_s(self, name: str) -> float:
         """Return the model's smoothed load time, or 0.0 before its first load."""

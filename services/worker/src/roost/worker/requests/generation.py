@@ -10,7 +10,7 @@ from roost.cluster.chat import Chat
 from roost.cluster.embedding import Embedding, Input
 from roost.cluster.errors import InvalidField
 from roost.cluster.limits import GENERATION_ID_BYTES, MAX_PROMPT_BYTES, MAX_WAITED_S, REROUTE_ATTEMPTS
-from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims
+from roost.cluster.names import check_model_name, check_priority, check_request_id, check_victims, check_worker_name
 from roost.cluster.worker_state import CacheResult
 from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
@@ -54,6 +54,7 @@ class GenerationRequest(SamplingParams):
     chat: Chat | None = None
     embedding: Embedding | None = None
     spare_copies: tuple[str, ...] = ()
+    cache_peer: str = ""
     tenant: Tenant | None = None  # verified against the caller's identity
     requested_priority: int = 0  # `asked_priority` in worker.proto
     http: HttpRequest | None = None  # set by Forward, in place of a prompt
@@ -81,6 +82,8 @@ class GenerationRequest(SamplingParams):
             raise InvalidField("time_left_s", f"must be 0 (no deadline) to {MAX_WAITED_S:g} (got {self.time_left_s})")
         _check_attempt(self)
         check_victims(self.spare_copies, "spare_copies")
+        if self.cache_peer:
+            check_worker_name(self.cache_peer, "cache_peer")
 
     @property
     def engine_input(self) -> Input:
