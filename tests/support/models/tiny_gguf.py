@@ -1,4 +1,4 @@
-"""Writes tiny random llama models: half a megabyte, loaded in milliseconds, the same for the same seed. Their text is noise."""
+"""Writes tiny random llama and hybrid models: half a megabyte, loaded in milliseconds, the same for the same seed. Their text is noise."""
 
 from __future__ import annotations
 
@@ -64,6 +64,42 @@ def write_tiny_gguf(
         add(f"blk.{block}.ffn_gate.weight", _FEED_FORWARD, _EMBEDDING)
         add(f"blk.{block}.ffn_up.weight", _FEED_FORWARD, _EMBEDDING)
         add(f"blk.{block}.ffn_down.weight", _EMBEDDING, _FEED_FORWARD)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
+def write_tiny_hybrid_gguf(path: Path, *, seed: int = 1, trained: int = 4096) -> Path:
+    """Write an LFM2 model with a recurrent block and an attention block, and the vocabulary and chat template of `write_tiny_gguf`.
+
+    The token embeddings are also the output layer. With a separate one, llama.cpp crashes on an LFM2 chat if embeddings are enabled.
+    """
+    rng, head_size, cached = np.random.default_rng(seed), _EMBEDDING // _HEADS, 3
+    writer = gguf.GGUFWriter(str(path), "lfm2")
+    writer.add_context_length(trained)
+    writer.add_embedding_length(_EMBEDDING)
+    writer.add_block_count(2)
+    writer.add_feed_forward_length(_FEED_FORWARD)
+    writer.add_head_count(_HEADS)
+    writer.add_head_count_kv([0, _HEADS])  # a block without KV heads is recurrent
+    writer.add_layer_norm_rms_eps(1e-5)
+    writer.add_shortconv_l_cache(cached)
+    writer.add_chat_template(CHAT_TEMPLATE)
+    tokens = _vocabulary(writer, end_token=2)
+    shapes = {"token_embd": (tokens, _EMBEDDING), "blk.0.shortconv.conv": (_EMBEDDING, cached)}
+    shapes |= {"blk.0.shortconv.in_proj": (3 * _EMBEDDING, _EMBEDDING), "blk.0.shortconv.out_proj": (_EMBEDDING, _EMBEDDING)}
+    shapes |= {f"blk.1.attn_{name}": (_EMBEDDING, _EMBEDDING) for name in ("q", "k", "v", "output")}
+    norms = {"token_embd_norm": _EMBEDDING, "blk.1.attn_q_norm": head_size, "blk.1.attn_k_norm": head_size}
+    for block in range(2):
+        shapes |= {f"blk.{block}.ffn_{name}": (_FEED_FORWARD, _EMBEDDING) for name in ("gate", "up")}
+        shapes[f"blk.{block}.ffn_down"] = (_EMBEDDING, _FEED_FORWARD)
+        norms |= {f"blk.{block}.{name}_norm": _EMBEDDING for name in ("attn", "ffn")}
+    weights = {name: rng.normal(0.0, 0.3, shape) for name, shape in shapes.items()} | {name: np.ones(size) for name, size in norms.items()}
+    weights["token_embd"][: len(_SPECIAL) + 256] *= 0.01  # neither special tokens nor single bytes are ever the likeliest
+    for name, values in weights.items():
+        writer.add_tensor(f"{name}.weight", values.astype(np.float32))
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

@@ -3,7 +3,7 @@
 import pytest
 
 from roost.worker.engines.gguf.header import Array, Header
-from roost.worker.engines.gguf.memory import kv_cache_bytes, token_bytes
+from roost.worker.engines.gguf.memory import estimate_server_memory, kv_cache_bytes, token_bytes
 
 TOKENS = 16_384
 ATTENTION = {"embedding_length": 5120, "attention.head_count": 24, "attention.head_count_kv": 4}
@@ -57,3 +57,19 @@ def test_a_sliding_window_saves_memory_only_if_the_server_drops_older_tokens():
 
 def test_a_recurrent_state_does_not_grow_with_the_tokens():
     assert token_bytes(header("qwen35", 4, SSM), ("f16", "f16")) == LAYER // TOKENS
+
+
+@pytest.mark.parametrize(
+    ("model", "keeps_windows_only", "each"),
+    [
+        (header("llama", 4, {}), True, 0),
+        (header("qwen35", 4, SSM), False, 3 * STATE),
+        (header("mamba2", 2, SSM), True, 2 * STATE),
+        (header("gemma3", 6, {"attention.sliding_window": 512}), False, 0),
+        (header("gemma3", 6, {"attention.sliding_window": 512}), True, 5 * LAYER // 32),
+    ],
+)
+def test_checkpoints_count_the_layers_that_cannot_roll_back(model, keeps_windows_only, each):
+    sizes = {"weights_bytes": 0, "context_tokens": TOKENS, "batch_tokens": 512, "cache_types": ("f16", "f16")}
+    none, five = (estimate_server_memory(model, **sizes, keeps_windows_only=keeps_windows_only, checkpoints=count) for count in (0, 5))
+    assert five.total(2) - none.total(2) == 2 * 5 * each

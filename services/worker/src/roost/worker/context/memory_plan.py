@@ -11,7 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS, LLAMA_SERVER, LLAMACPP, MAX_CONTEXT_TOKENS
 from roost.service.telemetry.logs import get_logger
-from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, keeps_windows_only, projector_of
+from roost.worker.engines.gguf.engine import batch_tokens_of, cache_types_of, checkpoints_of, keeps_windows_only, projector_of
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import CONTEXT_STEP, MemoryNeeds, estimate_memory, estimate_server_memory, projector_compute_bytes
 
@@ -105,6 +105,7 @@ def estimate_file_memory(path: Path, spec: ModelSpec) -> MemoryNeeds:
         cache_types=cache_types_of(spec),
         is_flash=spec.options.get("flash_attn") != "off",
         keeps_windows_only=keeps_windows_only(spec),
+        checkpoints=checkpoints_of(spec),
     )
     if (projector := projector_of(spec, path)) is None:
         return needs

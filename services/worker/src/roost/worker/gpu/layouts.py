@@ -60,7 +60,7 @@ class LlamaNeeds:
     blocks: int  # the number of transformer blocks
     compute: int  # scratch memory on each GPU
     projector: int  # the multimodal projector, on the first GPU
-    process: int  # overhead on the host
+    process: int  # overhead and context checkpoints, on the host
     read_layers: Callable[[], LayerSizes]  # called only if the model must be split across devices
 
 

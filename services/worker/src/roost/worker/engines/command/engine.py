@@ -46,7 +46,7 @@ from roost.worker.engines.command.server_process import ServerProcess
 from roost.worker.engines.command.sleep_calls import SleepCalls
 from roost.worker.engines.command.startup import wait_ready, watch_downloads
 from roost.worker.engines.context import EngineContext
-from roost.worker.engines.gguf.engine import keeps_windows_only
+from roost.worker.engines.gguf.engine import checkpoints_of, keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
 from roost.worker.engines.gguf.memory import estimate_server_memory
 from roost.worker.engines.interface import UnloadFailed
@@ -111,6 +111,7 @@ class CommandEngine:
                     batch_tokens=LLAMA_BATCH_TOKENS,
                     cache_types=("f16", "f16"),
                     keeps_windows_only=keeps_windows_only(spec),
+                    checkpoints=checkpoints_of(spec),
                 )
                 return needs.total(spec.max_parallel)
         return 0

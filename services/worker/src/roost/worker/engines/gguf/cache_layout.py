@@ -4,6 +4,9 @@
 - A sliding-window layer needs only its window of tokens, and may have heads of another size.
 - A recurrent layer keeps a state of fixed size. Hybrid models mix such layers with attention layers.
 - The last layers keep nothing if they share an earlier layer's cache, or only predict further tokens (MTP).
+
+A recurrent state cannot be rolled back, nor can a window that has moved on. A chat's next prompt seldom repeats the previous response
+token for token, so llama.cpp's server resumes from a *context checkpoint*: a copy of those layers, in host RAM, from an earlier position.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from typing import Final
 
 from roost.worker.engines.gguf.header import Header
 
+# Per slot. llama.cpp takes 2 near the end of each prompt. The third lets a client replace the last user message.
+CONTEXT_CHECKPOINTS: Final = 3
 MAX_LAYERS: Final = 8192  # bounds the work for a corrupt header
 _RECURRENT: Final = frozenset({"mamba", "mamba2", "rwkv6", "rwkv6qwen2", "rwkv7", "arwkv7"})
 _BOTH_IN_EACH_LAYER: Final = frozenset({"falcon-h1"})
@@ -57,6 +62,11 @@ def layer_caches(header: Header) -> list[LayerCache]:
             )
         )
     return layers
+
+
+def has_recurrent_layers(header: Header) -> bool:
+    """Return whether the model is recurrent or hybrid."""
+    return any(layer.state for layer in layer_caches(header))
 
 
 def _recurrent_layers(header: Header, architecture: str, kv_heads: Sequence[int]) -> list[bool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import os
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from pathlib import Path
@@ -15,6 +16,7 @@ from roost.cluster.errors import ModelLoadFailed
 from roost.cluster.model_spec import COMMAND, LLAMA_SERVER, LLAMACPP
 from roost.cluster.models.sources import projector_file_name, projector_sources
 from roost.worker.engines.context import FileSource
+from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.header import chat_template_of
 from roost.worker.engines.process.launcher import ChildLauncher
 from roost.worker.engines.process.model_process import ModelProcess, expected_load_s
@@ -24,6 +26,7 @@ DEFAULT_BATCH_TOKENS: Final = {
     LLAMACPP: 64,  # as fast as larger batches on one core; bounds the wait for a cancel or a time slice
     LLAMA_SERVER: 512,  # llama.cpp's default, and the most that the server uses unless configured
 }
+_CHECKPOINTS_FLAG: Final = re.compile(r" (?:-ctxcp|--(?:ctx|swa)-checkpoints|env\.LLAMA_ARG_CTX_CHECKPOINTS)[ =](\d{1,9})(?= |$)")
 
 
 def batch_tokens_of(spec: ModelSpec) -> int:
@@ -39,6 +42,13 @@ def cache_types_of(spec: ModelSpec) -> tuple[str, str]:
 def keeps_windows_only(spec: ModelSpec) -> bool:
     """Return whether the model's sliding-window layers drop older tokens, as they do by default in a llama-server that is not built in."""
     return spec.engine == COMMAND and "--swa-full" not in (*spec.command, *spec.args) and "env.LLAMA_ARG_SWA_FULL" not in spec.options
+
+
+def checkpoints_of(spec: ModelSpec) -> int:
+    """Return the most context checkpoints that a slot keeps. The entry of a llama-server that is not built in may set its own number."""
+    words = (*(f"{key}={value}" for key, value in spec.options.items()), *spec.command, *spec.args)  # a flag overrides the variable
+    stated = _CHECKPOINTS_FLAG.findall(" ".join(("", *words))) if spec.engine == COMMAND else []
+    return int(stated[-1]) if stated else CONTEXT_CHECKPOINTS
 
 
 def downloads_projector(spec: ModelSpec, model_path: Path) -> bool:

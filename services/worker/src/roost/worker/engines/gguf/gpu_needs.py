@@ -9,7 +9,7 @@ from typing import Final
 
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.model_spec import DEFAULT_CONTEXT_TOKENS
-from roost.worker.engines.gguf.engine import cache_types_of, keeps_windows_only, projector_of
+from roost.worker.engines.gguf.engine import cache_types_of, checkpoints_of, keeps_windows_only, projector_of
 from roost.worker.engines.gguf.header import read_header, read_shape, shards_of
 from roost.worker.engines.gguf.memory import FLOAT_BYTES, estimate_server_memory, projector_compute_bytes
 from roost.worker.gpu.layouts import LayerSizes, LlamaNeeds
@@ -31,16 +31,17 @@ def llama_needs(path: Path, spec: ModelSpec) -> LlamaNeeds:
         cache_types=cache_types_of(spec),
         is_flash=options.get("flash_attn") != "off",
         keeps_windows_only=keeps_windows_only(spec),
+        checkpoints=checkpoints_of(spec),
     )
     logits_bytes = batch_tokens * header.vocabulary * FLOAT_BYTES  # a GPU reserves the logits of a whole batch
     return LlamaNeeds(
         weights=on_cpu.weights,
         input=min(on_cpu.weights, header.vocabulary * header.get_int("embedding_length") * INPUT_BYTES),
-        kv_cache=on_cpu.context * spec.max_parallel,
+        kv_cache=(on_cpu.context - on_cpu.checkpoints) * spec.max_parallel,
         blocks=header.get_int("block_count"),
         compute=on_cpu.compute + logits_bytes + grown_mask_bytes(spec),
         projector=0 if projector is None else projector.stat().st_size + projector_compute_bytes(read_shape(projector)),
-        process=on_cpu.process,
+        process=on_cpu.process + on_cpu.checkpoints * spec.max_parallel,
         read_layers=cache(lambda: _layer_sizes(path)),
     )
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from roost.worker.engines.gguf.cache_layout import layer_caches
+from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS, layer_caches
 from roost.worker.engines.gguf.header import Header
 
 CONTEXT_STEP: Final = 256  # llama.cpp rounds context lengths up to a multiple of this
@@ -29,6 +29,7 @@ class MemoryNeeds:
     context: int = 0
     process: int = 0
     compute: int = 0  # the part of `process` that is compute buffers
+    checkpoints: int = 0  # the part of `context` that is context checkpoints, which stay in host RAM
 
     def total(self, parallel: int) -> int:
         return self.weights + parallel * self.context + self.process
@@ -58,12 +59,14 @@ def estimate_server_memory(  # noqa: PLR0913
     cache_types: tuple[str, str],
     is_flash: bool = True,
     keeps_windows_only: bool = False,
+    checkpoints: int = CONTEXT_CHECKPOINTS,
 ) -> MemoryNeeds:
     """Estimate the memory needs under llama-server, where contexts share a compute buffer. `cache_types` is (key type, value type)."""
     compute = compute_bytes(header, context_tokens, batch_tokens, is_flash=is_flash)
     process = PROCESS_BYTES + header.vocabulary * TOKEN_BYTES + compute
     context = kv_cache_bytes(header, context_tokens, cache_types, window_batch=batch_tokens * keeps_windows_only)
-    return MemoryNeeds(weights_bytes, context, process, compute)
+    copies = checkpoints * checkpoint_bytes(header, context_tokens, cache_types, keeps_windows_only=keeps_windows_only)
+    return MemoryNeeds(weights_bytes, context + copies, process, compute, copies)
 
 
 def projector_compute_bytes(header: Header) -> int:
@@ -86,6 +89,14 @@ def kv_cache_bytes(header: Header, context_tokens: int, cache_types: tuple[str, 
         cells = -(-tokens // CONTEXT_STEP) * CONTEXT_STEP
         total += cells * (layer.keys * key_bytes + layer.values * value_bytes) + layer.state * FLOAT_BYTES
     return round(total)
+
+
+def checkpoint_bytes(header: Header, context_tokens: int, cache_types: tuple[str, str], *, keeps_windows_only: bool) -> int:
+    """Return the bytes of one context checkpoint: the recurrent states and the sliding windows. 0 if the model needs no checkpoints."""
+    layers, (key_bytes, value_bytes) = layer_caches(header), (CELL_BYTES_BY_TYPE[name] for name in cache_types)
+    states = sum(layer.state for layer in layers) * FLOAT_BYTES
+    windows = sum(min(context_tokens, layer.window) * (layer.keys * key_bytes + layer.values * value_bytes) for layer in layers)
+    return round(states + windows) if states or keeps_windows_only else 0
 
 
 def token_bytes(header: Header, cache_types: tuple[str, str]) -> int:

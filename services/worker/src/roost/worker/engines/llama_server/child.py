@@ -14,6 +14,7 @@ from typing import Final
 import xllamacpp
 
 from roost.cluster.fingerprints import CPU_TYPE
+from roost.worker.engines.gguf.cache_layout import CONTEXT_CHECKPOINTS
 from roost.worker.engines.gguf.cpu_features import cpu_fingerprint
 from roost.worker.engines.process.child_pipe import Pipe
 from roost.worker.engines.process.frames import Message, get_int, get_str
@@ -54,7 +55,8 @@ def parameters_of(command: Message) -> xllamacpp.CommonParams:
     parameters.cache_type_k = cache_type(get_str(command, "cache_type_k"))
     parameters.cache_type_v = cache_type(get_str(command, "cache_type_v"))
     parameters.swa_full = True  # otherwise every chat turn repeats the prefill of the whole conversation
-    parameters.cache_ram_mib = parameters.n_ctx_checkpoints = 0  # these would use memory outside the budget
+    parameters.cache_ram_mib = 0  # it would use memory outside the budget
+    parameters.n_ctx_checkpoints = CONTEXT_CHECKPOINTS if command["is_recurrent"] else 0
     pooling = get_str(command, "pooling")
     parameters.embedding = True  # the server computes embeddings only for the batches that need them
     parameters.pooling_type = getattr(xllamacpp.llama_pooling_type, f"LLAMA_POOLING_TYPE_{(pooling or 'last').upper()}")

@@ -24,6 +24,7 @@ from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, MESSAGES
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
+from roost.worker.engines.gguf.cache_layout import has_recurrent_layers
 from roost.worker.engines.gguf.engine import GgufEngine, GgufModel, batch_tokens_of, cache_types_of, projector_of
 from roost.worker.engines.gguf.header import CHAT_TEMPLATE, read_header
 from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
@@ -94,7 +95,8 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             self._memory = memory = SlotMemory(0 if "pooling" in self._spec.options else self._spec.max_parallel)
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create the files for KV cache transfer: {error}") from error
-        ready = await self._process.open(_load_command(self._spec, path, threads, key, pooling), sha256, memory.files)
+        command = {**_load_command(self._spec, path, threads, key, pooling), "is_recurrent": has_recurrent_layers(header)}
+        ready = await self._process.open(command, sha256, memory.files)
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},

@@ -1,0 +1,49 @@
+"""The estimates count as many context checkpoints as the server keeps, in host RAM."""
+
+from dataclasses import replace
+
+import pytest
+from engine_subjects import llama_server_spec
+from tiny_gguf import write_tiny_hybrid_gguf
+
+from roost.cluster.model_spec import COMMAND
+from roost.worker.context.memory_plan import estimate_file_memory
+from roost.worker.engines.command.command_line import template_of
+from roost.worker.engines.gguf.gpu_needs import llama_needs
+from roost.worker.gpu.layouts import ALL_LAYERS, llama_footprint
+
+STATE = 4 * 64 * 2  # of the tiny model's recurrent block
+VARIABLE = "LLAMA_ARG_CTX_CHECKPOINTS"
+
+
+@pytest.fixture
+def path(tmp_path):
+    return write_tiny_hybrid_gguf(tmp_path / "hybrid.gguf")
+
+
+def preset(path, **fields):
+    return replace(llama_server_spec(path), engine=COMMAND, preset="llama.cpp", **fields)
+
+
+def test_the_preset_starts_its_server_with_the_number_that_is_counted(path):
+    kept = int(template_of(preset(path)).env[VARIABLE])
+    assert estimate_file_memory(path, preset(path)).checkpoints == kept * STATE > 0
+
+
+@pytest.mark.parametrize(
+    ("fields", "count"),
+    [
+        ({"options": {f"env.{VARIABLE}": 8}}, 8),
+        ({"args": ("--ctx-checkpoints", "0")}, 0),
+        ({"args": ("-ctxcp", "5"), "options": {f"env.{VARIABLE}": "8"}}, 5),
+    ],
+)
+def test_an_entrys_own_number_is_counted(path, fields, count):
+    assert estimate_file_memory(path, preset(path, **fields)).checkpoints == count * STATE
+
+
+def test_checkpoints_of_a_model_on_a_gpu_take_host_ram(path):
+    specs = [preset(path, args=("--ctx-checkpoints", count), max_parallel=2) for count in ("0", "5")]
+    none, five = (llama_footprint(llama_needs(path, spec), 1, ALL_LAYERS, 0) for spec in specs)
+    assert five.gpu_bytes == none.gpu_bytes
+    assert five.host_bytes - none.host_bytes == 2 * 5 * STATE
