@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from shutil import which
+from zlib import crc32
 
 import httpx
 import psutil
@@ -66,6 +67,9 @@ class SwapSetup:
     folder: Path
     threads: int
     resident: int = RESIDENT
+    context_tokens: int = CONTEXT_TOKENS
+    parallel: int = PARALLEL
+    python: str = ""  # runs Roost, if not this interpreter's fork server
 
     def file(self, model: str) -> Path:
         return self.folder / "models" / f"{model}.gguf"
@@ -101,17 +105,18 @@ def write_models(setup: SwapSetup) -> None:
 @contextmanager
 def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
     """Start a coordinator, a gateway and a worker. The first turn learns the models' size, and the budget holds `resident` + 0.5."""
-    folder = setup.folder / engine
+    folder = setup.folder / f"{engine}-{crc32(repr(setup).encode()):08x}"  # sizes depend on the limits and on Roost's version
     is_first = not folder.exists()
     folder.mkdir(exist_ok=True)
     keys = f'preset = "llama.cpp"\noptions.program = "{which("llama-server", path=SEARCH_PATH)}"\n' if engine == "command" else ""
-    keys += f'engine = "{engine}"\nlimits = {{ context_tokens = {CONTEXT_TOKENS}, parallel = {PARALLEL} }}\n'
+    keys += f'engine = "{engine}"\nlimits = {{ context_tokens = {setup.context_tokens}, parallel = {setup.parallel} }}\n'
     (folder / "models.toml").write_text("".join(f'[models.{model}]\nsource = "path:{setup.file(model)}"\n{keys}' for model in MODELS))
-    flags = ("--models-dir", str(folder), "--threads", str(setup.threads), "--slots", str(RESIDENT * PARALLEL))
+    flags = ("--models-dir", str(folder), "--threads", str(setup.threads), "--slots", str(RESIDENT * setup.parallel))
 
     @contextmanager
     def started(memory: str) -> Iterator[tuple[LocalCluster, str]]:
-        cluster, port = LocalCluster(folder, folder / "models.toml", policy=DEFAULT_POLICY, worker_args=flags), free_port()
+        cluster = LocalCluster(folder, folder / "models.toml", policy=DEFAULT_POLICY, worker_args=flags, python=setup.python)
+        port = free_port()
         try:
             cluster.start_coordinator()
             cluster.start_worker(WORKER, "--memory", memory)
@@ -134,14 +139,19 @@ def run_roost(engine: str, setup: SwapSetup) -> Iterator[Endpoint]:
 
 @contextmanager
 def run_router(tuning: str, setup: SwapSetup) -> Iterator[Endpoint]:
-    args = f"--models-max {setup.resident} --parallel {PARALLEL} --ctx-size {PARALLEL * CONTEXT_TOKENS} --threads {setup.threads} {tuning}"
+    args = f"--models-max {setup.resident} --parallel {setup.parallel} --ctx-size {setup.parallel * setup.context_tokens}"
+    args += f" --threads {setup.threads} {tuning}"
     with llama_router(setup.folder, setup.folder / "models", *args.split()) as server:
         yield server.url, server.pid
 
 
 @contextmanager
 def run_ollama(setup: SwapSetup) -> Iterator[Endpoint]:
-    limits = {"OLLAMA_MAX_LOADED_MODELS": setup.resident, "OLLAMA_NUM_PARALLEL": PARALLEL, "OLLAMA_CONTEXT_LENGTH": CONTEXT_TOKENS}
+    limits = {
+        "OLLAMA_MAX_LOADED_MODELS": setup.resident,
+        "OLLAMA_NUM_PARALLEL": setup.parallel,
+        "OLLAMA_CONTEXT_LENGTH": setup.context_tokens,
+    }
     with ollama(setup.folder, **{name: str(value) for name, value in limits.items()}) as server:
         if not server.get("/api/tags")["models"]:
             for model in MODELS:

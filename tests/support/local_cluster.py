@@ -50,6 +50,7 @@ class LocalCluster:
     policy: str = "weighted-score"
     coordinator_args: tuple[str, ...] = ()
     worker_args: tuple[str, ...] = ()
+    python: str = ""  # the interpreter of another installation of Roost
     port: int = field(default_factory=free_port)
     coordinator: Process | None = None
     workers: dict[str, Process] = field(default_factory=dict)
@@ -165,13 +166,13 @@ class LocalCluster:
             options["--models"] = str(self.models_file)
         flags = [word for option in options.items() for word in option]
         with (self.folder / f"{name}.log").open("ab") as log:
-            return spawn(module, *flags, *extra, log=log)
+            return spawn(module, *flags, *extra, log=log, python=self.python)
 
 
-def spawn(module: str, *flags: str, log: IO[bytes]) -> Process:
-    """Start one of Roost's programs, through the fork server if possible."""
-    if os.environ.get("PYTHONPATH") != STARTUP_ENVIRONMENT.get("PYTHONPATH"):  # a fork would keep the modules of the old path
-        return subprocess.Popen([sys.executable, "-m", module, *flags], stdout=log, stderr=log, env=clean_environment())
+def spawn(module: str, *flags: str, log: IO[bytes], python: str = "") -> Process:
+    """Start one of Roost's programs, through the fork server if possible and no `python` is given."""
+    if python or os.environ.get("PYTHONPATH") != STARTUP_ENVIRONMENT.get("PYTHONPATH"):  # a fork would keep the modules of the old path
+        return subprocess.Popen([python or sys.executable, "-m", module, *flags], stdout=log, stderr=log, env=clean_environment())
     return start(module, *flags, log=log, environment=clean_environment())
 
 
