@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
-from roost.cluster.prefix import BLOCK_TOKENS, MAX_BLOCKS
+from roost.cluster.prefix import TOKEN_BYTES, block_ends
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import CacheResult, CatalogueModel, DecisionOutcome, ModelPhase, ModelStatus, ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
@@ -48,9 +48,8 @@ class Chat:
 
     def blocks(self) -> tuple[int, ...]:
         """Return the chat's prefix block hashes. The system prompt's blocks are shared within an app."""
-        count = min(MAX_BLOCKS, self.tokens // BLOCK_TOKENS)
-        shared = SYSTEM_TOKENS // BLOCK_TOKENS
-        return tuple(self.app * 1_000 + at if at < shared else self.number * 1_000 + 10**9 + at for at in range(count))
+        ends = block_ends(self.tokens * TOKEN_BYTES)
+        return tuple((self.app if end <= SYSTEM_TOKENS * TOKEN_BYTES else APPS + self.number) << 32 | end for end in ends)
 
 
 @dataclass(eq=False)
@@ -129,8 +128,8 @@ class Run:
     def submit(self, chat: Chat, now: float) -> None:
         chat.tokens += round(self.rng.expovariate(1 / MESSAGE_TOKENS)) + 1
         turn = Turn(chat, now, round(self.rng.expovariate(1 / OUTPUT_TOKENS)) + 1)
-        prefix = chat.blocks() if self.sends_prefixes else ()
-        result = self.scheduler.schedule(PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix), now)
+        prefix, length = (chat.blocks(), chat.tokens * TOKEN_BYTES) if self.sends_prefixes else ((), 0)
+        result = self.scheduler.schedule(PlacementRequest("r", MODEL.name, may_queue=True, prefix=prefix, prefix_bytes=length), now)
         if isinstance(result, Decision):
             self.send(result, turn, now)
         else:

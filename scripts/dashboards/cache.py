@@ -75,6 +75,30 @@ MODELS: Final = Row(
             (Query(nonzero_rate("roost_model_loads_total", "result", filters=MODEL_FILTERS), "{{result}}"),),
             is_stacked=True,
         ),
+        Panel(
+            "Prompt tokens reused and recomputed",
+            "Prompt tokens per second, by the model servers' own count. Chats and agents should reuse most of theirs.",
+            "short",
+            (Query(nonzero_rate("roost_prefill_tokens_total", "result", filters=MODEL_FILTERS), "{{result}}"),),
+            is_stacked=True,
+            no_data_text="no server counts cached tokens",
+        ),
+        Panel(
+            "Prompt reuse by model",
+            "Share of prompt tokens that came from a KV cache. vLLM counts them only with --enable-prompt-tokens-details.",
+            "percentunit",
+            (
+                Query(
+                    share(
+                        rate("roost_prefill_tokens_total", "model", where='result="reused"', filters=MODEL_FILTERS),
+                        rate("roost_prefill_tokens_total", "model", filters=MODEL_FILTERS),
+                    ),
+                    "{{model}}",
+                ),
+            ),
+            maximum=1,
+            no_data_text="no server counts cached tokens",
+        ),
     ),
 )
 MEMORY: Final = Row(

@@ -18,6 +18,7 @@ class Ask(NamedTuple):
     """One request to simulate. `model` is an index into the list of models, and `priority` is 0-9.
 
     `service_s` is 0.0 if the service time is computed from the token counts. `excluded` names workers that must not get the request.
+    Requests with the same `conversation` above 0 are turns of one chat: each prompt starts with the earlier prompts and responses.
     """
 
     at_s: float
@@ -28,6 +29,7 @@ class Ask(NamedTuple):
     priority: int = 0
     tenant: Tenant | None = None
     excluded: frozenset[str] = frozenset()
+    conversation: int = 0
 
 
 @dataclass(frozen=True, slots=True)

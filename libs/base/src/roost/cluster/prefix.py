@@ -1,29 +1,65 @@
-"""Hash a prompt's prefix in blocks, so that schedulers can match prefixes without seeing the prompt."""
+"""Hash a prompt's prefixes, so that schedulers can match prompts without seeing them.
+
+Blocks are smallest at the prompt's end, where the next turn continues it, and grow towards its start. For each block size (512 bytes,
+1 KiB, 2 KiB and so on) the last BLOCKS_PER_SIZE multiples of that size are block ends. Two prompts therefore share a block end close to
+the point where they part: it is at most 512 bytes, or a third of the longer remainder, before that point.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Iterable
-from itertools import islice
-from typing import Final
+from functools import lru_cache
+from typing import Final, NamedTuple
 
-BLOCK_BYTES: Final = 512
-BLOCK_TOKENS: Final = BLOCK_BYTES // 4  # about 4 bytes per token in English
-MAX_BLOCKS: Final = 64  # 32 KiB; prompts that match this far are assumed to keep matching
-
-
-def prefix_blocks(parts: Iterable[str]) -> tuple[int, ...]:
-    """Return a 64-bit hash per full block of the text. Each hash covers all preceding text, so equal prefixes give equal hashes."""
-    max_bytes = MAX_BLOCKS * BLOCK_BYTES
-    return hash_blocks(b"".join(part[:max_bytes].encode("utf-8", "replace") for part in islice(parts, max_bytes)))
+BLOCK_BYTES: Final = 512  # the smallest block
+TOKEN_BYTES: Final = 4  # about right for English
+BLOCKS_PER_SIZE: Final = 8
+MAX_BLOCKS: Final = 64
+MAX_HASHED_BYTES: Final = 64 * 1024 * 1024  # the longest prompt that MAX_BLOCKS cover
 
 
-def hash_blocks(prompt: bytes) -> tuple[int, ...]:
-    """Return a 64-bit hash per full block of a UTF-8 encoded prompt. Each hash covers all preceding bytes."""
-    text = prompt[: MAX_BLOCKS * BLOCK_BYTES]
-    running = hashlib.blake2b(digest_size=8)
+class PromptHashes(NamedTuple):
+    """A hash for each of `block_ends(length)`, where `length` is in bytes. Each hash covers the prompt up to that end."""
+
+    blocks: tuple[int, ...] = ()
+    length: int = 0
+
+
+def block_ends(length: int) -> tuple[int, ...]:
+    """Return the ascending byte offsets at which the blocks of a prompt of `length` bytes end. 100 kB have 27 blocks."""
+    return _block_ends(min(length, MAX_HASHED_BYTES) // BLOCK_BYTES)
+
+
+@lru_cache(maxsize=2048)
+def _block_ends(count: int) -> tuple[int, ...]:
+    ends: set[int] = set()
+    size = BLOCK_BYTES
+    while count:
+        ends.update(range(count * size, max(0, count - BLOCKS_PER_SIZE) * size, -size))
+        count, size = count // 2, size * 2
+    return tuple(sorted(ends))
+
+
+def hash_text(parts: Iterable[str]) -> PromptHashes:
+    """Hash the prompt that consists of these parts."""
+    return hash_prompt("".join(parts).encode("utf-8", "replace"))
+
+
+def hash_prompt(prompt: bytes) -> PromptHashes:
+    """Hash an encoded prompt. Equal prefixes give equal hashes. A collision costs only a prefill, so a fast checksum is enough."""
+    if len(prompt) < BLOCK_BYTES:
+        return PromptHashes()
+    view, start, checksum = memoryview(prompt), 0, 0
     blocks = []
-    for end in range(BLOCK_BYTES, len(text) + 1, BLOCK_BYTES):
-        running.update(text[end - BLOCK_BYTES : end])
-        blocks.append(int.from_bytes(running.digest()))
-    return tuple(blocks)
+    for end in block_ends(len(prompt)):
+        checksum = zlib.crc32(view[start:end], checksum)
+        blocks.append(end << 32 | checksum)
+        start = end
+    return PromptHashes(tuple(blocks), start)
+
+
+def hash_session(name: str) -> int:
+    """Return a 64-bit hash of a client's name for its conversation, or 0 if the name is empty."""
+    return int.from_bytes(hashlib.blake2b(name.encode("utf-8", "replace"), digest_size=8).digest()) if name else 0

@@ -26,6 +26,18 @@ class Move(NamedTuple):
     to: str
 
 
+class CachedPrompt(NamedTuple):
+    """The `tokens` of a prompt that the chosen worker is expected not to prefill, and the seconds that this saves.
+
+    The KV cache is in a slot, unless it `is_saved`: on the worker itself, or on `peer` if that is set.
+    """
+
+    tokens: int
+    saved_s: float
+    is_saved: bool = False
+    peer: str = ""
+
+
 @value
 class Decision:
     """The scheduler's choice of worker for one request.

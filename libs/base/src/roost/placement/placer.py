@@ -18,7 +18,7 @@ from roost.placement.cost.demand import Demand
 from roost.placement.cost.estimates import LearnedSnapshot, WaitEstimator
 from roost.placement.cost.eviction import EvictionCosts
 from roost.placement.decision import Action, Decision
-from roost.placement.explain.reasons import reason, with_rules
+from roost.placement.explain.reasons import reason, with_cached, with_rules
 from roost.placement.explain.records import Considered, DecisionRecords, capture_considered
 from roost.placement.forecast.forecaster import Forecaster
 from roost.placement.plans.plan import PlanContext
@@ -299,7 +299,7 @@ class Placer:
             return False
         return node_id not in excluded and self._view.can_load(node_id, model)
 
-    def _place(  # noqa: C901  # hot path: kept in one function to avoid call overhead
+    def _place(  # noqa: C901, PLR0912  # hot path: kept in one function to avoid call overhead
         self,
         request: PlacementRequest,
         choice: Choice | Deferral | None,
@@ -341,6 +341,9 @@ class Placer:
             if not self.is_view_shared:
                 self.statistics.record_decision(self._decisions, action, is_join=is_join)
         why = reason(self._fleet, request, chosen, self._policy.because, estimate, moves)
+        cache_peer = ""
+        if (cached := choice.cached) is not None:
+            why, cache_peer = with_cached(why, cached), cached.peer
         decision = Decision(
             decision_id,
             request.request_id,
@@ -353,6 +356,7 @@ class Placer:
             self.policy,
             moves=moves,
             spare_copies=spare_copies,
+            cache_peer=cache_peer,
         )
         if (group := request.group) is not None:
             model = request.adapter or request.model

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name, check_priority, check_request_id
-from roost.cluster.prefix import MAX_BLOCKS
+from roost.cluster.prefix import MAX_BLOCKS, MAX_HASHED_BYTES, block_ends
 from roost.cluster.values import value
 from roost.placement.queueing.fairness import Tenant
 
@@ -37,13 +37,15 @@ class PlacementRequest:
     deadline_s: float = 0.0  # the time within which the request must start; 0.0 for no limit
     excluded: frozenset[str] = NO_WORKERS
     may_queue: bool = False
-    prefix: tuple[int, ...] = ()  # the prompt's block hashes, from `prefix_blocks`
+    prefix: tuple[int, ...] = ()  # the prompt's block hashes, from `hash_prompt`
     tenant: Tenant | None = None  # None if tenants are not configured
     requested_priority: int = 0  # the client's priority if the tenant's cap lowered it to `priority`, else 0
     adapter: str = ""  # set by the scheduler for a LoRA adapter; `model` is then its base model
     lacking_adapter: frozenset[str] = NO_WORKERS  # the workers added to `excluded` because they lack `adapter`, or only simulate `model`
     failed_models: tuple[str, ...] = ()  # if `model` is a group, its models that have failed this request
     group: GroupChoice | None = None  # set by the scheduler if the request named a group; `model` is then the chosen one
+    prefix_bytes: int = 0  # the length that `prefix` covers; 0 if its blocks all have BLOCK_BYTES, as older clients send them
+    session: int = 0  # from `hash_session`; 0 if the client named no conversation
 
     def __post_init__(self) -> None:
         check_request_id(self.request_id)
@@ -56,6 +58,10 @@ class PlacementRequest:
             raise InvalidField("deadline_s", f"must be a finite number of seconds, 0 (no deadline) or more (got {self.deadline_s})")
         if len(self.prefix) > MAX_BLOCKS:
             raise InvalidField("prefix_blocks", f"has {len(self.prefix)} entries; at most {MAX_BLOCKS} are allowed")
+        if self.prefix_bytes and not (0 < self.prefix_bytes <= MAX_HASHED_BYTES and len(block_ends(self.prefix_bytes)) == len(self.prefix)):
+            raise InvalidField(
+                "prefix_bytes", f"must be 0, or the length that the {len(self.prefix)} prefix_blocks cover (got {self.prefix_bytes})"
+            )
 
     @property
     def priority_within_tenant(self) -> int:
@@ -80,4 +86,6 @@ class PlacementRequest:
             self.lacking_adapter,
             self.failed_models,
             self.group,
+            self.prefix_bytes,
+            self.session,
         )

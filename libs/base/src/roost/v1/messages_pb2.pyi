@@ -363,6 +363,8 @@ class ScheduleRequest(_message.Message):
     ASKED_PRIORITY_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     FAILED_MODELS_FIELD_NUMBER: _builtins.int
+    PREFIX_BYTES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's id, up to 128 characters. Empty: the scheduler generates one (not allowed on a stream)."""
     model_required: _builtins.str
@@ -389,14 +391,20 @@ class ScheduleRequest(_message.Message):
     """The originally requested priority, 0-9, if the tenant's limit lowered `priority`. 0: not lowered."""
     traceparent: _builtins.str
     """The request's W3C Trace Context traceparent, used as the parent of the scheduler's spans. Invalid values are ignored. Empty: none."""
+    prefix_bytes: _builtins.int
+    """The length in bytes that prefix_blocks cover, at most 64 MiB, if blocks grow towards the prompt's start. Blocks then end at the last
+    8 positive multiples of 512 bytes within that length, the last 8 of 1,024 bytes, and so on, in ascending order. 0: 512-byte blocks.
+    """
+    session: _builtins.int
+    """A hash of the client's name for its conversation. Requests with the same value prefer the same replica. 0: none."""
     @_builtins.property
     def excluded_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers to avoid, typically after a rejection or failure, at most 256."""
 
     @_builtins.property
     def prefix_blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Prefix hashes for prefix-cache-aware routing: one per 512-byte block of the prompt, at most 64, each covering the prompt up to the end
-        of its block. Any hash works if all callers use the same one. Empty: not provided.
+        """Prefix hashes for prefix-cache-aware routing: one per block of the prompt, at most 64, each covering the prompt up to the end of its
+        block. Blocks have 512 bytes unless prefix_bytes is set. Any hash works if all callers use the same one. Empty: not provided.
         """
 
     @_builtins.property
@@ -420,10 +428,12 @@ class ScheduleRequest(_message.Message):
         asked_priority: _builtins.int = ...,
         traceparent: _builtins.str = ...,
         failed_models: _abc.Iterable[_builtins.str] | None = ...,
+        prefix_bytes: _builtins.int = ...,
+        session: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_queueing", b"allow_queueing", "asked_priority", b"asked_priority", "deadline_s", b"deadline_s", "dry_run", b"dry_run", "excluded_workers", b"excluded_workers", "failed_models", b"failed_models", "max_tokens", b"max_tokens", "model_required", b"model_required", "prefix_blocks", b"prefix_blocks", "prefix_bytes", b"prefix_bytes", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request_id", b"request_id", "session", b"session", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,27 +5,35 @@ from __future__ import annotations
 import json
 import random
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from placement_cases import MODELS, worker
 
-from roost.cluster.prefix import BLOCK_BYTES, BLOCK_TOKENS, MAX_BLOCKS, prefix_blocks
+from roost.cluster.errors import InvalidField
+from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS, MAX_HASHED_BYTES, TOKEN_BYTES, block_ends, hash_prompt, hash_session, hash_text
 from roost.cluster.view import ClusterView
 from roost.cluster.worker_state import ModelTiming, WorkerState
 from roost.placement.config import SchedulerConfig
 from roost.placement.decider import Decider
 from roost.placement.decision import Decision
 from roost.placement.inputs import Reported
-from roost.placement.policies.expected_wait.prefix_affinity import MAX_HOLDERS, CachedPrefix, PrefixIndex
+from roost.placement.plans.background import owner_of
+from roost.placement.queueing.fairness import Tenant
 from roost.placement.recording.state_json import request_from_json, request_to_json, state_from_json, state_to_json
 from roost.placement.request import PlacementRequest
+from roost.placement.state.prefixes import MAX_HOLDERS, PrefixIndex, Visit
+from roost.service.codec.decisions import decision_from_wire, decision_to_wire, request_from_wire, request_to_wire
+from roost.v1 import scheduler_pb2
 
 MODEL = "llama-7b"
 TOKEN_S = 0.001
+BLOCK_TOKENS = BLOCK_BYTES // TOKEN_BYTES
 CHAT = tuple(range(100, 110))  # ten blocks: their prefill takes 1.28 s
 SAVED_S = len(CHAT) * BLOCK_TOKENS * TOKEN_S
+SMALL_KV, LARGE_KV = 10_000, 500_000  # bytes per token: both restore faster than a prefill, but only the first copies faster
 
 
 class Cluster:
@@ -42,13 +50,17 @@ class Cluster:
         self.states[state.node_id] = state
         self.decider.handle_event(Reported(state, is_streamed=True, stream=1), now)
 
-    def schedule(self, prefix: tuple[int, ...] = CHAT, now: float = 1.0) -> Decision:
-        answer = self.decider.schedule(PlacementRequest("r", MODEL, prefix=prefix), now)
+    def schedule(self, prefix: tuple[int, ...] = CHAT, now: float = 1.0, **more: Any) -> Decision:
+        answer = self.decider.schedule(PlacementRequest("r", MODEL, prefix=prefix, **more), now)
         assert isinstance(answer, Decision)
         state = self.states[answer.worker_id]
         self.apply_report(replace(state, sequence=state.sequence + 1, outcomes=()), now)
         self.decider.placer.confirm_reservations(answer.worker_id, now + 1)  # it was served at once
         return answer
+
+    def change(self, node_id: str, now: float, **fields: Any) -> None:
+        state = self.states[node_id]
+        self.apply_report(replace(state, sequence=state.sequence + 1, **fields), now)
 
     def busy(self, node_id: str, waiting: int, now: float = 2.0) -> None:
         state = self.states[node_id]
@@ -72,10 +84,9 @@ def test_a_request_waits_for_its_cached_prefix_no_longer_than_a_prefill_takes(se
     assert (cluster.schedule(now=3.0).worker_id == first.worker_id) is goes_back
 
 
-def test_without_a_prompt_cache_any_worker_is_chosen_and_no_prefix_is_tracked() -> None:
+def test_without_a_prompt_cache_any_worker_is_chosen() -> None:
     cluster = Cluster(token_s=0.0)
     assert len({cluster.schedule().worker_id for _ in range(40)}) == 4
-    assert len(cluster.decider.placer._policy._prefix_affinity._prefixes) == 0  # type: ignore[attr-defined]
 
 
 def test_a_reloaded_model_has_no_cached_prefixes() -> None:
@@ -88,40 +99,143 @@ def test_a_reloaded_model_has_no_cached_prefixes() -> None:
     assert cluster.schedule(now=4.0).worker_id != first
 
 
-def long_texts(least: int, most: int) -> st.SearchStrategy[str]:
-    """Build texts from repeated words, because drawing thousands of single letters takes seconds."""
-    return st.builds(lambda word, letters: (word * letters)[:letters], st.text(min_size=1, max_size=40), st.integers(least, most))
+def saving(cluster: Cluster, kv_token_bytes: int) -> None:
+    """Make all workers report that they save conversations of this size per token."""
+    for state in list(cluster.states.values()):
+        timings = {MODEL: replace(state.timings[MODEL], kv_token_bytes=kv_token_bytes)}
+        cluster.change(state.node_id, 0.0, timings=timings)
 
 
-@given(long_texts(BLOCK_BYTES, 4 * BLOCK_BYTES), long_texts(0, 2 * BLOCK_BYTES))
-def test_prompts_with_a_shared_prefix_share_leading_blocks(beginning: str, end: str) -> None:
-    blocks, longer = prefix_blocks([beginning]), prefix_blocks([beginning, end])
-    assert longer[: len(blocks)] == blocks
-    assert len(blocks) == len(beginning.encode("utf-8", "replace")) // BLOCK_BYTES
-    assert prefix_blocks(["x" + beginning])[0] != blocks[0] or beginning.startswith("x" * (BLOCK_BYTES - 1))
+def test_the_reason_gives_the_expected_cached_tokens() -> None:
+    cluster = Cluster()
+    tokens = str(len(CHAT) * BLOCK_TOKENS)
+    assert tokens not in cluster.schedule().reason
+    assert tokens in cluster.schedule().reason
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("kv_token_bytes", [SMALL_KV, LARGE_KV])
+def test_an_unloaded_model_is_loaded_where_its_conversation_is_saved(kv_token_bytes: int, shared: bool) -> None:  # noqa: FBT001
+    cluster = Cluster(12, shared=shared)
+    saving(cluster, kv_token_bytes)
+    first = cluster.schedule().worker_id
+    for node_id in list(cluster.states):
+        cluster.change(node_id, 2.0, models={}, memory_used_bytes=0)
+    decisions = [cluster.schedule(now=3.0) for _ in range(5)]
+    assert {(each.worker_id, each.cache_peer) for each in decisions} == {(first, "")}
+
+
+@pytest.mark.parametrize(("kv_token_bytes", "is_copied"), [(SMALL_KV, True), (LARGE_KV, False), (0, False)])
+@pytest.mark.parametrize("change", [{"is_draining": True}, {"models": {}}, {"busy_slots": 2, "queue_depth": 20}], ids=str)
+def test_a_conversation_is_copied_if_that_beats_its_prefill(change: dict[str, Any], kv_token_bytes: int, is_copied: bool) -> None:  # noqa: FBT001
+    cluster = Cluster()
+    saving(cluster, kv_token_bytes)
+    first = cluster.schedule().worker_id
+    cluster.change(first, 2.0, **change)
+    decision = cluster.schedule(now=3.0)
+    assert decision.worker_id != first
+    assert decision.cache_peer == (first if is_copied else "")
+    assert decision_from_wire(decision_to_wire(decision, scheduler_pb2.PLANE_UNSPECIFIED)) == decision
+
+
+def test_a_restarted_workers_conversations_are_expected_on_its_heir() -> None:
+    cluster = Cluster(8)
+    saving(cluster, SMALL_KV)
+    first = cluster.schedule().worker_id
+    cluster.change(first, 2.0, epoch=cluster.states[first].epoch + 1)
+    assert cluster.schedule(now=3.0).worker_id == owner_of(first, cluster.states.keys() - {first})
+
+
+def test_tenants_do_not_share_conversations() -> None:
+    cluster = Cluster()
+    saving(cluster, SMALL_KV)
+    first = cluster.schedule(tenant=Tenant("a")).worker_id
+    assert not cluster.schedule(tenant=Tenant("b"), excluded=frozenset({first})).cache_peer
+    assert cluster.schedule(tenant=Tenant("a"), excluded=frozenset({first})).cache_peer == first
+
+
+@pytest.mark.parametrize("opening_bytes", [600, 5_000])
+def test_chats_that_share_a_long_system_prompt_are_told_apart_and_spread(opening_bytes: int) -> None:
+    cluster, rng = Cluster(2), random.Random(1)
+    system = rng.randbytes(60_000)
+    chats = [system + rng.randbytes(opening_bytes) for _ in range(12)]
+    served: list[set[str]] = [set() for _ in chats]
+    for _ in range(6):
+        for at in range(len(chats)):
+            blocks, length = hash_prompt(chats[at])
+            served[at].add(cluster.schedule(blocks, prefix_bytes=length).worker_id)
+            chats[at] += rng.randbytes(rng.randrange(50, 3_000))
+    assert all(len(workers) == 1 for workers in served)
+    assert min(served.count({node_id}) for node_id in cluster.states) >= 3
+
+
+def test_a_burst_with_one_prompt_does_not_pile_up_on_one_batching_replica() -> None:
+    cluster = Cluster(2)
+    for node_id in list(cluster.states):
+        cluster.change(node_id, 0.0, slots=64)
+    decisions = [cluster.decider.schedule(PlacementRequest("r", MODEL, prefix=CHAT), 1.0) for _ in range(40)]
+    chosen = [each.worker_id for each in decisions if isinstance(each, Decision)]
+    assert min(chosen.count(node_id) for node_id in cluster.states) >= 15
+
+
+def test_schedulers_agree_on_a_sessions_replica_and_spread_sessions() -> None:
+    one, other = Cluster(token_s=0.0), Cluster(token_s=0.0, shared=True)
+    other.schedule(())
+    sessions = [hash_session(f"chat-{number}") for number in range(60)]
+    chosen = [one.schedule((), session=session).worker_id for session in sessions]
+    assert chosen == [other.schedule((), session=session).worker_id for session in sessions]
+    assert min(chosen.count(node_id) for node_id in one.states) >= 5
+
+
+def test_a_session_leaves_a_full_replica_and_stays_on_the_next() -> None:
+    cluster = Cluster()
+    first = cluster.schedule((), session=7).worker_id
+    cluster.busy(first, waiting=1)
+    second = cluster.schedule((), now=3.0, session=7).worker_id
+    cluster.change(first, 3.0, busy_slots=0, queue_depth=0)
+    assert second != first
+    assert {cluster.schedule((), now=3.0, session=7).worker_id for _ in range(10)} == {second}
+
+
+@given(st.integers(0, 300_000), st.integers(0, 300_000), st.integers(0, 300_000))
+def test_prompts_match_up_to_a_point_near_where_they_part(shared: int, one: int, other: int) -> None:
+    prompts = b"s" * shared + b"a" * one, b"s" * shared + b"b" * other
+    first, second = (dict(zip(hash_prompt(each).blocks, block_ends(len(each)), strict=True)) for each in prompts)
+    matched = max((first[block] for block in first.keys() & second.keys()), default=0)
+    assert 0 <= shared - matched <= max(BLOCK_BYTES, max(one, other) / 3)
 
 
 def test_blocks_are_bounded() -> None:
-    assert len(prefix_blocks(["a" * 10_000_000])) == MAX_BLOCKS
-    assert prefix_blocks(["short"]) == ()
+    assert max(len(block_ends(length)) for length in (MAX_HASHED_BYTES - 1, MAX_HASHED_BYTES, 10**9)) <= MAX_BLOCKS
+    assert hash_text(["short"]).blocks == ()
+
+
+@pytest.mark.parametrize("prefix_bytes", [-1, BLOCK_BYTES, 2**32 - 1])
+def test_a_length_that_does_not_fit_the_hashes_is_rejected(prefix_bytes: int) -> None:
+    with pytest.raises(InvalidField, match="prefix_bytes"):
+        PlacementRequest("r", MODEL, prefix=CHAT, prefix_bytes=prefix_bytes)
 
 
 def test_the_prefix_index_is_bounded_and_keeps_the_newest_entries() -> None:
-    prefixes = PrefixIndex()
+    def request(*prefix: int) -> PlacementRequest:
+        return PlacementRequest("r", MODEL, prefix=prefix)
+
+    prefixes, visit = PrefixIndex(), Visit(1.0, 1.0)
     for number in range(MAX_HOLDERS + 2):
-        prefixes.record("m", (1, 2), f"w{number}", float(number))
-    known = prefixes.lookup("m", (1, 2, 3))
-    assert known["w9"] == CachedPrefix(2, 9.0)
+        prefixes.record(request(1, 2), f"w{number}", visit)
+    known = prefixes.lookup(request(1, 2, 3)).holders
+    assert known["w9"] == (2 * BLOCK_TOKENS, visit)
     assert len(known) == MAX_HOLDERS
     assert "w0" not in known
     for block in range(3, 70_000):
-        prefixes.record("m", (1, block), "w", 10.0)
+        prefixes.record(request(1, block), "w", visit)
     assert len(prefixes) <= 65_536
-    assert prefixes.lookup("m", (1,)), "what all prompts share is forgotten last"
+    assert prefixes.lookup(request(1)).holders, "what all prompts share is forgotten last"
 
 
 def test_a_recording_keeps_prefixes_and_prefill_times() -> None:
-    request = PlacementRequest("r", MODEL, prefix=CHAT)
+    request = PlacementRequest("r", MODEL, prefix=CHAT[:4], prefix_bytes=4 * BLOCK_BYTES, session=2**64 - 1)
+    assert request_from_wire(request_to_wire(request)) == request
     assert request_from_json(json.loads(json.dumps(request_to_json(request)))) == request
     state = worker("w", MODEL, timings={MODEL: ModelTiming(1.0, 2.0, 0.001)}, catalogue=None)
     assert state_from_json(json.loads(json.dumps(state_to_json(state, None))), None, None).timings == state.timings

@@ -41,7 +41,7 @@ from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Input
 from roost.cluster.errors import InvalidField, UnknownRequest
 from roost.cluster.limits import GENERATION_ID_BYTES
-from roost.cluster.prefix import hash_blocks, prefix_blocks
+from roost.cluster.prefix import PromptHashes, hash_prompt, hash_session, hash_text
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.flow.config import DEFAULT_TIMEOUT_S, MAX_ATTEMPTS, SCHEDULER_FAILOVER_S, SILENCE_S, WAITING_SILENCE_S, FlowConfig
 from roost.flow.effects import CallScheduler
@@ -171,7 +171,7 @@ class RoostClient:
         and NoWorkerTookIt, GenerationInterrupted (with the text so far), CallTimedOut, EngineFailed, ModelLoadFailed.
         """
         request = generate_request(model, prompt, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
-        return cast("AsyncGenerator[Event, None]", self._run(request, prefix_blocks(_prompt_parts(request)), options))
+        return cast("AsyncGenerator[Event, None]", self._run(request, hash_text(_prompt_parts(request)), options))
 
     def forward(self, model: str, forward: Forward, **options: Unpack[GenerateOptions]) -> AsyncGenerator[Event | HttpChunk, None]:
         """Relay an HTTP request to the model's server, with the scheduling and retries of `generate`. Yields HttpChunks, not Tokens.
@@ -179,10 +179,10 @@ class RoostClient:
         After a failover to another worker, a new HTTP response starts. The caller must join its body to the output received so far.
         """
         request = generate_request(model, None, options.get("request_id") or uuid.uuid4().hex, options, self._draw_id())
-        return self._run(request, hash_blocks(forward.prompt_start), options, forward)
+        return self._run(request, hash_prompt(forward.prompt_start), options, forward)
 
     def _run(
-        self, request: worker_pb2.GenerateRequest, prefix: tuple[int, ...], options: GenerateOptions, forward: Forward | None = None
+        self, request: worker_pb2.GenerateRequest, prefix: PromptHashes, options: GenerateOptions, forward: Forward | None = None
     ) -> AsyncGenerator[Event | HttpChunk, None]:
         model = request.model
         timeout_s = options.get("timeout_s")
@@ -201,11 +201,13 @@ class RoostClient:
             return None if known is None else known.again(request.request_id)
 
         tenant, asked_priority = options.get("tenant", ""), options.get("asked_priority", 0)
+        session = 0 if forward is None else hash_session(forward.session)
 
         def call_scheduler(effect: CallScheduler[Target]) -> PendingSchedule:
             self._prober.ensure_probing()
             schedule_request = _schedule_request(request, model, prefix, effect)
             schedule_request.tenant, schedule_request.asked_priority = tenant, asked_priority
+            schedule_request.session = session
             return self._schedule_streams.submit(effect.target, schedule_request)
 
         max_tokens, now = request.max_tokens, asyncio.get_running_loop().time()
@@ -388,7 +390,7 @@ class RoostClient:
 
 
 def _schedule_request(
-    request: worker_pb2.GenerateRequest, model: str, prefix: tuple[int, ...], effect: CallScheduler[Target]
+    request: worker_pb2.GenerateRequest, model: str, prefix: PromptHashes, effect: CallScheduler[Target]
 ) -> scheduler_pb2.ScheduleRequest:
     """Build the scheduling request for one attempt of a generation. Raises InvalidField."""
     schedule_request = PlacementRequest(
@@ -399,7 +401,8 @@ def _schedule_request(
         deadline_s=effect.deadline_s,
         excluded=effect.excluded,
         may_queue=effect.may_wait,
-        prefix=prefix,
+        prefix=prefix.blocks,
+        prefix_bytes=prefix.length,
         failed_models=effect.failed_models,
     )
     wire = request_to_wire(schedule_request)

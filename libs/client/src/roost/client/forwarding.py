@@ -11,7 +11,9 @@ from roost.v1 import worker_pb2
 
 @dataclass(slots=True)
 class Forward:
-    """An HTTP request to be proxied to a model server. `prompt_start` is the start of its prompt, for prefix-cache-aware routing.
+    """An HTTP request to be proxied to a model server.
+
+    `prompt_start` is its prompt, or the start of it, and `session` the client's name for the conversation. Both only guide routing.
 
     `sent_text` is called before each attempt. It returns the output already streamed to the user and its token count, or ("", 0), so that a
     retry can continue from there.
@@ -20,6 +22,7 @@ class Forward:
     http: HttpRequest
     prompt_start: bytes = b""
     sent_text: Callable[[], tuple[str, int]] = lambda: ("", 0)
+    session: str = ""
 
     def to_wire(self, envelope: worker_pb2.GenerateRequest) -> worker_pb2.ForwardRequest:
         """Build the Forward RPC request for one attempt, including any text already streamed that the worker should continue."""

@@ -116,6 +116,9 @@ class WorkerMetrics:
             "time_per_output_token_seconds", "Mean inter-token latency per generation.", "model", buckets=PER_TOKEN_BUCKETS
         )
         self._prompt_tokens = histogram("prompt_tokens", "Prompt length in tokens.", "model", buckets=LENGTH_BUCKETS)
+        self._prefill_tokens = counter(
+            "prefill_tokens_total", "Prompt tokens reused from a KV cache or recomputed, if the server counts them.", "model", "result"
+        )
         self._completion_tokens = histogram("completion_tokens", "Completion length in tokens.", "model", buckets=LENGTH_BUCKETS)
         self._resumes = counter("resumes_total", "Generations resumed on this worker.", "model", "exactness")
         self._migrations = counter("migrations_total", "Requests selected to move to another worker.", "reason", "result")
@@ -187,6 +190,12 @@ class WorkerMetrics:
             self._per_token.labels(label).observe(times.decode_s / (tokens_here - 1))
         self._prompt_tokens.labels(label).observe(completed.prompt_tokens)
         self._completion_tokens.labels(label).observe(completed.completion_tokens)
+
+    def prefilled(self, model: str, reused: int, recomputed: int) -> None:
+        """Count a request's prompt tokens by whether the model server had them in its KV cache."""
+        label = self._labels.label_for(model)
+        self._prefill_tokens.labels(label, "reused").inc(reused)
+        self._prefill_tokens.labels(label, "recomputed").inc(recomputed)
 
     def migrated(self, reason: str, *, is_handed_over: bool) -> None:
         """Count an attempt to move a request to another worker. `is_handed_over` is whether the request could move.

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from roost.cluster.errors import HandedOver, NoCapacity, RoostError
+from roost.cluster.prefix import TOKEN_BYTES, block_ends
 from roost.cluster.tracking.run_times import UNKNOWN_RUN, RunTimes
 from roost.cluster.worker_state import CacheResult
 from roost.flow.config import MAX_ATTEMPTS, SILENCE_S, FlowConfig
@@ -203,7 +204,8 @@ class Clients(SchedulerClient):
         self._endpoints[call.target].schedule(req, self._request(req, call), self)
 
     def _request(self, req: SimRequest, call: CallScheduler[str]) -> PlacementRequest:
-        if call.excluded or call.deadline_s or req.excluded or req.group:
+        if call.excluded or call.deadline_s or req.excluded or req.group or req.conversation:
+            ends = block_ends(req.prompt_tokens * TOKEN_BYTES) if req.conversation else ()
             return PlacementRequest(
                 "",
                 call.model or req.group or req.model,
@@ -214,6 +216,9 @@ class Clients(SchedulerClient):
                 may_queue=call.may_wait,
                 tenant=req.tenant,
                 failed_models=call.failed_models,
+                prefix=tuple([req.conversation << 32 | end for end in ends]),
+                prefix_bytes=ends[-1] if ends else 0,
+                session=req.conversation,
             )
         key = (req.model, req.priority, call.may_wait, req.tenant)
         request = self._requests.get(key)

@@ -19,6 +19,13 @@ class RequestHost(Protocol):
     def number(self) -> int:
         """The worker's index among the simulated cluster's workers, from 0."""
 
+    @property
+    def node_id(self) -> str:
+        """The worker's name."""
+
+    def record_prefill(self, model: str, token_s: float, kv_token_bytes: int) -> None:
+        """Record the model's prefill time and KV cache size per token, for the worker's reports."""
+
     def leave(self, req: SimRequest, *, is_ok: bool) -> None:
         """Remove a request from this worker, freeing its concurrency slot and its reference to the model."""
 
@@ -41,6 +48,7 @@ class SimRequest:
     priority: int = 0
     tenant: Tenant | None = None
     requested_priority: int = 0  # always 0: the simulator caps no priorities
+    conversation: int = 0  # see `Ask`
     group: str = ""  # the group that it asked for, once `model` is the one that was chosen
     excluded: frozenset[str] = frozenset()
     decision: Decision | None = None  # the latest decision

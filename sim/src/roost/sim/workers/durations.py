@@ -16,6 +16,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.sim.event_queue import EventQueue
 from roost.sim.load.distributions import Distribution
 from roost.sim.load.request import RequestHost, SimRequest
+from roost.sim.workers.conversations import SimConversations, kv_token_bytes
 from roost.worker.core.cache.residency import Residency
 from roost.worker.core.published_speeds import SimulatedSpeed
 
@@ -94,6 +95,7 @@ class TokenTiming(LoadTimes, TimingModel):
         super().__init__(loads, rng, speeds)
         self._event_queue = event_queue
         self._speeds = speeds
+        self._conversations = SimConversations()
         self._running: dict[tuple[int, int], list[tuple[RequestHost, SimRequest]]] = {}
 
     def started(self, worker: RequestHost, req: SimRequest, residency: Residency) -> None:
@@ -104,9 +106,13 @@ class TokenTiming(LoadTimes, TimingModel):
         delivered = round(req.delivered_share * total_tokens)
         req.tokens_left = float(total_tokens - delivered)
         context_tokens = max(1, req.prompt_tokens) + delivered
-        req.as_of = now + (
-            speed.kv_transfer_s(context_tokens) if delivered and req.has_kv_cache else speed.prefill_s(context_tokens, len(batch))
-        )
+        if delivered and req.has_kv_cache:
+            req.as_of = now + speed.kv_transfer_s(context_tokens)
+        elif req.conversation and not delivered:
+            req.as_of = now + self._conversations.prefill_s(worker.node_id, req, residency, speed, len(batch))
+            worker.record_prefill(req.model, speed.prefill_s(context_tokens, 1) / context_tokens, kv_token_bytes(speed))
+        else:
+            req.as_of = now + speed.prefill_s(context_tokens, len(batch))
         if not delivered:
             req.first_token_at = -1.0
         self._reschedule(batch, speed)
@@ -128,6 +134,7 @@ class TokenTiming(LoadTimes, TimingModel):
             req.delivered_share = math.floor(total_tokens - left) / total_tokens
 
     def forget(self, worker: RequestHost) -> None:
+        self._conversations.forget(worker.node_id)
         for key in [key for key in self._running if key[0] == worker.number]:
             del self._running[key]
 

@@ -212,6 +212,11 @@ class SimWorker:
             self.leave(req, is_ok=True)
             self.ended(req)
 
+    def record_prefill(self, model: str, token_s: float, kv_token_bytes: int) -> None:
+        """Record the model's prefill time and KV cache size per token, for the worker's reports."""
+        self.core.times.record_prefill(model, token_s)
+        self.core.times.record_saving(model, kv_token_bytes)
+
     def count_busy(self) -> None:
         """Update the worker's utilisation counter, `busy_s`, by adding the number of busy request slots times the elapsed time.
 

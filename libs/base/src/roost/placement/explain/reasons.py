@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from roost.cluster.models.tiers import StorageTier
 from roost.cluster.tracking.stored_models import has_adapter_loaded
-from roost.placement.decision import Move
+from roost.placement.decision import CachedPrompt, Move
 from roost.placement.request import PlacementRequest
 from roost.placement.state.candidate import Candidate, Estimate
 from roost.placement.state.fleet import Fleet
@@ -25,6 +25,12 @@ def reason(fleet: Fleet, request: PlacementRequest, chosen: Candidate, because: 
     if not request.adapter:
         return text
     return f"{text}; adapter {request.adapter} {'is' if has_adapter_loaded(chosen.state, request.adapter) else 'will be'} loaded there"
+
+
+def with_cached(text: str, cached: CachedPrompt) -> str:
+    """Add to a routing explanation how many of the prompt's tokens are expected to be cached, and where."""
+    where = f"saved on {cached.peer}, to be copied" if cached.peer else "saved there" if cached.is_saved else "cached there"
+    return f"{text}; about {cached.tokens} prompt tokens are {where}"
 
 
 def with_rules(text: str, chosen_by: str, held_by: str) -> str:

@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from roost.cluster.values import value
 from roost.placement.cost.costs import Priced
-from roost.placement.decision import Cost, Move
+from roost.placement.decision import CachedPrompt, Cost, Move
 from roost.placement.state.candidate import Candidate
 
 Best = tuple[Candidate, Cost]
@@ -52,7 +52,7 @@ class Choice:
 
     `cost` is the expected delay, or None if the policy does not estimate it. `considered` holds the estimates for all workers compared, in
     evaluation order. `moves` lists migrations that must happen first. `rule` names the scheduling rule that picked the worker, or is empty
-    if the worker simply scored best.
+    if the worker simply scored best. `cached` says which part of the prompt needs no prefill there.
     """
 
     candidate: Candidate
@@ -60,6 +60,7 @@ class Choice:
     considered: Mapping[Candidate, Priced] = field(default_factory=lambda: NOTHING_PRICED)
     moves: tuple[Move, ...] = ()
     rule: str = ""
+    cached: CachedPrompt | None = None
 
 
 def unpriced_choice(candidate: Candidate) -> Choice:

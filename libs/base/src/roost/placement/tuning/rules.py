@@ -15,7 +15,7 @@ RULES: Final[Mapping[str, str]] = MappingProxyType(
         "backlog-cost": "Swap models less often when queues are long, because slots sit idle during a swap.",
         "replacement-cost": "Avoid evicting a busy model just to add an extra replica of another model.",
         "free-memory-first": "Until a request's run time has been measured, prefer to load models where nothing is evicted.",
-        "prefix-affinity": "Prefer a worker that has the prompt's prefix in its KV cache.",
+        "prefix-affinity": "Count the prefill that a worker saves with the conversation's KV cache: in a slot, saved, or on a peer.",
         # Bind or wait.
         "late-binding": "Keep a request in the scheduler's queue until a worker can start it soon.",
         "prefetch": "Send a busy worker its next requests early, so that its slots do not idle.",

@@ -41,6 +41,8 @@ def request_from_wire(wire: scheduler_pb2.ScheduleRequest, fallback_id: str = ""
         wire.allow_queueing,
         tuple(wire.prefix_blocks[:]),  # see `workers.bounded_list`
     )
+    if request.prefix or wire.session:
+        request = replace(request, prefix_bytes=wire.prefix_bytes, session=wire.session)
     if wire.failed_models:
         check_length("failed_models", len(wire.failed_models), MAX_MEMBERS)
         request = replace(request, failed_models=tuple([check_model_name(name, "failed_models") for name in wire.failed_models]))
@@ -61,6 +63,8 @@ def request_to_wire(request: PlacementRequest) -> scheduler_pb2.ScheduleRequest:
         excluded_workers=sorted(request.excluded),
         allow_queueing=request.may_queue,
         prefix_blocks=request.prefix,
+        prefix_bytes=request.prefix_bytes,
+        session=request.session,
         tenant="" if request.tenant is None else request.tenant.name,
         asked_priority=request.requested_priority,
         failed_models=request.failed_models,

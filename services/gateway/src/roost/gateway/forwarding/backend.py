@@ -145,7 +145,7 @@ class Backend:
         options = GenerateOptions(priority=scheduled_priority(summary.priority), max_tokens=summary.max_tokens)
         if summary.has_deadline:
             options["timeout_s"] = time_left_s(call, is_stream=summary.is_stream)
-        forward = Forward(http, summary.prompt_start, failover.sent_text)
+        forward = Forward(http, summary.prompt_start, failover.sent_text, summary.session or call.header(b"x-session-id") or "")
         return GatewayRequest(
             call.protocol, summary.model, forward, call.request_id, options, summary.user, has_fallback=route in BUILTIN_ROUTES
         )

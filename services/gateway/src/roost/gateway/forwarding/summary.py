@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -11,16 +12,18 @@ from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
-from roost.cluster.prefix import BLOCK_BYTES, MAX_BLOCKS
 from roost.relay.json_fields import Fields, is_set, repaired, split_object, value_of
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 from roost.relay.stream_rules import REWRITTEN_FIELDS, request_continues
 
 MAX_INT32: Final = 2**31 - 1
-_PREFIX_BYTES: Final = BLOCK_BYTES * MAX_BLOCKS
 # Clients move these markers to the newest messages on every turn. They do not reach the prompt.
-_CACHE_CONTROL: Final = re.compile(rb',\s*"cache_control"\s*:\s*\{[^{}]*\}|"cache_control"\s*:\s*\{[^{}]*\}\s*,\s*')
+_CACHE_CONTROL: Final = re.compile(rb'"cache_control"\s*:\s*\{[^{}]{0,256}\}(\s*,\s*)?')
+# The start of an image or a recording, in a data URL or in Anthropic's `source`. It has far fewer tokens than text of its size.
+_MEDIA: Final = re.compile(rb'base64(?:,|"[^{}]{0,128}?"data"\s*:\s*")[\w+/\\]{2048}')
+_MAX_CUTS: Final = 256  # per prompt and kind, to bound the time that a request can take
+_MAX_SESSION_CHARACTERS: Final = 256
 _GZIP: Final = b"\x1f\x8b"
 _MAX_STOP_BYTES: Final = 1024  # a longer field is not parsed
 _MAX_MESSAGES_BYTES: Final = 4 * 1024 * 1024  # listing more to find the last one could take many times their size
@@ -45,6 +48,7 @@ class RequestSummary:
     has_deadline: bool = field(default=False, kw_only=True)
     prompt_start: bytes = b""
     user: str = ""
+    session: str = field(default="", kw_only=True)  # `prompt_cache_key`
     can_continue: bool = False  # whether another model server could resume from partial output
     has_long_stop: bool = field(default=False, kw_only=True)  # a stop string of several characters, for which servers hold text back
     is_deterministic: bool = False
@@ -74,9 +78,10 @@ def summarize_json(route: Route, body: bytes) -> RequestSummary:
         summary.user = (value_of(fields, "user", str) or "")[:128]
     for name in route.max_tokens_fields:
         summary.max_tokens = min(MAX_INT32, max(summary.max_tokens, value_of(fields, name, int) or 0))
-    summary.prompt_start = b"".join([memoryview(fields[name])[:_PREFIX_BYTES] for name in route.prompt_fields if name in fields])
-    if b'"cache_control"' in summary.prompt_start:
-        summary.prompt_start = _CACHE_CONTROL.sub(b"", summary.prompt_start)
+    prompt = b"".join([memoryview(fields[name]) for name in route.prompt_fields if name in fields])
+    summary.prompt_start = _without_cache_markers(_with_short_media(prompt))
+    if "prompt_cache_key" in fields:
+        summary.session = (value_of(fields, "prompt_cache_key", str) or "")[:_MAX_SESSION_CHARACTERS]
     summary.has_logprobs = route is COMPLETIONS and is_set(fields, "logprobs") and not value_of(fields, "echo", bool)
     summary.has_choices = "n" in fields and (value_of(fields, "n", float) or 1) > 1
     if summary.is_stream:
@@ -94,6 +99,41 @@ def summarize_form(body: bytes, content_type: str) -> RequestSummary:
         raise InvalidField("model", "is required, as a form field")
     is_stream = stream is not None and body[stream].lower() == b"true"
     return RequestSummary(check_model_name(body[model].decode("utf-8", "replace")), body, is_stream)
+
+
+def _without_cache_markers(prompt: bytes) -> bytes:
+    """Remove each `cache_control` member and one comma beside it."""
+    if prompt.rfind(b'"cache_control"') < 0:  # twice as fast as `find` on English text
+        return prompt
+    parts, start = [], 0
+    for found in _matches(_CACHE_CONTROL, b'"cache_control"', prompt):
+        before = prompt[start : found.start()]
+        parts.append(before if found[1] else before.rstrip().removesuffix(b","))
+        start = found.end()
+    return b"".join([*parts, prompt[start:]]) if parts else prompt
+
+
+def _with_short_media(prompt: bytes) -> bytes:
+    """Cut each base64 string to its start, so that the prompt's length stays a fair measure of its prefill."""
+    if all(prompt.find(b" ", at, at + 1024) >= 0 for at in range(0, len(prompt) - 1024, 1024)):
+        return prompt  # no run without spaces is long enough; this check is faster than the search
+    parts, start = [], 0
+    for found in _matches(_MEDIA, b"base64", prompt):
+        if found.start() >= start:
+            parts.append(prompt[start : found.end()])
+            start = max(found.end(), prompt.find(b'"', found.end()))
+    return b"".join([*parts, prompt[start:]]) if parts else prompt
+
+
+def _matches(pattern: re.Pattern[bytes], opening: bytes, prompt: bytes) -> Iterator[re.Match[bytes]]:
+    """Yield the matches of a pattern that starts with `opening`. Several times faster than `finditer`."""
+    at = 0
+    for _ in range(_MAX_CUTS):
+        if (at := prompt.find(opening, at)) < 0:
+            return
+        if found := pattern.match(prompt, at):
+            yield found
+        at = found.end() if found else at + len(opening)
 
 
 def _has_long_stop(stop: Raw) -> bool:

@@ -18,6 +18,7 @@ SMOOTHED_S, MAX_SAMPLES = 10.0, 200.0
 MIN_UNLOAD_S = 0.1
 UNMEASURED = ModelTiming()
 UNMEASURED_SERVICE_S = 1.0  # a short completion from a small model on one core
+CACHE_HIT_DECAY = 0.98  # the share of the estimated prefill time that a probable cache hit counts as
 
 
 class MeasuredTimes:
@@ -93,9 +94,15 @@ class MeasuredTimes:
         """Return the model's smoothed wake time, or 0.0 before it has first woken."""
         return self._timings.get(name, UNMEASURED).wake_time_s
 
-    def record_prefill(self, name: str, token_s: float) -> None:
-        """Record the prefill time per uncached prompt token."""
+    def record_prefill(self, name: str, token_s: float, *, may_be_cached: bool = False) -> None:
+        """Record the prefill time per uncached prompt token.
+
+        If some tokens `may_be_cached`, a much faster sample was probably a cache hit. It lowers the estimate only a little, which is
+        enough to forget an outlier.
+        """
         known = self._timings.get(name, UNMEASURED)
+        if may_be_cached and token_s < known.prompt_token_s / 2:
+            token_s = CACHE_HIT_DECAY * known.prompt_token_s
         self._store(name, replace(known, prompt_token_s=_smooth(known.prompt_token_s, token_s)))
 
     def record_saving(self, name: str, token_bytes: int) -> None:

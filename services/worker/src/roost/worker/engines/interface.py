@@ -15,6 +15,7 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.relay.messages import HttpChunk
+from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.engines.byte_chunks import ByteChunks
 from roost.worker.engines.upstream.request_body import UpstreamBody
 
@@ -175,12 +176,14 @@ class Finished:
 
     - `prompt_tokens`, `completion_tokens`: the server's token counts, or -1 to use the counts from earlier events.
     - `prompt_token_s`: prefill seconds per token if the engine has a prefix cache and reports timings, else 0.0.
+    - `reuse`: what a model server said about its prefix cache. None for an engine that has no such cache.
     """
 
     reason: FinishReason
     prompt_tokens: int = -1
     completion_tokens: int = -1
     prompt_token_s: float = 0.0
+    reuse: PromptReuse | None = field(default=None, compare=False)  # a cache does not change the result
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from roost.cluster.chat import is_plain_text
 from roost.cluster.errors import (
     EngineFailed,
     HandedOver,
 )
+from roost.cluster.prefix import TOKEN_BYTES
 from roost.relay.messages import HttpChunk
+from roost.relay.prompt_reuse import PromptReuse
 from roost.service.telemetry.logs import get_logger
 from roost.worker.core.jobs import Job
 from roost.worker.driver import EffectDriver
@@ -22,10 +25,21 @@ from roost.worker.engines.interface import (
     Stalled,
 )
 from roost.worker.metrics import WorkerMetrics
-from roost.worker.requests.generation import AcceptedEvent, CompletedEvent, GenerationEvent, GenerationRequest, NumberedToken, StartedEvent
+from roost.worker.requests.generation import (
+    AcceptedEvent,
+    CompletedEvent,
+    GenerationEvent,
+    GenerationRequest,
+    NumberedToken,
+    PhaseTimes,
+    StartedEvent,
+)
 from roost.worker.requests.progress import RequestProgress
 
 log = get_logger()
+
+MIN_TIMED_PROMPT_TOKENS: Final = 256  # below this, the TTFT is mostly fixed overhead
+PROMPT_TOKENS_PER_OUTPUT_TOKEN: Final = 50  # that take the same time; an assumption, between a CPU's ratio and a large GPU's
 
 
 class StreamRecorder:
@@ -54,10 +68,13 @@ class StreamRecorder:
                     self._metrics.resumed(progress.job.model, is_exact=not event.approximate_because)
                 if accepted.resumed_from or accepted.fingerprint != fingerprint:
                     return StartedEvent(fingerprint, progress.approximate_because)
-            case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s):
+            case Finished(reason, prompt_tokens, completion_tokens, prompt_token_s, reuse):
                 progress.finished(reason, prompt_tokens, completion_tokens)
                 if prompt_token_s and progress.job is not None:
                     self._core.times.record_prefill(progress.job.model, prompt_token_s)
+                progress.untimed_reuse = None if prompt_token_s else reuse
+                if reuse is not None and reuse.reused >= 0 and progress.job is not None:
+                    self._metrics.prefilled(progress.job.model, reuse.reused, reuse.recomputed)
             case Exported():
                 return event
         return None
@@ -100,11 +117,26 @@ class StreamRecorder:
         self._metrics.generated(job.model, count)
         return index
 
+    def _learn_prefill(
+        self, request: GenerationRequest, model: str, progress: RequestProgress, reuse: PromptReuse, times: PhaseTimes
+    ) -> None:
+        """Estimate the model's prefill speed from a request's TTFT, for a server that reports no timings."""
+        tokens = reuse.recomputed
+        if tokens < 0:
+            tokens = progress.prompt_tokens or (0 if request.http is None else len(request.http.body) // TOKEN_BYTES)
+        if tokens < MIN_TIMED_PROMPT_TOKENS or progress.used_kv_cache:
+            return
+        if not times.decode_s:  # the response came in one piece, so the time includes decoding
+            tokens += PROMPT_TOKENS_PER_OUTPUT_TOKEN * (progress.tokens_here - 1)
+        self._core.times.record_prefill(model, times.prefill_s / tokens, may_be_cached=reuse.recomputed < 0)
+
     def complete(self, request: GenerationRequest, job: Job, progress: RequestProgress) -> CompletedEvent:
         """Record the end of a stream and return its last event. Raises EngineFailed if the engine gave no finish reason."""
         if progress.reason is None:
             raise EngineFailed(job.model, "the stream ended without a finish reason")
         times = progress.times(self._clock())
+        if progress.untimed_reuse is not None and progress.tokens_here > 0 and not progress.is_rejected:
+            self._learn_prefill(request, job.model, progress, progress.untimed_reuse, times)
         if job.deadline is not None:
             job.deadline.tokens = progress.tokens_here
         self._metrics.generated(job.model, max(0, progress.completion_tokens - progress.tokens))  # one chunk may carry several tokens

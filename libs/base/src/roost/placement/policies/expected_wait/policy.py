@@ -15,10 +15,10 @@ from typing import ClassVar
 
 from roost.placement.cost.costs import CostModel
 from roost.placement.policies.choice import Best, Considered
+from roost.placement.policies.expected_wait.conversations import Conversations, with_saving
 from roost.placement.policies.expected_wait.late_binding import LateBinding
 from roost.placement.policies.expected_wait.load_placement import LoadPlacement
 from roost.placement.policies.expected_wait.pending_loads import PendingLoads
-from roost.placement.policies.expected_wait.prefix_affinity import PrefixAffinity
 from roost.placement.policies.expected_wait.ready_workers import replicas_by_wait
 from roost.placement.policies.policy import Choice, Deferral, Policy, QueueState
 from roost.placement.request import PlacementRequest
@@ -48,7 +48,7 @@ class ExpectedWait(Policy):
         self._ready = replicas_by_wait(fleet, costs.estimates)
         self._load_placement = LoadPlacement(fleet, rng, costs, self._ready)
         self._pending_loads = PendingLoads(fleet)
-        self._prefix_affinity = PrefixAffinity(fleet, costs)
+        self._conversations = Conversations(fleet, costs)
         self._deferral = LateBinding(fleet, costs).deferral
 
     def choose(self, request: PlacementRequest, queue_state: QueueState | None = None) -> Choice | Deferral | None:
@@ -62,20 +62,50 @@ class ExpectedWait(Policy):
                 rule = "queue-replica" if ready is not None else "starvation-deadline" if is_due else ""
         if best is None:
             return None
-        if request.prefix and (queue_state is None or not queue_state.backlog):
-            cached = self._prefix_affinity.best(request, considered, best[1])
-            if cached is not None and self._fleet.rules.apply("prefix-affinity"):
-                return Choice(cached[0], cached[1], considered, (), "prefix-affinity")
+        if request.prefix or request.session:
+            return self._choose_with_caches(request, queue_state, considered, best, rule)
         candidate, cost = best
         if queue_state is not None and (deferral := self._deferral(request, queue_state, candidate, cost)) is not None:
             return deferral
         return Choice(candidate, cost, considered, (), rule)
 
+    def _choose_with_caches(
+        self, request: PlacementRequest, queue_state: QueueState | None, considered: Considered, plain: Best, rule: str
+    ) -> Choice | Deferral:
+        """Finish the choice for a request that may continue a conversation. `plain` is the best worker if nothing is cached."""
+        found, best = self._conversations.locate(request, plain[0]), plain
+        if queue_state is None or not queue_state.backlog:
+            weight = 1.0 if queue_state is None or request.model in plain[0].ready else max(1.0, queue_state.weight)
+            best = self._conversations.best(request, found, considered, plain, weight)
+            if request.model in best[0].ready:
+                if request.session:
+                    best = self._conversations.by_session(request, found, considered, best, plain[0])
+                if best[0].node_id in (holders := found.replicas_to_outgrow()):
+                    other = self._best_ready(request.excluding(holders), considered)
+                    if other is not None and other[1].queue_s <= best[1].queue_s and other[0].outstanding <= best[0].outstanding:
+                        best = other
+        cached = found.on(best[0])
+        if (cached is not None or best[0] is not plain[0]) and not self._fleet.rules.apply("prefix-affinity"):
+            best, cached = plain, None
+        candidate, cost = best
+        # A request that stayed in the scheduler's queue would lose its place at the worker that has its cache.
+        keeps_place = cached is not None and not cached.peer and request.model in candidate.ready and cost.queue_s <= cached.saved_s
+        if queue_state is not None and (queue_state.backlog or not keeps_place):
+            deferral = self._deferral(request, queue_state, candidate, cost)
+            if deferral is not None:
+                return deferral
+        if cached is not None:
+            cost = with_saving(cost, cached)
+            considered[candidate] = cost, considered[candidate][1]
+        is_by_cache = candidate is not plain[0] or (keeps_place and not rule)
+        return Choice(candidate, cost, considered, (), "prefix-affinity" if is_by_cache else rule, cached)
+
     def on_placed(self, request: PlacementRequest, choice: Choice) -> None:
         if request.model not in choice.candidate.state.models:
             self.on_load_command(choice.candidate, request.model)
-        if request.prefix:
-            self._prefix_affinity.record(choice.candidate, request)
+        if request.prefix or request.session:
+            least = min([each.outstanding for each in choice.considered], default=choice.candidate.outstanding)
+            self._conversations.record(choice.candidate, request, least)
 
     def loading_worker(self, request: PlacementRequest) -> Candidate | None:
         return next(self._pending_loads.workers_for(request), None)

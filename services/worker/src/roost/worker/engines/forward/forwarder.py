@@ -19,7 +19,7 @@ from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.slots import NO_SLOTS
-from roost.worker.engines.upstream.sse import StreamBroken, prompt_token_s
+from roost.worker.engines.upstream.sse import StreamBroken, prompt_reuse, prompt_token_s
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
 SLOT_PROMPT_BYTES: Final = 256 * 1024  # compared to find the slot that has a prompt's prefix cached
@@ -128,4 +128,5 @@ def _finished(relay: ResponseRelay, resume: Resume | None) -> Finished:
         max(0, relay.prompt_tokens - earlier),
         earlier + (relay.events if relay.completion_tokens < 0 else relay.completion_tokens),
         prompt_token_s(relay.timings),
+        prompt_reuse(relay.usage, relay.timings),
     )

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from roost.relay.prompt_reuse import UNKNOWN_REUSE, PromptReuse
 from roost.relay.routes import StreamFormat
 from roost.worker.engines import logprobs
-from roost.worker.engines.upstream.sse import Event, StreamParser, prompt_token_s, token_count
+from roost.worker.engines.upstream.sse import Event, StreamParser, prompt_reuse, prompt_token_s, token_count
 
 _LENGTH: Final = ("length", "max_tokens", "max_length", "model_length")  # servers' finish reasons for reaching max_tokens
 
@@ -29,6 +30,7 @@ class Chunk:
     prefill_cached: int = 0  # the part of `prefill_done` that came from the prefix cache
     delta: str = ""  # a JSON object with a chat delta's fields other than the text
     prompt_token_s: float = 0.0  # prefill time per token, if the server has a prefix cache and reports timings
+    reuse: PromptReuse = UNKNOWN_REUSE
 
 
 class ChunkParser(StreamParser):
@@ -80,6 +82,7 @@ def _chunk(event: Mapping[str, object]) -> Chunk:
         finish_reason="length" if finish_reason in _LENGTH else finish_reason,
         prompt_tokens=token_count(counts.get("prompt_tokens")),
         completion_tokens=token_count(counts.get("completion_tokens")),
+        reuse=prompt_reuse(usage, event.get("timings")) if usage or "timings" in event else UNKNOWN_REUSE,
         prompt_token_s=prompt_token_s(event.get("timings")),
     )
 
@@ -96,6 +99,7 @@ def _llama_chunk(event: Mapping[str, object]) -> Chunk:
         prompt_tokens=token_count(event.get("tokens_evaluated")),
         completion_tokens=token_count(event.get("tokens_predicted")),
         is_done=is_last,
+        reuse=prompt_reuse(None, event.get("timings")) if is_last else UNKNOWN_REUSE,
         prompt_token_s=prompt_token_s(event.get("timings")),
     )
 

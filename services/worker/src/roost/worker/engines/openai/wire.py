@@ -11,6 +11,7 @@ from typing import Final
 from roost.cluster.chat import Chat, ChatMessage, Prompt
 from roost.cluster.errors import EngineFailed
 from roost.cluster.model_spec import MAX_CONTEXT_TOKENS
+from roost.relay.prompt_reuse import UNKNOWN_REUSE
 from roost.relay.routes import CHAT, COMPLETIONS, Route
 from roost.worker.engines.interface import Finished, FinishReason, GeneratedToken, Resume, Sampling
 from roost.worker.engines.openai.chunks import Chunk
@@ -132,6 +133,7 @@ class ResponseParser:
         self._prompt_tokens = -1
         self._completion_tokens = -1
         self._prompt_token_s = 0.0
+        self._reuse = UNKNOWN_REUSE
         self.is_over = False
 
     @property
@@ -147,6 +149,8 @@ class ResponseParser:
         tokens = self._take_text(chunk)
         self._prompt_tokens = max(self._prompt_tokens, chunk.prompt_tokens)
         self._prompt_token_s = chunk.prompt_token_s or self._prompt_token_s
+        if chunk.reuse is not UNKNOWN_REUSE:
+            self._reuse = chunk.reuse
         self._completion_tokens = max(self._completion_tokens, chunk.completion_tokens)  # includes this chunk's text
         if chunk.finish_reason and not self.is_over:
             self._reason = _REASONS.get(chunk.finish_reason, FinishReason.STOP)
@@ -241,7 +245,7 @@ class ResponseParser:
         reason = self._reason or FinishReason.STOP
         if self._calls and reason is FinishReason.STOP:  # some servers report "stop" after tool calls, but clients rely on the reason
             reason = FinishReason.TOOL_CALLS
-        return Finished(reason, self._prompt_tokens, self._completion_tokens, self._prompt_token_s)
+        return Finished(reason, self._prompt_tokens, self._completion_tokens, self._prompt_token_s, self._reuse)
 
 
 def usage_after_resume(finished: Finished, resume: Resume | None) -> Finished:

@@ -13,7 +13,9 @@ import msgspec
 from msgspec import Raw
 
 from roost.cluster.errors import InvalidField
+from roost.cluster.values import table
 from roost.relay.json_fields import Fields, split_object, value_of
+from roost.relay.prompt_reuse import UNKNOWN_REUSE, PromptReuse
 from roost.relay.routes import StreamFormat
 from roost.relay.sse import DONE
 from roost.relay.stream_rules import is_failure
@@ -87,6 +89,7 @@ class StreamParser:
         self.prompt_tokens = -1
         self.completion_tokens = -1
         self.timings: Any = None  # llama.cpp's
+        self.usage: Any = None  # the last one that counted the prompt
         self.finish_reason = ""
         self.is_plain_text = True
         self.is_over = False  # the last event of the format has arrived
@@ -233,6 +236,8 @@ class StreamParser:
 
     def _count(self, usage: object) -> None:
         if isinstance(usage, dict):
+            if "prompt_tokens" in usage or "input_tokens" in usage:
+                self.usage = usage
             self.prompt_tokens = token_count(usage.get("prompt_tokens", usage.get("input_tokens")), self.prompt_tokens)
             self.completion_tokens = token_count(usage.get("completion_tokens", usage.get("output_tokens")), self.completion_tokens)
 
@@ -248,6 +253,20 @@ def prompt_token_s(timings: object) -> float:
     if isinstance(milliseconds, bool) or not isinstance(milliseconds, int | float) or not 0 < milliseconds < MAX_PREFILL_MS:
         return 0.0
     return milliseconds / 1000 / token_count(timings["prompt_n"])
+
+
+def prompt_reuse(usage: object, timings: object) -> PromptReuse:
+    """Read the cached prompt tokens from llama.cpp's `timings`, or from `usage` in the format of chats, Responses or Anthropic."""
+    reused, recomputed = token_count(table(timings).get("cache_n")), token_count(table(timings).get("prompt_n"))
+    if reused < 0 or recomputed < 0:
+        counts = table(usage)
+        total = token_count(counts.get("prompt_tokens", counts.get("input_tokens")))
+        reused = token_count(table(counts.get("prompt_tokens_details", counts.get("input_tokens_details"))).get("cached_tokens"))
+        recomputed = total - reused
+        if reused < 0 <= total:  # Anthropic's input_tokens leave out the cached ones
+            reused = token_count(counts.get("cache_read_input_tokens"))
+            recomputed = total + token_count(counts.get("cache_creation_input_tokens"), 0)
+    return UNKNOWN_REUSE if reused < 0 or recomputed < 0 else PromptReuse(reused, recomputed)
 
 
 def token_count(value: object, otherwise: int = -1) -> int:

@@ -1,0 +1,115 @@
+"""Remember which workers were sent which prompt prefixes and sessions. Approximate: engines evict prefixes without reporting it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from roost.cluster.prefix import BLOCK_BYTES, TOKEN_BYTES, block_ends
+from roost.cluster.values import value
+from roost.placement.request import PlacementRequest
+
+MAX_BLOCKS_TRACKED: Final = 65_536  # about 400 bytes each: 26 MB, or thousands of long conversations
+MAX_SESSIONS_TRACKED: Final = 16_384
+MAX_HOLDERS: Final = 8  # a prefix cached on more workers needs no special routing
+
+Key = tuple[str, int]
+
+
+@value
+class Visit:
+    """The last request with some prefix that was sent to a worker, and what was then known of that worker."""
+
+    sent_at: float
+    loaded_by: float  # a model that became ready later has been reloaded
+    epoch: int = 0
+    token_s: float = 0.0
+    kv_token_bytes: int = 0
+
+
+class _Block:
+    __slots__ = ("branches", "visits")
+
+    def __init__(self) -> None:
+        self.visits: dict[str, Visit] = {}
+        self.branches = 0
+
+
+@value
+class PrefixMatch:
+    """What is known of a prompt.
+
+    `holders` gives each worker's longest matching prefix in tokens, longest first. `tokens` is the longest of all. `branches` counts the
+    earlier requests that went their own way from there: 0 for a conversation's own last turn, many for a shared system prompt.
+    """
+
+    holders: dict[str, tuple[int, Visit]]
+    tokens: int = 0
+    branches: int = 0
+
+
+class PrefixIndex:
+    """Maps block hashes and sessions to workers, in LRU tables. Each model, LoRA adapter and tenant has its own keys."""
+
+    def __init__(self) -> None:
+        self._blocks: OrderedDict[Key, _Block] = OrderedDict()
+        self._sessions: OrderedDict[Key, str] = OrderedDict()
+
+    def record(self, request: PlacementRequest, node_id: str, visit: Visit, *, is_crowded: bool = False) -> None:
+        """Record that the request was sent to the worker. If it `is_crowded`, even an unchanged prompt counts as a branch."""
+        scope, table = _scope(request), self._blocks
+        is_branch, has_matched = is_crowded, False
+        for block_hash in reversed(request.prefix):  # reversed so that the most shared (first) blocks are evicted last
+            key = (scope, block_hash)
+            block = table.get(key)
+            if block is None:
+                block = table[key] = _Block()
+                is_branch = True
+            else:
+                table.move_to_end(key)
+                if is_branch and not has_matched:
+                    block.branches += 1
+                has_matched = True
+            visits = block.visits
+            visits.pop(node_id, None)
+            visits[node_id] = visit
+            if len(visits) > MAX_HOLDERS:
+                del visits[next(iter(visits))]
+        while len(table) > MAX_BLOCKS_TRACKED:
+            table.popitem(last=False)
+        if request.session:
+            self._sessions[scope, request.session] = node_id
+            self._sessions.move_to_end((scope, request.session))
+            if len(self._sessions) > MAX_SESSIONS_TRACKED:
+                self._sessions.popitem(last=False)
+
+    def lookup(self, request: PlacementRequest) -> PrefixMatch:
+        """Return how much of the request's prompt each worker was sent before."""
+        scope, prefix, ends = _scope(request), request.prefix, block_ends(request.prefix_bytes)
+        holders: dict[str, tuple[int, Visit]] = {}
+        longest, branches = 0, 0
+        for at in range(len(prefix) - 1, -1, -1):
+            block = self._blocks.get((scope, prefix[at]))
+            if block is None:
+                continue  # prompts of different lengths have only some block ends in common
+            tokens = (ends[at] if ends else (at + 1) * BLOCK_BYTES) // TOKEN_BYTES
+            if not longest:
+                longest, branches = tokens, block.branches
+            for node_id, visit in block.visits.items():
+                if node_id not in holders:
+                    holders[node_id] = (tokens, visit)
+            if len(holders) >= MAX_HOLDERS:
+                break
+        return PrefixMatch(holders, longest, branches)
+
+    def worker_of_session(self, request: PlacementRequest) -> str:
+        """Return the worker that was sent the last request of this request's session, or ""."""
+        return self._sessions.get((_scope(request), request.session), "")
+
+    def __len__(self) -> int:
+        return len(self._blocks)
+
+
+def _scope(request: PlacementRequest) -> str:
+    model = request.adapter or request.model
+    return model if request.tenant is None else f"{model} {request.tenant.name}"
