@@ -32,6 +32,7 @@ nav:
       - GPUs: docs/gpus.md
       - Model files: docs/storage.md
       - LoRA adapters: docs/adapters.md
+      - Conversations: docs/conversations.md
       - Clients: docs/clients.md
       - HTTP API: docs/http-api.md
       - Failover: docs/failover.md

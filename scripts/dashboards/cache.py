@@ -115,6 +115,20 @@ MEMORY: Final = Row(
             dashed="budget$",
         ),
         Panel(
+            "Saved conversations by worker",
+            "Disk space of the KV caches that workers have saved. At --conversation-disk, the least recently used are dropped.",
+            "decbytes",
+            (Query(total("roost_saved_conversation_bytes", "instance"), "{{instance}}"),),
+        ),
+        Panel(
+            "Conversation saves and restores",
+            "Events per second. Each failure, eviction or restore that was not reused costs one prefill.",
+            "ops",
+            (Query(nonzero_rate("roost_conversation_events_total", "event"), "{{event}}"),),
+            is_stacked=True,
+            no_data_text="none saved",
+        ),
+        Panel(
             "Resident models by phase",
             "Loading models use memory too. Many simultaneous loads mean that popularity shifted or memory is too small.",
             "short",

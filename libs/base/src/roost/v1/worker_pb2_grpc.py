@@ -75,6 +75,16 @@ class WorkerStub:
                 request_serializer=roost_dot_v1_dot_worker__pb2.ExportStateRequest.SerializeToString,
                 response_deserializer=roost_dot_v1_dot_worker__pb2.ExportStateResponse.FromString,
                 _registered_method=True)
+        self.ExportConversation = channel.unary_stream(
+                '/roost.v1.Worker/ExportConversation',
+                request_serializer=roost_dot_v1_dot_worker__pb2.ExportConversationRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.ExportConversationResponse.FromString,
+                _registered_method=True)
+        self.ImportConversation = channel.stream_unary(
+                '/roost.v1.Worker/ImportConversation',
+                request_serializer=roost_dot_v1_dot_worker__pb2.ImportConversationRequest.SerializeToString,
+                response_deserializer=roost_dot_v1_dot_worker__pb2.ImportConversationResponse.FromString,
+                _registered_method=True)
         self.FindFile = channel.unary_unary(
                 '/roost.v1.Worker/FindFile',
                 request_serializer=roost_dot_v1_dot_worker__pb2.FindFileRequest.SerializeToString,
@@ -154,6 +164,20 @@ class WorkerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportConversation(self, request, context):
+        """Streams the KV cache of a conversation that a request continues, so that another worker can skip its prefill. STATE_GONE: it has none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportConversation(self, request_iterator, context):
+        """Stores the KV cache of a conversation from a worker that is shutting down. NO_CAPACITY: this worker has no space for it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def FindFile(self, request, context):
         """Returns whether the worker has a model file or is downloading it, so that a cluster downloads each file once.
         """
@@ -217,6 +241,16 @@ def add_WorkerServicer_to_server(servicer, server):
                     servicer.ExportState,
                     request_deserializer=roost_dot_v1_dot_worker__pb2.ExportStateRequest.FromString,
                     response_serializer=roost_dot_v1_dot_worker__pb2.ExportStateResponse.SerializeToString,
+            ),
+            'ExportConversation': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportConversation,
+                    request_deserializer=roost_dot_v1_dot_worker__pb2.ExportConversationRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.ExportConversationResponse.SerializeToString,
+            ),
+            'ImportConversation': grpc.stream_unary_rpc_method_handler(
+                    servicer.ImportConversation,
+                    request_deserializer=roost_dot_v1_dot_worker__pb2.ImportConversationRequest.FromString,
+                    response_serializer=roost_dot_v1_dot_worker__pb2.ImportConversationResponse.SerializeToString,
             ),
             'FindFile': grpc.unary_unary_rpc_method_handler(
                     servicer.FindFile,
@@ -451,6 +485,60 @@ class Worker:
             '/roost.v1.Worker/ExportState',
             roost_dot_v1_dot_worker__pb2.ExportStateRequest.SerializeToString,
             roost_dot_v1_dot_worker__pb2.ExportStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportConversation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/roost.v1.Worker/ExportConversation',
+            roost_dot_v1_dot_worker__pb2.ExportConversationRequest.SerializeToString,
+            roost_dot_v1_dot_worker__pb2.ExportConversationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportConversation(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/roost.v1.Worker/ImportConversation',
+            roost_dot_v1_dot_worker__pb2.ImportConversationRequest.SerializeToString,
+            roost_dot_v1_dot_worker__pb2.ImportConversationResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,10 @@ class WorkerStub:
     """Streams the KV cache of a generation that migrated off this worker, so that the next worker can skip the prefill. The cache is kept for
     a few seconds and deleted once sent.
     """
+    ExportConversation: _grpc.UnaryStreamMultiCallable[_worker_pb2.ExportConversationRequest, _worker_pb2.ExportConversationResponse]
+    """Streams the KV cache of a conversation that a request continues, so that another worker can skip its prefill. STATE_GONE: it has none."""
+    ImportConversation: _grpc.StreamUnaryMultiCallable[_worker_pb2.ImportConversationRequest, _worker_pb2.ImportConversationResponse]
+    """Stores the KV cache of a conversation from a worker that is shutting down. NO_CAPACITY: this worker has no space for it."""
     FindFile: _grpc.UnaryUnaryMultiCallable[_worker_pb2.FindFileRequest, _worker_pb2.FindFileResponse]
     """Returns whether the worker has a model file or is downloading it, so that a cluster downloads each file once."""
     CopyFile: _grpc.UnaryStreamMultiCallable[_worker_pb2.CopyFileRequest, _worker_pb2.CopyFileResponse]
@@ -85,6 +89,10 @@ class WorkerAsyncStub(WorkerStub):
     """Streams the KV cache of a generation that migrated off this worker, so that the next worker can skip the prefill. The cache is kept for
     a few seconds and deleted once sent.
     """
+    ExportConversation: _aio.UnaryStreamMultiCallable[_worker_pb2.ExportConversationRequest, _worker_pb2.ExportConversationResponse]  # type: ignore[assignment]
+    """Streams the KV cache of a conversation that a request continues, so that another worker can skip its prefill. STATE_GONE: it has none."""
+    ImportConversation: _aio.StreamUnaryMultiCallable[_worker_pb2.ImportConversationRequest, _worker_pb2.ImportConversationResponse]  # type: ignore[assignment]
+    """Stores the KV cache of a conversation from a worker that is shutting down. NO_CAPACITY: this worker has no space for it."""
     FindFile: _aio.UnaryUnaryMultiCallable[_worker_pb2.FindFileRequest, _worker_pb2.FindFileResponse]  # type: ignore[assignment]
     """Returns whether the worker has a model file or is downloading it, so that a cluster downloads each file once."""
     CopyFile: _aio.UnaryStreamMultiCallable[_worker_pb2.CopyFileRequest, _worker_pb2.CopyFileResponse]  # type: ignore[assignment]
@@ -162,6 +170,22 @@ class WorkerServicer(metaclass=_abc_1.ABCMeta):
         """Streams the KV cache of a generation that migrated off this worker, so that the next worker can skip the prefill. The cache is kept for
         a few seconds and deleted once sent.
         """
+
+    @_abc_1.abstractmethod
+    def ExportConversation(
+        self,
+        request: _worker_pb2.ExportConversationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_worker_pb2.ExportConversationResponse], _abc.AsyncIterator[_worker_pb2.ExportConversationResponse]]:
+        """Streams the KV cache of a conversation that a request continues, so that another worker can skip its prefill. STATE_GONE: it has none."""
+
+    @_abc_1.abstractmethod
+    def ImportConversation(
+        self,
+        request_iterator: _MaybeAsyncIterator[_worker_pb2.ImportConversationRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.ImportConversationResponse, _abc.Awaitable[_worker_pb2.ImportConversationResponse]]:
+        """Stores the KV cache of a conversation from a worker that is shutting down. NO_CAPACITY: this worker has no space for it."""
 
     @_abc_1.abstractmethod
     def FindFile(

@@ -7,8 +7,10 @@ import os
 import random
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
 
 from prometheus_client import CollectorRegistry
 
@@ -33,6 +35,8 @@ from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, Side
 from roost.worker.control.report_link import LinkTiming, ReportLink, ReportPeer, ReportSource
 from roost.worker.control.reporter import Clocks, Reporter
 from roost.worker.control.restart import MIGRATION_TIMEOUT_S
+from roost.worker.conversations.store import ConversationStore
+from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.core.reporting.report_schedule import MIN_GAP_S, ReconnectBackoff, ReportSchedule
 from roost.worker.core.worker_core import Capacity, WorkerCore
 from roost.worker.driver import EffectDriver
@@ -57,6 +61,7 @@ IDLE_CHECK_S = 1.0  # interval between checks for idle models to unload
 HEALTH_INTERVAL_S = 1.0  # health is polled, because losing all schedulers raises no event
 LINK_CLOSE_TIMEOUT_S = 3.0  # time allowed to send the final reports and close the streams
 
+HAND_OVER_S: Final = 60.0  # for saved conversations, within the drain timeout: about 6 GB at 1 Gbit/s
 Link = (
     ReportLink[coordinator_pb2.ConnectRequest, coordinator_pb2.ConnectResponse]
     | ReportLink[gossip_pb2.PublishRequest, gossip_pb2.PublishResponse]
@@ -125,6 +130,10 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
     links = build_links(settings, runtime, reporter, metrics)
     reload = sources.connect(runtime, links)
     kv_transfer = KvTransfer(settings.name, links, settings.worker_tls, metrics, clock=time.monotonic, limit_bytes=settings.state_memory)
+    store = sources.conversations
+    conversations = ConversationTransfer(settings.name, store, partial(sources.ownership.peer_reports, links), settings.worker_tls)
+    store.fetch = conversations.fetch
+    metrics.watch_conversations(store)
     deliveries = Deliveries(runtime, kv_transfer, metrics, clock=time.monotonic, reader_timeout_s=settings.reader_timeout_s)
     with (
         export_spans("worker") as spans,
@@ -137,12 +146,13 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
             kv_transfer,
             claims=sources.ownership.claims,
             files=sources.file_server,
+            conversations=conversations,
             request_memory_bytes=settings.request_memory,
             spans=spans,
             tenants=TenantResolver(None if settings.tenants is None else Tenants(settings.tenants), is_insecure=settings.insecure),
         )
         listening = _build_server(settings, servicer, service_metrics)
-        async with _closing(sources.engines), runtime.host.running(), listening as server, task_scope() as tasks:
+        async with _closing(sources.engines), runtime.host.running(), _saving(store), listening as server, task_scope() as tasks:
             reporter.address = await asyncio.to_thread(advertised_address, settings, server.port)
             source_tasks = await sources.start(tasks, reporter.address)
             link_tasks = [(link, tasks.create_task(link.run(), name="scheduler link")) for link in links]
@@ -152,11 +162,11 @@ async def _worker(settings: WorkerSettings, sources: ModelSources, monitor: GpuM
                 tasks.create_task(deliveries.run(), name="deliveries"),
                 tasks.create_task(_update_gauges(reporter, runtime, metrics), name="gauges"),
                 tasks.create_task(_update_health(server, runtime, links), name="health"),
-                tasks.create_task(_unload_idle(runtime), name="idle models"),
+                tasks.create_task(_unload_idle(runtime, store), name="idle models"),
                 tasks.create_task(service_metrics.measure_event_loop_lag(), name="event-loop lag"),
             ]
             yield RunningWorker(runtime.core.node_id, server.port, metrics_server.port, reporter.address, runtime, reporter, links, reload)
-            await _shut_down(server, runtime, kv_transfer, link_tasks, settings.drain_timeout_s)
+            await _shut_down(server, runtime, kv_transfer, conversations, link_tasks, settings.drain_timeout_s)
             for task in background:
                 task.cancel()
 
@@ -229,11 +239,13 @@ async def _shut_down(
     server: RpcServer,
     runtime: Runtime,
     kv_transfer: KvTransfer,
+    conversations: ConversationTransfer,
     link_tasks: Sequence[tuple[Link, asyncio.Task[None]]],
     drain_timeout_s: float,
 ) -> None:
-    """Shut down in order: fail health checks, drain, migrate unfinished requests and their KV caches, disconnect from schedulers."""
+    """Shut down in order: fail health checks, drain, migrate unfinished requests and all KV caches, disconnect from schedulers."""
     await server.set_serving(False)
+    until = time.monotonic() + drain_timeout_s
     unfinished = runtime.drain(resume=False, grace_s=drain_timeout_s)  # the links report this immediately
     log.info("draining", unfinished=unfinished, timeout_s=drain_timeout_s)
     try:
@@ -242,6 +254,7 @@ async def _shut_down(
     except TimeoutError:
         log.warning("drain_timed_out", unfinished=runtime.core.slots.unfinished)
     await wait_at_most(MIGRATION_TIMEOUT_S, kv_transfer.wait_fetched())
+    await wait_at_most(min(HAND_OVER_S, until - time.monotonic()), conversations.hand_over())
     connected = {task for link, task in link_tasks if link.is_connected}
     for link, _ in link_tasks:
         link.close()
@@ -265,10 +278,11 @@ async def _update_health(server: RpcServer, runtime: Runtime, links: Links) -> N
         await wait_at_most(HEALTH_INTERVAL_S, changed.wait())
 
 
-async def _unload_idle(runtime: Runtime) -> None:
+async def _unload_idle(runtime: Runtime, store: ConversationStore) -> None:
     while True:
         await asyncio.sleep(IDLE_CHECK_S)
         runtime.unload_idle()
+        store.expire()
 
 
 async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMetrics) -> None:
@@ -283,6 +297,13 @@ async def _update_gauges(reporter: Reporter, runtime: Runtime, metrics: WorkerMe
         metrics.update_gauges(reporter.state())
         await asyncio.sleep(MIN_GAP_S)
         await wait_at_most(1.0, changed.wait())  # GPU utilisation changes without an event
+
+
+@asynccontextmanager
+async def _saving(store: ConversationStore) -> AsyncIterator[None]:
+    """Close the store before the models, which would otherwise save conversations that are about to be deleted."""
+    with closing(store):
+        yield
 
 
 @asynccontextmanager

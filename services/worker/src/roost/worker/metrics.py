@@ -13,6 +13,7 @@ from roost.cluster.models.tiers import UNMEASURED_RATES, StorageTier
 from roost.cluster.names import PRIORITIES
 from roost.cluster.worker_state import CacheResult, GpuSource, ModelPhase, WorkerState
 from roost.service.telemetry.labels import MAX_LABELS, BoundedLabels, cache_children
+from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.effects import Effect, Grant
 from roost.worker.requests.generation import CompletedEvent
 
@@ -130,10 +131,23 @@ class WorkerMetrics:
         )
         self._state_fetches = counter("state_fetches_total", "KV cache fetches from other workers.", "result")
         self._state_bytes = counter("state_bytes_total", "KV cache bytes transferred between workers.", "direction")
+        self._saved_bytes = gauge("saved_conversation_bytes", "Disk space that the KV caches of saved conversations take.")
+        self._conversations = counter(
+            "conversation_events_total",
+            "Saves, restores, copies from other workers and evictions of conversations, and those that failed or were not reused.",
+            "event",
+        )
         self._connected = gauge("decider_connected", "1 while the coordinator or the sidecar accepts this worker's reports.", "decider")
         self._draining = gauge("draining", "1 while the worker is draining and rejects new requests.")
         cache_children(self._lookups, self._first_token, self._queue_wait, self._tokens, self._finished, self._prefill, self._per_token)
         cache_children(self._prompt_tokens, self._completion_tokens, self._requests, self._duration)
+
+    def watch_conversations(self, store: ConversationStore) -> None:
+        """Export the size and the events of the worker's saved conversations."""
+        self._saved_bytes.set_function(lambda: store.size_bytes)
+        store.on_event = lambda event: self._conversations.labels(event).inc()
+        for event in ("saved", "restored", "copied", "evicted", "save_failed", "restore_failed", "not_reused"):
+            self._conversations.labels(event)
 
     def init_series(self, models: Collection[str]) -> None:
         """Create the models' counter series at 0, so that `rate()` sees their first increment.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterable, Callable, Iterable
+from contextlib import AbstractContextManager, aclosing, nullcontext
 
 import grpc
 
+from roost.cluster.errors import InvalidField
 from roost.cluster.names import check_model_name
 from roost.service.admin.codec import grace_from_wire
 from roost.service.codec.workers import catalogue_model_to_wire, model_to_wire, state_to_wire
@@ -17,6 +18,7 @@ from roost.v1 import worker_pb2, worker_pb2_grpc
 from roost.worker.codec import CACHE_RESULTS, forward_request_from_wire, generation_id_from_wire, generation_request_from_wire
 from roost.worker.control.log_reader import LogReader
 from roost.worker.control.reporter import Reporter
+from roost.worker.conversations.transfer import ConversationTransfer
 from roost.worker.model_files.peers.file_server import FileServer
 from roost.worker.requests.delivery import Deliveries, Write
 from roost.worker.requests.generation import GenerationRequest
@@ -39,6 +41,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         *,
         claims: Callable[[], Iterable[worker_pb2.ServerClaim]],
         files: FileServer,
+        conversations: ConversationTransfer,
         request_memory_bytes: int,
         spans: Spans,
         tenants: TenantResolver,
@@ -49,6 +52,7 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         self._kv_transfer = kv_transfer
         self._claims = claims
         self._files = files
+        self._conversations = conversations
         self._logs = LogReader(runtime.host.logs, runtime.core.catalogue)
         self._spans = spans
         self._tenants = tenants
@@ -122,6 +126,23 @@ class WorkerServicer(worker_pb2_grpc.WorkerServicer):
         context: grpc.aio.ServicerContext[worker_pb2.ExportStateRequest, worker_pb2.ExportStateResponse],
     ) -> None:
         await self._kv_transfer.send(generation_id_from_wire(request.generation_id), context.write)
+
+    async def ExportConversation(  # type: ignore[override]  # as ExportState
+        self,
+        request: worker_pb2.ExportConversationRequest,
+        context: grpc.aio.ServicerContext[worker_pb2.ExportConversationRequest, worker_pb2.ExportConversationResponse],
+    ) -> None:
+        await self._conversations.send(request, lambda part: context.write(worker_pb2.ExportConversationResponse(part=part)))
+
+    async def ImportConversation(
+        self, request_iterator: AsyncIterable[worker_pb2.ImportConversationRequest], context: grpc.ServicerContext
+    ) -> worker_pb2.ImportConversationResponse:
+        async with aclosing(request.part async for request in request_iterator) as parts:
+            try:
+                await self._conversations.receive(parts)
+            except TimeoutError:
+                raise InvalidField("part", "did not arrive in time") from None
+        return worker_pb2.ImportConversationResponse()
 
     async def FindFile(self, request: worker_pb2.FindFileRequest, context: grpc.ServicerContext) -> worker_pb2.FindFileResponse:
         return self._files.find(request.key)

@@ -117,6 +117,13 @@ class WorkerSettings(ServiceSettings):
         description='memory limit for the KV caches of migrating streams, in bytes or like "256MB"; a stream that does not fit repeats '
         "its prefill; 0 disables KV cache transfer",
     )
+    conversation_disk: int = Field(
+        20_000_000_000,
+        ge=0,
+        le=MAX_SIZE_BYTES,
+        description="disk space beside --models-dir for the KV caches of conversations that lose their slot or model, in bytes or like "
+        '"20GB"; least recently used ones are dropped; 0 saves none',
+    )
     aging_s: float = Field(
         10.0,
         gt=0,
@@ -191,7 +198,7 @@ class WorkerSettings(ServiceSettings):
         description="seconds that accepted requests get to finish on shutdown",
     )
 
-    @field_validator("memory", "host_memory", "request_memory", "state_memory", "disk_budget", mode="before")
+    @field_validator("memory", "host_memory", "request_memory", "state_memory", "conversation_disk", "disk_budget", mode="before")
     @classmethod
     def _parse_memory(cls, raw: object, info: ValidationInfo) -> object:
         return parse_size(raw, info.field_name or "") if isinstance(raw, str) else raw

@@ -56,6 +56,8 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "UnloadModel": _COMMANDING,
         "Drain": _COMMANDING,
         "ExportState": _RESUMING,  # a KV cache reveals the prompt, so clients may not read it
+        "ExportConversation": _RESUMING,
+        "ImportConversation": _RESUMING,
         "FindFile": _RESUMING,
         "CopyFile": _RESUMING,  # weights may be gated or private
         "GetLogs": _OPERATING,  # a server's output may quote prompts

@@ -20,6 +20,7 @@ from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.model_sizes import Budgets, ModelSizes
 from roost.worker.control.server_ownership import ServerOwnership
 from roost.worker.control.server_sync import ServerSync
+from roost.worker.conversations.store import ConversationStore
 from roost.worker.core.cache.residency import Residency
 from roost.worker.driver import EffectDriver
 from roost.worker.engines.context import EngineContext
@@ -84,8 +85,10 @@ class ModelSources:
             self._planner = GpuPlanner(monitor.reader.cards, store.existing_file, is_builtin_on_gpu=gpus.is_builtin_on_gpu)
             self._planner.set_pools(monitor.pools)
         self._sizes = ModelSizes(self.catalogue, store, models_dir, self.budgets, self._planner)
+        self.conversations = ConversationStore(models_dir, settings.conversation_disk)
         self._context = EngineContext(
             files=store,
+            conversations=self.conversations,
             threads=settings.threads,
             time_scale=settings.time_scale,
             stall_timeout_s=settings.engine_silence_s,
@@ -122,6 +125,7 @@ class ModelSources:
         self._runtime, self._links = runtime, links
         self._sizes.on_change, self._sizes.is_loaded = self._resize, lambda name: runtime.core.cache.get(name) is not None
         self._sizes.on_overrun = runtime.host.shed_memory
+        self.conversations.on_saving = runtime.core.times.record_saving
         runtime.host.on_load_timed = self._load_times.loaded
         runtime.host.hides_gpus = self._hides_gpus
         if self.budgets.has_unified_memory and self._monitor is None:

@@ -14,7 +14,7 @@ import grpc
 from roost.service.process.startup import CannotStart
 from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
-from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, worker_pb2, worker_pb2_grpc
+from roost.v1 import scheduler_pb2, scheduler_pb2_grpc, state_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.control.report_link import ReportPeer
 from roost.worker.control.server_claims import OwnerElection, PeerSurvey, WorkerClaim
 from roost.worker.control.server_identity import WorkerLocation, is_loopback, locate_worker, resolve_host, server_identity
@@ -80,10 +80,13 @@ class ServerOwnership:
 
     async def list_peers(self, links: Sequence[SchedulerLink]) -> dict[str, str]:
         """Return the addresses of the other live workers by name, as reported by the schedulers in `links`."""
+        return {name: report.peer_address or report.address for name, report in (await self.peer_reports(links)).items()}
+
+    async def peer_reports(self, links: Sequence[SchedulerLink]) -> dict[str, state_pb2.WorkerLoadReport]:
+        """Return the reports of the other live workers that have an address, by name."""
         lists = [_list_workers(channel) for channel in _channels(links)] or [_dial_and_list(each) for each in self._schedulers]
         live = [each.report for listed in await asyncio.gather(*lists) for each in listed if each.liveness != scheduler_pb2.LIVENESS_DEAD]
-        addresses = {report.node_id: report.peer_address or report.address for report in live}
-        return {name: address for name, address in addresses.items() if address and name != self._settings.name}
+        return {each.node_id: each for each in live if (each.peer_address or each.address) and each.node_id != self._settings.name}
 
     async def run(self, links: Sequence[SchedulerLink], address: str) -> None:
         """Keep asking the other workers who controls each shared model server: periodically, and when a server or scheduler is added.

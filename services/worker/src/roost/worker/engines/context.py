@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from roost.cluster.catalogue import ModelSpec
+from roost.worker.conversations.store import ConversationStore
 from roost.worker.engines.logs import ModelLogs
 
 DEFAULT_STALL_TIMEOUT_S: Final = 3.0  # a healthy process gets some CPU time much sooner
@@ -50,6 +51,7 @@ class EngineContext:
     """The settings and services that a worker passes to each inference engine.
 
     - `files`: downloads and verifies model files.
+    - `conversations`: keeps KV caches across unloads.
     - `threads`: the default CPU threads per model. `time_scale` multiplies simulated latencies.
     - `stall_timeout_s`: how long a busy child process may make no progress.
     - `environment`: the worker's environment variables, with API keys.
@@ -61,6 +63,7 @@ class EngineContext:
     """
 
     files: FileSource
+    conversations: ConversationStore = field(default_factory=ConversationStore)
     threads: int = 1
     time_scale: float = 1.0
     stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S

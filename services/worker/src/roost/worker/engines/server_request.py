@@ -9,7 +9,7 @@ from typing import Any, Self
 from roost.relay.stream_rules import Continues
 from roost.worker.engines.interface import Exported, KvCache, Resume, Stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
-from roost.worker.engines.upstream.slots import NO_SLOTS, SlotPool
+from roost.worker.engines.upstream.slots import Origin, SlotLease, SlotPool
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,43 +18,47 @@ class ServerTraits:
 
     fingerprint: str
     continues: Continues
-    slots: SlotPool = NO_SLOTS
+    slots: SlotPool | None = None  # None if the server assigns them itself
     can_chat: bool = True
 
 
 class ServerRequest:
-    """Holds the slot whose cached prompt best matches `text` while its `with` block runs. With None, the server chooses the slot."""
+    """One request's slot, which it holds from `take_slot` to the end of the `with` block. Set `call` once the request is sent."""
 
-    def __init__(self, client: UpstreamClient, traits: ServerTraits, text: str | None) -> None:
+    def __init__(self, client: UpstreamClient, traits: ServerTraits) -> None:
         self._client = client
         self._traits = traits
-        self._slot = NO_SLOTS if text is None else traits.slots.take(text)
+        self._slot: SlotLease | None = None
         self._max_bytes = 0
         self.call: Call[Any] | None = None
-        self.has_kv_cache = False  # one was restored
+        self.has_kv_cache = False  # that of a migrated request was restored
         self.is_exporting = False  # the request must stop and call `export`
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._slot.release()
+        if self._slot is not None:
+            parser = None if self.call is None else self.call.parser
+            self._slot.release(None if parser is None or not (parser.timings or parser.events) else parser.timings or {})
+
+    async def take_slot(self, text: bytes | None, origin: Origin, resume: Resume | None = None) -> None:
+        """Take the best slot for the prompt `text`, with the KV cache of its conversation or migration. See `SlotPool.take`."""
+        if (slots := self._traits.slots) is not None:
+            kv_cache = () if resume is None or resume.state is None or not slots.can_export else resume.state.take(self._traits.fingerprint)
+            self._slot = await self._client.wait(slots.take(text, origin))
+            self.has_kv_cache = bool(kv_cache) and await self._client.wait(self._slot.restore(kv_cache))
 
     @property
     def fields(self) -> Mapping[str, object]:
         """The request body fields that select the slot and the LoRA adapter."""
-        adapter = self._client.server.fields
-        return self._slot.request_fields if adapter is None else {**self._slot.request_fields, **adapter}
-
-    async def restore(self, resume: Resume | None) -> None:
-        """Restore the KV cache that came with a migrated request, if it fits this server. Raises EngineFailed."""
-        kv_cache = () if resume is None or resume.state is None else resume.state.take(self._traits.fingerprint)
-        self.has_kv_cache = bool(kv_cache) and await self._client.wait(self._slot.restore(kv_cache))
+        adapter = self._client.server.fields or {}
+        return adapter if self._slot is None else {**self._slot.request_fields, **adapter}
 
     @property
     def exporter(self) -> Callable[[int], None] | None:
         """The value of `PrefillDone.request_export`."""
-        return self._request_export if self._traits.slots.can_export else None
+        return self._request_export if self._traits.slots is not None and self._traits.slots.can_export else None
 
     def _request_export(self, max_bytes: int) -> None:
         self.is_exporting, self._max_bytes = True, max_bytes
@@ -62,8 +66,8 @@ class ServerRequest:
             self.call.exchange.wake()
 
     async def export(self, tokens: int) -> Exported:
-        """Export the slot's KV cache, of about `tokens` tokens, after the call has been closed. Raises EngineFailed."""
-        kv_cache = await self._client.wait(self._slot.export_kv_cache(tokens, self._max_bytes))
+        """Export the slot's KV cache, of about `tokens` tokens, after the call has been closed."""
+        kv_cache = () if self._slot is None else await self._client.wait(self._slot.export_kv_cache(tokens, self._max_bytes))
         return Exported(KvCache(self._traits.fingerprint, kv_cache) if kv_cache else None)
 
 

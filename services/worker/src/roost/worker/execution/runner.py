@@ -239,7 +239,7 @@ def _engine_input(request: GenerationRequest, spec: ModelSpec) -> Input | Upstre
         return request.engine_input
     if engine_kind(spec.engine).routes is None:
         raise NotServedHere(f"{spec.name} runs on the {spec.engine} engine, which has no HTTP server", "call Generate")
-    return UpstreamBody(request.http, request.model, spec)
+    return UpstreamBody(request.http, request.model, spec, request.origin)
 
 
 async def _attach_kv_cache(resume: Resume | None, state: PendingKvCache | None) -> Resume | None:

@@ -16,6 +16,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.reporting.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
+from roost.worker.engines.upstream.slots import Origin
 from roost.worker.requests.resume_point import NOTHING_GENERATED, Generated
 
 MAX_TEMPERATURE = 2.0
@@ -91,6 +92,11 @@ class GenerationRequest(SamplingParams):
         return self.chat or self.embedding or self.prompt
 
     @property
+    def origin(self) -> Origin:
+        """Whose KV caches the request may use, and where its conversation may be."""
+        return Origin("" if self.tenant is None else self.tenant.name, self.cache_peer)
+
+    @property
     def is_resumable(self) -> bool:
         """Whether the caller allows another worker to resume this generation."""
         return bool(self.generation_id) and self.resume_policy is not ResumePolicy.NEVER
@@ -120,7 +126,8 @@ class GenerationRequest(SamplingParams):
             )
         params = {name: getattr(self, name) for name in _SAMPLING_FIELDS}
         params.update(top_p=self.top_p or 1.0, repeat_penalty=self.repeat_penalty or 1.0)
-        return Sampling(max_tokens, request_id=self.request_id, max_tokens_is_explicit=self.max_tokens > 0 or self.chat is None, **params)
+        is_explicit = self.max_tokens > 0 or self.chat is None
+        return Sampling(max_tokens, self.request_id, is_explicit, self.origin, **params)
 
 
 def _check_prompt(prompt: str) -> None:

@@ -32,6 +32,7 @@ PLACEHOLDERS: Final = (
     "max_adapters",
     "batch_adapters",
     "max_lora_rank",
+    "slot_folder",
     "brace",
 )
 
@@ -39,6 +40,9 @@ PLACEHOLDERS: Final = (
 _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{([a-z_]+)\}")
 _ENV: Final = "env."
 _AMD_VARIABLES: Final = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
+_SLOT_FLAGS: Final = frozenset(
+    {"--slot-save-path", "--parallel", "-np", "--kv-unified", "-kvu", "--embedding", "--embeddings", "--reranking", "--rerank"}
+)
 _BATCH_FLAG: Final = re.compile(r" (?:--max[-_]num[-_]seqs|--max-running-requests)[ =](\d{1,9})(?= |$)")  # vLLM's and SGLang's
 _COPIES_FLAG: Final = re.compile(r" (?:--data[-_]parallel[-_]size|--dp-size|-dp)[ =]")  # each copy has a batch of its own
 
@@ -133,6 +137,12 @@ def sleeps(spec: ModelSpec) -> bool:
     return bool(spec.options.get("sleep") and spec.gpu_setup and spec.gpu_setup.devices and not spec.gpu_setup.is_unified)
 
 
+def has_managed_slots(spec: ModelSpec) -> bool:
+    """Return whether the worker chooses the server's slots and saves them. A server in a container could not reach the slot folder."""
+    flags = {word.partition("=")[0] for word in spec.args}
+    return bool(preset_of(spec).slot_args and spec.source) and not (spec.command or spec.stop_command or flags & _SLOT_FLAGS)
+
+
 def uses_store(spec: ModelSpec) -> bool:
     """Return whether the worker supplies the model's files to the server that it launches, rather than the server downloading them."""
     return spec.engine == COMMAND and bool(spec.source) and (preset_of(spec).needs_gguf or not is_hub_repository(spec.source))
@@ -144,13 +154,13 @@ def template_of(spec: ModelSpec) -> CommandLine:
     context_args = preset.context_args if spec.context_tokens else ""
     gpu_args = preset.gpu_args if spec.gpu_setup and spec.gpu_setup.devices else ""
     sleep_args, sleep_env = (preset.sleep_args, preset.sleep_env) if sleeps(spec) else ("", {})
+    slot_args = preset.slot_args if has_managed_slots(spec) else ""
     lora_args, lora_env = (preset.adapters.args, preset.adapters.env) if spec.has_adapters and preset.adapters else ("", ())
     file = (
         preset.pinned_file if is_hub_repository(spec.source) and hub_file(spec.source).revision != "main" and not spec.command else "{file}"
     )
-    preset_words = (
-        f"{preset.command.replace('{file}', file)} {_default_args(spec)} {context_args} {gpu_args} {sleep_args} {lora_args}".split()
-    )
+    parts = (preset.command.replace("{file}", file), _default_args(spec), context_args, gpu_args, sleep_args, lora_args, slot_args)
+    preset_words = " ".join(parts).split()
     command = [*(spec.command or preset_words), *spec.args]
     if "program" in options:
         command[:1] = [str(options["program"])]

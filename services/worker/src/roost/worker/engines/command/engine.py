@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from os import defpath, pathsep
 from pathlib import Path
 from typing import Final
@@ -24,10 +25,13 @@ from roost.cluster.fingerprints import WEIGHTS
 from roost.cluster.model_spec import GpuSetup
 from roost.cluster.models.sources import hub_file
 from roost.relay.stream_rules import CONTINUES_BY_OWNER, Continues
+from roost.worker.conversations.slots import ServerSlots
+from roost.worker.conversations.store import SlotFolder
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.command_line import (
     CommandLine,
     batch_size,
+    has_managed_slots,
     host_of,
     preset_of,
     root_url_of,
@@ -48,7 +52,7 @@ from roost.worker.engines.command.startup import wait_ready, watch_downloads
 from roost.worker.engines.context import EngineContext
 from roost.worker.engines.gguf.engine import checkpoints_of, keeps_windows_only
 from roost.worker.engines.gguf.header import BadGguf, read_shape, shards_of
-from roost.worker.engines.gguf.memory import estimate_server_memory
+from roost.worker.engines.gguf.memory import estimate_server_memory, token_bytes
 from roost.worker.engines.interface import UnloadFailed
 from roost.worker.engines.managed.control_api import ControlApi
 from roost.worker.engines.managed.endpoints import SERVER_ENDPOINTS
@@ -139,13 +143,17 @@ class CommandEngine:
         with ExitStack() as port_lock:
             port, key = reserve_port(spec, port_lock), secrets.token_urlsafe(KEY_BYTES)
             template = template_of(spec)
-            line = template.filled(self._values(spec, file, port, key))
+            folder = self._slot_folder(spec, template, port_lock)
+            line = template.filled({**self._values(spec, file, port, key), "slot_folder": str(folder and folder.path)})
             has_key = any(name == "key" for _, name in template.placeholders())
             headers = authorization(spec, self._context.environment) or ({"Authorization": f"Bearer {key}"} if has_key else {})
             server = Server.of(spec, f"{root_url_of(spec, port)}/v1#{line.served_name}")
             server = replace(server, check_timeout_s=float(spec.options.get("check_timeout_s", DEFAULT_CHECK_TIMEOUT_S)), lists_all=False)
             client = new_client(spec, server, headers)
             try:
+                slots, slots_fingerprint = await self._slots(spec, file, folder, server, client)
+                if slots is not None:
+                    port_lock.callback(slots.close)
                 process, listed = await self._start(spec, line, server, client)
             except BaseException:
                 await client.aclose()
@@ -153,19 +161,54 @@ class CommandEngine:
             endpoints = SERVER_ENDPOINTS[preset_of(spec).sleep_endpoints] if sleeps(spec) else None
             sleep_calls = None if endpoints is None else SleepCalls(spec.name, endpoints, ControlApi(server, endpoints.needs, client))
             watch = ServerWatch(server, client, TtftLimit(), MIN_STALL_S)
-            started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls)
+            started = StartedServer(process, port, port_lock.pop_all(), FreezeCheck(server, client, watch), sleep_calls, slots=slots)
         self._context.on_context(spec, listed.context_tokens)
         fingerprint = f"engine={spec.preset or spec.engine};{WEIGHTS}={spec.source or spec.name}"
         dialect = Completions(server, fingerprint, CONTINUES_BY_OWNER.get(listed.owner, Continues.NOTHING))
         pool = ConnectionPool(server.base_url, tuple((name.lower(), value) for name, value in headers.items()))
+        slot_pool = None if slots is None else slots.pool(slots_fingerprint, can_export=False)  # `fingerprint` lacks the weights' hash
         batched = replace(spec, max_parallel=batch_size(spec, line))
-        upstream = OpenAIModel(batched, replace(server, owner=listed.owner), client, dialect, pool=pool, watch=watch)
+        upstream = OpenAIModel(
+            batched,
+            replace(server, owner=listed.owner),
+            client,
+            dialect,
+            slots=slot_pool,
+            pool=pool,
+            watch=watch,
+        )
         if spec.has_adapters and (lora := preset_of(spec).adapters) is not None:
             calls = AdapterCalls(lora, ControlApi(server, lora.args, client), upstream, _max_adapters(spec))
             started = replace(started, adapter_calls=calls)
         model = CommandModel(spec, upstream, started, partial(self._context.on_memory, spec), partial(self._ended, spec, time.monotonic()))
         self._models = {known for known in self._models if known.is_open} | {model}
         return model
+
+    def _slot_folder(self, spec: ModelSpec, template: CommandLine, held: ExitStack) -> SlotFolder | None:
+        """Create the folder for `{slot_folder}`, if the command has it. `held` removes it. Raises ModelLoadFailed."""
+        if not any(name == "slot_folder" for _, name in template.placeholders()):
+            return None
+        try:
+            folder = self._context.conversations.new_folder()
+        except OSError as error:
+            raise ModelLoadFailed(spec.name, f"cannot create a folder for its KV caches: {error}") from error
+        held.callback(folder.close)
+        return folder
+
+    async def _slots(
+        self, spec: ModelSpec, file: Path | None, folder: SlotFolder | None, server: Server, client: httpx.AsyncClient
+    ) -> tuple[ServerSlots | None, str]:
+        """Return the slots of a llama.cpp server whose conversations the worker saves, and the fingerprint of their KV caches."""
+        if file is None or folder is None or not has_managed_slots(spec) or not self._context.conversations.budget_bytes:
+            return None, ""
+        try:
+            size = token_bytes(await asyncio.to_thread(read_shape, file), ("f16", "f16"))
+        except (OSError, BadGguf):  # the server will say what is wrong
+            return None, ""
+        settings = sha256(repr((spec.args, sorted(spec.options.items()))).encode(errors="replace")).hexdigest()[:16]
+        fingerprint = f"engine={spec.preset};settings={settings};{WEIGHTS}={await self._context.files.sha256_of(spec, file)}"
+        store, count = self._context.conversations, spec.max_parallel
+        return ServerSlots(spec.name, store, folder, client, root_url=server.root_url, count=count, token_bytes=size), fingerprint
 
     async def _start(
         self, spec: ModelSpec, line: CommandLine, server: Server, client: httpx.AsyncClient

@@ -11,6 +11,7 @@ from typing import Final
 from roost.cluster.catalogue import ModelSpec
 from roost.cluster.errors import EngineFailed, RoostError
 from roost.cluster.model_spec import AdapterFile
+from roost.worker.conversations.slots import ServerSlots
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.command.adapter_calls import AdapterCalls
 from roost.worker.engines.command.freeze_check import FreezeCheck
@@ -37,6 +38,7 @@ class StartedServer:
     freeze_check: FreezeCheck
     sleep_calls: SleepCalls | None = None  # None without sleep mode
     adapter_calls: AdapterCalls | None = None  # None unless it was started with LoRA enabled
+    slots: ServerSlots | None = None  # None unless the worker saves its conversations
 
 
 class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
@@ -148,6 +150,13 @@ class CommandModel(WrappedModel, ServesAdapters, ServerOwner):
 
     async def close(self) -> None:
         """Stop the server. Raises UnloadFailed if a process survives SIGKILL, as one that is stuck in a driver does."""
+        try:
+            if self._server.slots is not None and self.is_open and not (self._why_lost or self._process.ended.done()):
+                await self._server.slots.save_idle()
+        finally:
+            await self._stop()
+
+    async def _stop(self) -> None:
         await self._upstream.close()
         if not await self._process.stop():
             raise UnloadFailed("a process of its server cannot be killed", is_usable=False)

@@ -41,6 +41,7 @@ class Preset:
     - `command`: the program and its arguments, separated by spaces. `context_args` are added if the entry has a context length.
     - `default_args`; `fit_context_args` without a context length; `cpu_args` on the CPU: added unless the entry's `args` name a
       `--config` file, which they would override.
+    - `slot_args`: added so that the worker can save and restore conversations, unless the entry changes the server's slots itself.
     - `gpu_args`: added if the model runs on GPUs. With `can_split`, a model that is too large for one GPU gets several.
     - `sleep_endpoints`: names the server's sleep and wake endpoints in `SERVER_ENDPOINTS`. `sleep_args` and `sleep_env` enable them.
     - `adapters`: how the server loads LoRA adapters; None if it cannot.
@@ -58,6 +59,7 @@ class Preset:
     default_args: str = ""
     fit_context_args: str = ""
     cpu_args: str = ""
+    slot_args: str = ""
     gpu_args: str = ""
     can_split: bool = False
     env: Mapping[str, str] = field(default_factory=dict)
@@ -82,6 +84,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         command="llama-server --model {file} --host {host} --port {port} --alias {name} --parallel {parallel} --threads {threads} "
         "--jinja --no-warmup",
         context_args="--ctx-size {total_context}",
+        slot_args="--slot-save-path {slot_folder}",
         gpu_args="--n-gpu-layers {gpu_layers} --tensor-split {gpu_split}",
         # The prompt cache in host memory would grow by up to 8 GiB. Versions that lack a variable ignore it, unlike a flag.
         env={"LLAMA_API_KEY": "{key}", "LLAMA_ARG_CACHE_RAM": "0", "LLAMA_ARG_FIT": "off"}

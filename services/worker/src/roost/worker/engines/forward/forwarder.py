@@ -9,7 +9,7 @@ from typing import Final
 from roost.cluster.errors import EngineFailed, InvalidField, NotServedHere
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.messages import PRIVATE_RESPONSE_HEADERS, Headers, HttpChunk, HttpRequest, header_of
-from roost.relay.routes import COMPLETIONS, ModelIn, StreamFormat, Task
+from roost.relay.routes import CHAT, COMPLETIONS, MESSAGES, ModelIn, StreamFormat, Task
 from roost.relay.stream_rules import server_continues
 from roost.worker.engines.forward.response_relay import ResponseRelay, packed_embeddings
 from roost.worker.engines.forward.server_quirks import quirk_fields, relay_for
@@ -18,11 +18,9 @@ from roost.worker.engines.server_request import ServerRequest, ServerTraits, sta
 from roost.worker.engines.upstream.client import Call, UpstreamClient
 from roost.worker.engines.upstream.errors import relayed_error
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.slots import NO_SLOTS
 from roost.worker.engines.upstream.sse import StreamBroken, prompt_reuse, prompt_token_s
 
 CHUNK_BYTES: Final = 1024 * 1024  # of a message to the gateway
-SLOT_PROMPT_BYTES: Final = 256 * 1024  # compared to find the slot that has a prompt's prefix cached
 _FINISH_REASONS: Final = {reason.value: reason for reason in FinishReason}
 
 
@@ -41,7 +39,7 @@ class Forwarder:
         if resume is not None and not (can_continue and resume.first_index < (request.max_tokens or math.inf)):
             resume = None
         async with self._client:
-            with ServerRequest(self._client, self._traits, self._slot_text(request)) as running:
+            with ServerRequest(self._client, self._traits) as running:
                 call = running.call = await self._start(request, request_id, resume, running)
                 relay, has_started = call.parser, False
                 with call:
@@ -63,14 +61,10 @@ class Forwarder:
                 if running.is_exporting and not (relay.is_over or relay.is_whole):
                     yield await running.export(len(request.http.body) // 4 + relay.events)
                     return
-            for chunk in await self._final_chunks(request, call):
+                rest = await self._final_chunks(request, call)
+            for chunk in rest:
                 yield chunk
         yield _finished(relay, resume)
-
-    def _slot_text(self, request: UpstreamBody) -> str | None:
-        """Return the text by which to choose the request's slot, or None to leave that to the server."""
-        takes_slot = self._traits.slots is not NO_SLOTS and request.route.stream is StreamFormat.OPENAI and request.is_one_generation
-        return request.prompt_start(SLOT_PROMPT_BYTES) if takes_slot else None
 
     async def _start(self, request: UpstreamBody, request_id: str, resume: Resume | None, running: ServerRequest) -> Call[ResponseRelay]:
         """Send the request, or find the call that its earlier attempt left."""
@@ -79,7 +73,11 @@ class Forwarder:
             raise InvalidField("messages", NO_CHAT_TEMPLATE)
         quirks = quirk_fields(request, self._spec.preset, server.owner)
         relay = relay_for(request, self._spec, server.owner)
-        await running.restore(resume)
+        if (slots := self._traits.slots) is not None and route.task is not Task.TOKENIZE:
+            if route is MESSAGES and slots.saves:  # the gateway then sends a chat
+                raise NotServedHere(f"llama.cpp cannot select a slot on {MESSAGES.path}", f"forward to {CHAT.path}")
+            takes_one = route.stream is StreamFormat.OPENAI and request.is_one_generation
+            await running.take_slot(request.prompt_text() if takes_one else None, request.origin, resume)
         body = request.encode(server.model, {**running.fields, **quirks}, None if resume is None else (resume.text, resume.first_index))
         key = request_id, body
         call: Call[ResponseRelay] = self._client.reattach(key) or self._client.call(

@@ -129,14 +129,12 @@ def main() -> int:
             pipe.send({"gpus": json.dumps(list_gpus())})
             command = pipe.first()
         try:
-            files = pipe.receive_files(get_int(command, "files"))
             command = with_cpu_batch_size(command)
             server = xllamacpp.Server(parameters_of(command))
         except (ValueError, RuntimeError, OSError, MemoryError) as error:
             pipe.send({"is": "load_failed", "why": str(error)})
             return 1
-        known: Message = {"files": " ".join(map(str, files)), "fingerprint": fingerprint_of(command)}
-        pipe.send({"is": "ready", "address": server.listening_address, **known})
+        pipe.send({"is": "ready", "address": server.listening_address, "fingerprint": fingerprint_of(command)})
         while True:
             for _ in pipe.receive(wait=True):
                 pass  # the worker sends no further frames

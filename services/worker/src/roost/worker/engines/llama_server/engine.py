@@ -20,8 +20,11 @@ from roost.cluster.catalogue import ModelSpec
 from roost.cluster.chat import Prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, ModelLoadFailed, NotServedHere, RoostError
+from roost.cluster.fingerprints import ADAPTER
 from roost.cluster.model_spec import LLAMA_SERVER, AdapterFile
 from roost.relay.routes import CHAT, MESSAGES
+from roost.worker.conversations.slots import ServerSlots
+from roost.worker.conversations.store import ConversationStore, SlotFolder
 from roost.worker.engines.adapter_model import NO_ADAPTERS, AdapterModel, ServesAdapters
 from roost.worker.engines.context import DEFAULT_STALL_TIMEOUT_S, EngineContext, FileSource
 from roost.worker.engines.gguf.cache_layout import has_recurrent_layers
@@ -31,7 +34,6 @@ from roost.worker.engines.gguf.installed import PACKAGES, SERVER_MISSING
 from roost.worker.engines.gguf.memory import token_bytes
 from roost.worker.engines.interface import Events, Resume, Sampling
 from roost.worker.engines.llama_server.pooling import choose_pooling
-from roost.worker.engines.llama_server.slots import FOLDER, AdapterSlots, SlotMemory
 from roost.worker.engines.logs import ModelLogs
 from roost.worker.engines.openai.dialects import LlamaServer
 from roost.worker.engines.openai.model import OpenAIModel
@@ -43,7 +45,6 @@ from roost.worker.engines.upstream.client import ServerOwner
 from roost.worker.engines.upstream.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
-from roost.worker.engines.upstream.slots import SlotPool
 
 KEY_BYTES: Final = 32
 MAX_WAIT_S: Final = 3600.0  # for one token; the stall detector handles hangs
@@ -64,12 +65,16 @@ def adapter_fields(index: int | None) -> Mapping[str, object]:
 class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
     """A model served by a llama-server child process, accessed through an OpenAI-compatible client."""
 
-    def __init__(self, spec: ModelSpec, *, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher) -> None:
+    def __init__(
+        self, spec: ModelSpec, store: ConversationStore, *, stall_timeout_s: float, logs: ModelLogs | None, launcher: ChildLauncher
+    ) -> None:
         self._spec = spec
         self._process = ModelProcess(spec, self, launcher, stall_timeout_s=stall_timeout_s, logs=logs or ModelLogs())
         self._client: httpx.AsyncClient | None = None
         self._upstream: OpenAIModel | None = None
-        self._memory: SlotMemory | None = None
+        self._store = store
+        self._folder: SlotFolder | None = None
+        self._slots: ServerSlots | None = None
         self._adapter_models: dict[AdapterFile, OpenAIModel] = {}
         self._loaded_adapters = NO_ADAPTERS
         self.rejected_adapters: Mapping[AdapterFile, str] = {}  # those that the server could not start with, and why
@@ -92,11 +97,11 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         except (ValueError, OSError) as error:
             raise ModelLoadFailed(self._spec.name, f"{path}: {error}") from error
         try:
-            self._memory = memory = SlotMemory(0 if "pooling" in self._spec.options else self._spec.max_parallel)
+            self._folder = folder = self._store.new_folder()
         except OSError as error:
-            raise ModelLoadFailed(self._spec.name, f"cannot create the files for KV cache transfer: {error}") from error
-        command = {**_load_command(self._spec, path, threads, key, pooling), "is_recurrent": has_recurrent_layers(header)}
-        ready = await self._process.open(command, sha256, memory.files)
+            raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
+        found = {"slot_folder": f"{folder.path}/", "is_recurrent": has_recurrent_layers(header)}
+        ready = await self._process.open({**_load_command(self._spec, path, threads, key, pooling), **found}, sha256)
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
@@ -108,16 +113,19 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
         server = replace(Server.of(self._spec, source=f"{address}/v1#{self._spec.name}"), timeout_s=MAX_WAIT_S)
         can_chat = bool(self._spec.options.get("chat_template") or header.metadata.get(CHAT_TEMPLATE))
         dialect = LlamaServer(server, get_str(ready, "fingerprint"), header.vocabulary, can_chat=can_chat)
-        memory.connect(self._client, address, token_bytes(header, cache_types_of(self._spec)), get_str(ready, "files").split())
-        pool = ConnectionPool(address, (("authorization", f"Bearer {key}"),))
-        slots: SlotPool = memory
-        if files := self._spec.adapter_files:
-            server, slots = replace(server, fields=adapter_fields(None)), AdapterSlots(memory, chr(0), adapter_fields(None))
+        pool, files = ConnectionPool(address, (("authorization", f"Bearer {key}"),)), self._spec.adapter_files
+        if files:
+            server = replace(server, fields=adapter_fields(None))
+        if "pooling" not in self._spec.options:
+            size, count = token_bytes(header, cache_types_of(self._spec)), self._spec.max_parallel
+            self._slots = ServerSlots(self._spec.name, self._store, folder, self._client, root_url=address, count=count, token_bytes=size)
+        slots = None if self._slots is None else self._slots.pool(dialect.fingerprint, server.fields)
         self._upstream = OpenAIModel(self._spec, server, self._client, dialect, slots=slots, pool=pool)
         self._upstream.set_owner(self)
         for index, file in enumerate(files):
             fields = adapter_fields(index)
-            self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, AdapterSlots(memory, chr(index + 1), fields))
+            slots = None if self._slots is None else self._slots.pool(f"{dialect.fingerprint};{ADAPTER}={file.digest}", fields)
+            self._adapter_models[file] = self._upstream.with_adapter(file.digest, fields, slots)
         self._loaded_adapters = {file.name: file for file in files} or NO_ADAPTERS
 
     @property
@@ -162,11 +170,17 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             raise self._process.failure() from error
 
     async def close(self) -> None:
-        await super().close()
-        if self._client is not None:
-            await self._client.aclose()
-        if self._memory is not None:
-            self._memory.close()
+        try:
+            if self._slots is not None and self.is_open:
+                await self._slots.save_idle()
+        finally:
+            if self._slots is not None:
+                self._slots.close()
+            await super().close()
+            if self._client is not None:
+                await self._client.aclose()
+            if self._folder is not None:
+                self._folder.close()
 
     # --- ProcessClient ---
 
@@ -192,7 +206,6 @@ def _load_command(spec: ModelSpec, path: Path, threads: int, key: str, pooling: 
         "mmproj": str(projector_of(spec, path) or ""),
         "adapters": json.dumps([file.path for file in spec.adapter_files]),
         "key": key,
-        "slot_folder": FOLDER,
         "parallel": spec.max_parallel,
         "context_tokens": spec.context_tokens,
         "batch_tokens": batch_tokens_of(spec),
@@ -218,11 +231,18 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
     missing = SERVER_MISSING
 
     def __init__(
-        self, files: FileSource, *, threads: int = 1, stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S, logs: ModelLogs | None = None
+        self,
+        files: FileSource,
+        *,
+        threads: int = 1,
+        stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S,
+        logs: ModelLogs | None = None,
+        conversations: ConversationStore | None = None,
     ) -> None:
         super().__init__(files, ChildLauncher(_CHILD, _MALLOC_SETTINGS), threads=threads)
         self._stall_timeout_s = stall_timeout_s
         self._logs = logs
+        self._conversations = conversations or ConversationStore()
         self._rejected: dict[str, dict[AdapterFile, str]] = {}  # by base model, so that only its first start pays for the search
 
     async def load(self, spec: ModelSpec) -> LlamaServerModel:
@@ -258,9 +278,15 @@ class LlamaServerEngine(GgufEngine[LlamaServerModel]):
         return ""
 
     def _model(self, spec: ModelSpec) -> LlamaServerModel:
-        return LlamaServerModel(spec, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher)
+        return LlamaServerModel(spec, self._conversations, stall_timeout_s=self._stall_timeout_s, logs=self._logs, launcher=self._launcher)
 
 
 def create(context: EngineContext) -> LlamaServerEngine:
     """Create the engine for a worker."""
-    return LlamaServerEngine(context.files, threads=context.threads, stall_timeout_s=context.stall_timeout_s, logs=context.logs)
+    return LlamaServerEngine(
+        context.files,
+        threads=context.threads,
+        stall_timeout_s=context.stall_timeout_s,
+        logs=context.logs,
+        conversations=context.conversations,
+    )

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from roost.cluster.chat import Chat, Prompt, text_of_prompt
+from roost.cluster.chat import Chat, Prompt
 from roost.cluster.embedding import Embedding
 from roost.cluster.errors import EngineFailed, InvalidField
 from roost.cluster.model_spec import ModelSpec
@@ -35,9 +35,17 @@ from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
 from roost.worker.engines.upstream.client import Call, P, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
+from roost.worker.engines.upstream.slots import Origin
 from roost.worker.engines.upstream.sse import StreamParser
 
 _END: Final = Chunk(is_done=True)
+_EMBEDDING_ORIGIN: Final = Origin("(embeddings)")  # no tenant can have this name
+
+
+def _slot_text(prompt: Prompt) -> bytes:
+    """Return the text by which to find a KV cache of a similar prompt."""
+    parts = [f"{one.role}\0{one.content}{one.more}\0" for one in prompt.messages] if isinstance(prompt, Chat) else [prompt]
+    return "".join(parts).encode(errors="replace")
 
 
 class _Generation(ChunkParser):
@@ -106,8 +114,8 @@ class Generator:
             yield Finished(FinishReason.LENGTH)
             return
         async with client:
-            with ServerRequest(client, self._traits, text_of_prompt(prompt)) as running:
-                await running.restore(resume)
+            with ServerRequest(client, self._traits) as running:
+                await running.take_slot(_slot_text(prompt), sampling.origin, resume)
                 while True:
                     call = running.call = self._start(prompt, sampling, _Generation(client.name, request, sampling, resume), running)
                     run = call.parser
@@ -154,16 +162,18 @@ class Generator:
         client, key, whole = self._client, (request_id, embedding), None
         body = embedding_body(client.server.model, embedding)
         async with client:
-            while whole is None or not self._is_accepted(EMBEDDINGS, body, whole):
-                parser = StreamParser(EMBEDDINGS.stream)
-                call = client.reattach(key) or self._send(EMBEDDINGS, body, client.server.fields or {}, request_id, parser)
-                call.park_key, call.may_stall = key, True
-                with call:
-                    while not call.is_ended:
-                        await call.read()
-                        if call.is_stalled:
-                            yield stalled(client)
-                whole = call.result() or (200, (), b"")
+            with ServerRequest(client, self._traits) as running:
+                await running.take_slot(None, _EMBEDDING_ORIGIN)
+                while whole is None or not self._is_accepted(EMBEDDINGS, body, whole):
+                    parser = StreamParser(EMBEDDINGS.stream)
+                    call = client.reattach(key) or self._send(EMBEDDINGS, body, running.fields, request_id, parser)
+                    call.park_key, call.may_stall = key, True
+                    with call:
+                        while not call.is_ended:
+                            await call.read()
+                            if call.is_stalled:
+                                yield stalled(client)
+                    whole = call.result() or (200, (), b"")
             try:
                 tokens, prompt_tokens = read_embeddings(whole[2], len(embedding.inputs))
             except ValueError as error:

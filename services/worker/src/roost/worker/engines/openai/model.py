@@ -20,7 +20,7 @@ from roost.worker.engines.upstream.httpx_sender import HttpxSender
 from roost.worker.engines.upstream.pool import ConnectionPool
 from roost.worker.engines.upstream.request_body import UpstreamBody
 from roost.worker.engines.upstream.server import Server
-from roost.worker.engines.upstream.slots import NO_SLOTS, SlotPool
+from roost.worker.engines.upstream.slots import SlotPool
 from roost.worker.engines.upstream.watch import ServerWatch
 
 
@@ -37,7 +37,7 @@ class OpenAIModel:
         client: httpx.AsyncClient,
         dialect: Dialect | None = None,
         *,
-        slots: SlotPool = NO_SLOTS,
+        slots: SlotPool | None = None,
         pool: ConnectionPool | None = None,
         watch: ServerWatch | None = None,
     ) -> None:
@@ -67,7 +67,7 @@ class OpenAIModel:
         """Have `owner` diagnose the failures of this model, and of the adapters that are added later."""
         self._upstream.owner = owner
 
-    def with_adapter(self, digest: str, fields: Mapping[str, object], slots: SlotPool = NO_SLOTS) -> OpenAIModel:
+    def with_adapter(self, digest: str, fields: Mapping[str, object], slots: SlotPool | None = None) -> OpenAIModel:
         """Return a client for a LoRA adapter of this model, on the same connections. `fields` select the adapter in each request body."""
         base = self._upstream.server
         server = replace(base, model=str(fields.get("model", base.model)), fields=fields)

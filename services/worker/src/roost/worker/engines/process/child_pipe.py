@@ -6,12 +6,11 @@ import contextlib
 import fcntl
 import os
 import select
-import socket
 import sys
 from collections.abc import Iterator
 from typing import Final
 
-from roost.worker.engines.process.frames import FILE_SOCKET, FILES_PER_MESSAGE, FrameReader, Message, encode
+from roost.worker.engines.process.frames import FrameReader, Message, encode
 
 READ_BYTES: Final = 1024 * 1024
 PIPE_BYTES: Final = 1024 * 1024  # Linux's unprivileged maximum; moves a large KV cache with fewer context switches
@@ -48,17 +47,6 @@ class Pipe:
         while True:
             for message in self.receive(wait=True):
                 return message
-
-    def receive_files(self, count: int) -> list[int]:
-        """Take `count` file descriptors that the worker has sent, and return their numbers here. Raises OSError."""
-        files: list[int] = []
-        with socket.socket(fileno=int(os.environ[FILE_SOCKET])) as file_socket:
-            while len(files) < count:
-                _, received, _, _ = socket.recv_fds(file_socket, 1, FILES_PER_MESSAGE)
-                if not received:
-                    raise OSError(f"received {len(files)} of {count} file descriptors from the worker")
-                files += received
-        return files
 
     def send(self, message: Message) -> None:
         """Write a message, blocking while the pipe is full. Raises BrokenPipeError if the worker is gone."""

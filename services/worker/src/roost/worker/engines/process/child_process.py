@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
-import socket
 import subprocess
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -15,7 +14,7 @@ from typing import Final
 
 import psutil
 
-from roost.worker.engines.process.frames import FILE_SOCKET, FILES_PER_MESSAGE, BadFrame, FrameReader, Message, encode
+from roost.worker.engines.process.frames import BadFrame, FrameReader, Message, encode
 
 PROC: Final = Path("/proc")
 STDERR_LINES: Final = 12
@@ -52,9 +51,8 @@ class ChildProcess:
     handlers of gRPC and other threaded libraries in the child, where they can crash.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes], file_socket: socket.socket) -> None:
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
-        self._file_socket = file_socket
         self._receive: Callable[[Message], None] = lambda _: None
         self._died: Callable[[str], None] = lambda _: None
         self._log: Callable[[bytes], None] = lambda _: None
@@ -69,25 +67,22 @@ class ChildProcess:
     ) -> ChildProcess:
         """Start `command` in its own session, so that only the worker receives Ctrl-C. Raises OSError.
 
-        The child inherits only `environment`, and a socket on which `send_files` passes file descriptors to it.
+        The child inherits only `environment`.
         """
         pipe = subprocess.PIPE
-        ours, theirs = socket.socketpair()
-        with theirs, ExitStack() as on_failure:
-            on_failure.callback(ours.close)
+        with ExitStack() as on_failure:
             process = subprocess.Popen(  # noqa: ASYNC220 - returns after exec; no shell
                 command,
                 stdin=pipe,
                 stdout=pipe,
                 stderr=pipe,
                 bufsize=0,
-                env={**environment, FILE_SOCKET: str(theirs.fileno())},
+                env=environment,
                 start_new_session=True,
-                pass_fds=(theirs.fileno(),),
             )
             on_failure.enter_context(process)  # closes the pipes and reaps the process
             on_failure.callback(process.kill)
-            child = cls(process, ours)
+            child = cls(process)
             child.report_to(receive, died)
             await child._connect()
             on_failure.pop_all()
@@ -118,11 +113,6 @@ class ChildProcess:
     @property
     def is_running(self) -> bool:
         return self._process.poll() is None
-
-    def send_files(self, files: Sequence[int]) -> None:
-        """Pass copies of open file descriptors to the child, which takes them with `Pipe.receive_files`. Raises OSError."""
-        for first in range(0, len(files), FILES_PER_MESSAGE):
-            socket.send_fds(self._file_socket, [b"f"], files[first : first + FILES_PER_MESSAGE])
 
     def send(self, message: Message) -> None:
         """Queue a message for the child. Drop it if the child has exited."""
@@ -182,7 +172,6 @@ class ChildProcess:
             await asyncio.sleep(EXIT_POLL_S)
         if self._stdin is not None and not self._stdin.is_closing():
             self._stdin.abort()
-        self._file_socket.close()
         summary = self.stderr_summary()
         self._died(f"its process {describe_exit(code)}{f': {summary}' if summary else ''}")
 

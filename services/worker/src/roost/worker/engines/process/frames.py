@@ -13,8 +13,6 @@ from typing import Final, cast
 from roost.cluster.limits import MAX_STATE_BYTES
 from roost.worker.engines.byte_chunks import ByteChunks, split_at
 
-FILE_SOCKET: Final = "ROOST_FILE_SOCKET"  # the child's variable with the number of the socket that carries file descriptors
-FILES_PER_MESSAGE: Final = 250  # Linux allows 253
 MAX_FRAME_BYTES: Final = 64 * 1024 * 1024 + MAX_STATE_BYTES  # a prompt is at most 8 MiB, and JSON escapes can take 6 bytes per character
 PAYLOAD: Final = "payload"
 

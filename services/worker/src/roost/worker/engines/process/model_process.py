@@ -7,7 +7,7 @@ once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable
 from typing import Final, Protocol, TypeVar
 
 from roost.cluster.catalogue import ModelSpec
@@ -79,10 +79,10 @@ class ModelProcess:
         if self._child is not None:
             self._child.send(message)
 
-    async def open(self, command: Message, sha256: Awaitable[str], files: Sequence[int] = ()) -> Message:
+    async def open(self, command: Message, sha256: Awaitable[str]) -> Message:
         """Start the child process, have it load the model, and return its "ready" message.
 
-        The child receives the load settings in `command` and the file descriptors in `files`. The weights' `sha256` is added to the reply's
+        The child receives the load settings in `command`. The weights' `sha256` is added to the reply's
         `fingerprint` field, which identifies the engine and weights. On failure, free all resources and raise ModelLoadFailed.
         """
         path = get_str(command, "path")
@@ -91,8 +91,7 @@ class ModelProcess:
             log = self._logs.begin_run(self._spec.name, self._spec.engine)
             self._child = await self._launcher.start(self._spec)
             self._child.report_to(self._on_message, self._on_lost, log.write)
-            self._child.send_files(files)
-            self._child.send({**command, "files": len(files)})
+            self._child.send(command)
             reply = await self._await_monitored(self._loaded, self._stall_timeout_s * LOAD_STALL_FACTOR)  # within --load-timeout
             if reply.get("is") != "ready":
                 raise ModelLoadFailed(self._spec.name, self._load_error(path, str(reply.get("why"))))

@@ -14,9 +14,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote, urlsplit
 
-import httpx
-
-from roost.cluster.errors import EngineFailed, InvalidField, RoostError, message_of
+from roost.cluster.errors import EngineFailed, InvalidField, RoostError
 from roost.cluster.model_spec import ModelSpec
 from roost.relay.messages import MAX_RESPONSE_BYTES, Headers, HttpRequest, header_of
 from roost.relay.routes import Route, StreamFormat, Task
@@ -263,12 +261,10 @@ class UpstreamClient:
         return Call(self, route, HttpRequest(path + self.server.request_query, http.body, headers, http.method, http.is_stream), parser)
 
     async def wait(self, side_call: Awaitable[T]) -> T:
-        """Await a management call that a request depends on, such as a KV cache restore. Raises EngineFailed."""
+        """Await a management call that a request depends on, such as a KV cache restore. A hang then counts as the server's."""
         self._side_calls += 1
         try:
             return await side_call
-        except httpx.HTTPError as error:
-            raise EngineFailed(self.name, f"the request to {self.server} failed: {message_of(error)}") from error
         finally:
             self._side_calls -= 1
 

@@ -19,6 +19,7 @@ from roost.relay.json_fields import Fields, is_set, join_object, raw, split_obje
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, MESSAGES, TOKENIZE, ModelIn, route_for
+from roost.worker.engines.upstream.slots import NO_ORIGIN, Origin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
@@ -30,10 +31,11 @@ _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 class UpstreamBody:
     """The JSON body of a request to a model server, validated against the model's configuration. Raises InvalidField or NotServedHere."""
 
-    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec) -> None:
+    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec, origin: Origin = NO_ORIGIN) -> None:
         if spec.base or spec.has_adapters:
             _decline_anthropic(spec, request.path)
         self.http = request
+        self.origin = origin
         self.route = route = route_for(spec, request.method, request.path)
         self.client_model = client_model  # the name by which the client asked, which may be an alias
         self._fields: Fields = {}
@@ -117,10 +119,9 @@ class UpstreamBody:
         last = value_of({"last": messages[-1]}, "last", dict) if messages else None
         return last if last and last.get("role") == "assistant" and not value_of(self._fields, "echo", bool) else {}
 
-    def prompt_start(self, max_bytes: int) -> str:
-        """Return the first `max_bytes` of each prompt field as JSON text, for finding the server slot that cached a similar prompt."""
-        parts = [memoryview(self._fields[name])[:max_bytes] for name in self.route.prompt_fields if name in self._fields]
-        return b"".join(parts).decode("latin-1")
+    def prompt_text(self) -> bytes:
+        """Return the prompt's fields as JSON text, for finding a KV cache of a similar prompt."""
+        return b"".join([memoryview(self._fields[name]) for name in self.route.prompt_fields if name in self._fields])
 
     def encode(self, model: str, extra: Mapping[str, object], sent: tuple[str, int] | None = None) -> bytes:
         """Serialize the request body for the model server, adding the fields in `extra`.

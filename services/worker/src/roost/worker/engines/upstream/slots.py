@@ -3,59 +3,48 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from roost.worker.engines.byte_chunks import ByteChunks
 
 
+class Origin(NamedTuple):
+    """The `tenant` whose KV caches a request may use, and the worker (`cache_peer`) that the scheduler thinks has its conversation."""
+
+    tenant: str = ""
+    cache_peer: str = ""
+
+
+NO_ORIGIN: Final = Origin()
+
+
 class SlotLease(Protocol):
-    """One request's exclusive use of a model server slot: one of the server's parallel sequences, with its own KV cache."""
+    """One request's use of a model server slot: one of the server's parallel sequences, with its own KV cache."""
 
     @property
     def request_fields(self) -> Mapping[str, object]:
-        """The request body fields that make the model server use this KV cache slot."""
+        """The request body fields that make the model server use this slot."""
 
     async def restore(self, kv_cache: ByteChunks) -> bool:
-        """Restore a KV cache that another server exported. Return whether that succeeded. Raises httpx.HTTPError."""
+        """Restore a KV cache that another server exported. Return whether that succeeded."""
 
     async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:
-        """Export this slot's KV cache, for another server to resume from. `tokens` is its estimated length.
+        """Export this slot's KV cache of about `tokens` tokens, for another server. Return () if that fails or it exceeds `max_bytes`."""
 
-        Return () if that fails or it exceeds `max_bytes`. Raises httpx.HTTPError.
-        """
-
-    def release(self) -> None:
-        """Free the slot."""
+    def release(self, timings: object) -> None:
+        """Free the slot. `timings` are the response's, {} if it had none, or None if the server sent no output."""
 
 
 class SlotPool(Protocol):
-    """The slots of one model server: its parallel sequences, each with its own KV cache."""
+    """The slots of a server that lets the worker choose among them."""
 
     @property
     def can_export(self) -> bool:
-        """Whether KV caches can be exported and restored."""
+        """Whether a running request's KV cache can migrate with it."""
 
-    def take(self, text: str) -> SlotLease:
-        """Reserve the free server slot whose cached prompt best matches the prompt `text`."""
+    @property
+    def saves(self) -> bool:
+        """Whether conversations are saved when they lose their slot."""
 
-
-class NoSlots:
-    """A no-op slot allocator, for model servers that assign requests to KV cache slots themselves."""
-
-    request_fields: Final[Mapping[str, object]] = {}
-    can_export: Final = False
-
-    async def restore(self, kv_cache: ByteChunks) -> bool:  # noqa: ARG002
-        return False
-
-    async def export_kv_cache(self, tokens: int, max_bytes: int) -> ByteChunks:  # noqa: ARG002
-        return ()
-
-    def release(self) -> None:
-        """Do nothing: the model server manages its KV cache slots itself, so none was reserved."""
-
-    def take(self, text: str) -> SlotLease:  # noqa: ARG002
-        return self
-
-
-NO_SLOTS: Final = NoSlots()
+    async def take(self, text: bytes | None, origin: Origin) -> SlotLease:
+        """Reserve the best slot for the prompt `text`, and bring its conversation into it. With None, the server chooses."""

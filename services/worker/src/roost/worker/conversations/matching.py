@@ -1,0 +1,96 @@
+"""Match a request to the KV caches that a worker has, and choose the llama-server slot to run it in. No IO.
+
+A match is judged by the request's text. It is only an estimate: the server compares tokens, so a wrong match costs a prefill, never text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+MIN_TOKENS: Final = 256  # a shorter prefill is too quick to be worth a file
+MIN_PREFIX_SHARE: Final = 0.1  # of a prompt; a shorter match does not justify overwriting another conversation
+MAX_TEXT_BYTES: Final = 2 * 1024 * 1024  # of each prompt, kept for matching
+
+
+class Owner(NamedTuple):
+    """Whom a KV cache belongs to. It is never used for another. `fingerprint` covers the engine, the weights and the LoRA adapter."""
+
+    model: str
+    fingerprint: str
+    tenant: str
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """What a KV cache holds: the prompt `text` of `prompt_tokens` tokens, and the response, with which it has `tokens`."""
+
+    owner: Owner
+    text: bytes = b""
+    prompt_tokens: int = 0
+    tokens: int = 0
+
+    def shared_tokens(self, owner: Owner, text: bytes) -> int:
+        """Estimate how many of the tokens a request reuses. One that continues the prompt is taken to repeat the response too."""
+        if owner != self.owner or not self.text:
+            return 0
+        common = common_prefix_length(text, self.text)
+        is_continued = common >= len(self.text) - 1  # the last byte of a JSON list or string changes when it grows
+        return self.tokens if is_continued else self.prompt_tokens * common // len(self.text)
+
+
+class SlotContent(NamedTuple):
+    """What an idle slot holds. `conversation` is None if that is unknown. `is_doubtful`: another request of its owner may have used it."""
+
+    conversation: Conversation | None
+    is_doubtful: bool = False
+    is_saved: bool = False
+
+    @property
+    def unsaved_tokens(self) -> int:
+        """The tokens that only this slot has."""
+        return 0 if self.conversation is None or self.is_doubtful or self.is_saved else self.conversation.tokens
+
+
+EMPTY: Final = SlotContent(Conversation(Owner("", "", "")))
+UNKNOWN: Final = SlotContent(None)
+
+
+class SlotChoice(NamedTuple):
+    """The slot for a request, the tokens that it reuses there, and whether to restore the saved conversation into it instead."""
+
+    number: int
+    shared_tokens: int
+    restores: bool
+
+
+def choose_slot(free: Mapping[int, SlotContent], owner: Owner, text: bytes, saved_tokens: int, *, can_save: bool) -> SlotChoice:
+    """Choose among the `free` slots, which are in LRU order. `saved_tokens` is what the best saved conversation shares with the request."""
+    shared = {number: 0 if each.conversation is None else each.conversation.shared_tokens(owner, text) for number, each in free.items()}
+    best = max(free, key=lambda number: (shared[number], not free[number].is_doubtful))
+    # A short side request, such as for a title, then leaves the long conversations alone.
+    spare = min(free, key=lambda number: (free[number].unsaved_tokens >= MIN_TOKENS, free[number] is not EMPTY))
+    if saved_tokens >= MIN_TOKENS + (0 if free[best].is_doubtful else shared[best]):
+        return SlotChoice(spare, saved_tokens, restores=True)
+    content = free[best].conversation
+    if content is None or not shared[best]:
+        best = spare
+    elif shared[best] < content.tokens:  # the request would overwrite the rest
+        lost = free[best].unsaved_tokens - shared[best]
+        is_costly = lost > shared[best] + free[spare].unsaved_tokens and not (can_save and shared[best] >= MIN_TOKENS)
+        if is_costly or common_prefix_length(text, content.text) < MIN_PREFIX_SHARE * len(text):
+            best = spare
+    return SlotChoice(best, shared[best], restores=False)
+
+
+def common_prefix_length(one: bytes, other: bytes) -> int:
+    """Return the length of the common prefix of two byte strings."""
+    low, high = 0, min(len(one), len(other))
+    while low < high:
+        middle = (low + high + 1) // 2
+        if one[low:middle] == other[low:middle]:
+            low = middle
+        else:
+            high = middle - 1
+    return low

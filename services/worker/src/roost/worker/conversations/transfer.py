@@ -1,0 +1,166 @@
+"""Copy saved conversations between workers: fetch one for a request, and hand all to an heir before a shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+import zlib
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing
+from typing import Final
+
+import grpc
+
+from roost.cluster.errors import InvalidField, NoCapacity, RoostError, StateGone
+from roost.cluster.models.tiers import PEER_BYTES_PER_S
+from roost.placement.plans.background import owner_of
+from roost.service.errors import from_rpc_error
+from roost.service.rpc.channels import open_channel
+from roost.service.telemetry.logs import get_logger
+from roost.service.tls import TlsFiles
+from roost.v1 import state_pb2, worker_pb2, worker_pb2_grpc
+from roost.worker.conversations.matching import MAX_TEXT_BYTES, MIN_TOKENS, Conversation, Owner
+from roost.worker.conversations.slots import UNLOAD_SAVE_S
+from roost.worker.conversations.store import ConversationStore, SavedConversation
+from roost.worker.engines.byte_chunks import CHUNK_BYTES
+from roost.worker.timeouts import scaled_timeout
+
+MESSAGE_TIMEOUT_S: Final = 5.0  # for each part; a request then does its prefill instead
+MAX_NAME: Final = 4096  # characters of an owner's fields together
+Part = worker_pb2.ConversationPart
+ListPeers = Callable[[], Awaitable[Mapping[str, state_pb2.WorkerLoadReport]]]
+
+log = get_logger()
+
+
+class ConversationTransfer:
+    """Copies the conversations of the worker `name` to and from the other live workers, whose reports `list_peers` returns by name."""
+
+    def __init__(self, name: str, store: ConversationStore, list_peers: ListPeers, tls: TlsFiles | None) -> None:
+        self._name = name
+        self._store = store
+        self._list_peers = list_peers
+        self._tls = tls
+
+    async def send(self, request: worker_pb2.ExportConversationRequest, write: Callable[[Part], Awaitable[None]]) -> None:
+        """Stream the conversation that a prompt continues, from a slot or a file. Raises StateGone or InvalidField.
+
+        A mere common prefix is not enough, so that nobody can read a conversation by knowing its system prompt.
+        """
+        wanted = _from_wire(request.wanted)
+
+        def is_continued(held: Conversation) -> bool:
+            shared = held.shared_tokens(wanted.owner, wanted.text)
+            return held.tokens - MIN_TOKENS < shared >= wanted.tokens + MIN_TOKENS
+
+        for server in list(self._store.servers):
+            await server.save_idle(is_continued)
+        saved = next((each for each in self._store if is_continued(each.conversation)), None)
+        if saved is None:
+            raise StateGone(self._name)
+        async with aclosing(self._parts(saved)) as parts:
+            async for part in parts:
+                await write(part)
+
+    async def _parts(self, saved: SavedConversation) -> AsyncGenerator[Part, None]:
+        """Yield a conversation's messages. Raises StateGone if it has been dropped."""
+        checksum = await asyncio.shield(saved.checksum)
+        if checksum is None or saved.file < 0:
+            raise StateGone(self._name)
+        with os.fdopen(os.dup(saved.file), "rb", buffering=0) as file:  # its own descriptor outlives an eviction
+            yield Part(conversation=_to_wire(saved.conversation), size_bytes=saved.size_bytes, checksum=checksum, token_s=saved.token_s)
+            for at in range(0, saved.size_bytes, CHUNK_BYTES):
+                yield Part(piece=await asyncio.to_thread(os.pread, file.fileno(), CHUNK_BYTES, at))
+
+    async def receive(self, parts: AsyncIterator[Part]) -> None:
+        """Store a conversation from its messages. Raises NoCapacity, InvalidField or TimeoutError."""
+        async with scaled_timeout(UNLOAD_SAVE_S):  # the sender may have to save it first
+            head = await anext(parts, Part())
+        conversation, store = _from_wire(head.conversation), self._store
+        if not head.size_bytes or not 0 <= head.token_s < 1e6:
+            raise InvalidField("part", "must start with the conversation and its size")
+        if not (store.saves(conversation.owner) and store.has_space(head.size_bytes)):
+            raise NoCapacity(f"{self._name} has no space for this conversation (--conversation-disk)", 60.0)
+        saved, checksum, left = store.begin(conversation, head.token_s, head.size_bytes), 0, head.size_bytes
+        try:
+            with tempfile.TemporaryFile(dir=store.folder) as file:
+                while left > 0:
+                    async with scaled_timeout(MESSAGE_TIMEOUT_S):
+                        piece = (await anext(parts, Part())).piece
+                    if not piece:
+                        break
+                    await asyncio.to_thread(file.write, piece)
+                    checksum, left = zlib.crc32(piece, checksum), left - len(piece)
+                if left or checksum != head.checksum:
+                    raise InvalidField("part", "the KV cache is truncated or corrupt")
+                file.flush()
+                store.finish(saved, os.dup(file.fileno()))
+        except TimeoutError:
+            raise
+        except OSError as error:
+            raise NoCapacity(f"{self._name} cannot store this conversation: {error}", 60.0) from error
+        finally:
+            if saved.file < 0:
+                store.drop(saved)
+        store.on_event("copied")
+
+    async def fetch(self, peer: str, wanted: Conversation) -> None:
+        """Copy the conversation that a request continues from another worker. A failure is only logged: the request does its prefill."""
+        if (report := (await self._list_peers()).get(peer)) is None:  # only a scheduler's word makes this worker dial an address
+            return
+        async with self._dial(report) as channel:
+            call = worker_pb2_grpc.WorkerStub(channel).ExportConversation(worker_pb2.ExportConversationRequest(wanted=_to_wire(wanted)))
+            try:
+                async with aclosing(response.part async for response in call) as parts:
+                    await self.receive(parts)
+            except (grpc.aio.AioRpcError, RoostError, TimeoutError) as error:
+                log.info("conversation_not_copied", worker=peer, model=wanted.owner.model, why=_describe(error))
+            finally:
+                call.cancel()
+
+    async def hand_over(self) -> None:
+        """Send the conversations that are quicker to copy than to recompute to this worker's heir, most recently used first.
+
+        Schedulers work out the same heir from the names of the live workers.
+        """
+        if not (self._store.budget_bytes and (self._store.servers or self._store.size_bytes)):
+            return
+        peers = {name: report for name, report in (await self._list_peers()).items() if not report.draining}
+        if not (heir := owner_of(self._name, peers)):
+            return
+        for server in list(self._store.servers):
+            await server.save_idle()
+        async with self._dial(peers[heir]) as channel:
+            for saved in self._store:
+                if saved.token_s and saved.size_bytes / PEER_BYTES_PER_S > saved.conversation.tokens * saved.token_s:
+                    continue
+                if await asyncio.shield(saved.checksum) is None or saved.file < 0:
+                    continue
+                try:
+                    async with aclosing(self._parts(saved)) as parts:
+                        requests = (worker_pb2.ImportConversationRequest(part=part) async for part in parts)
+                        await worker_pb2_grpc.WorkerStub(channel).ImportConversation(requests)
+                except grpc.aio.AioRpcError as error:
+                    log.info("conversations_not_handed_over", worker=heir, why=_describe(error))
+                    return
+
+    def _dial(self, report: state_pb2.WorkerLoadReport) -> grpc.aio.Channel:
+        return open_channel(report.peer_address or report.address, tls=self._tls, has_retries=False)
+
+
+def _describe(error: Exception) -> str:
+    return str(from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error) or "it timed out"
+
+
+def _to_wire(conversation: Conversation) -> worker_pb2.Conversation:
+    return worker_pb2.Conversation(
+        **conversation.owner._asdict(), text=conversation.text, prompt_tokens=conversation.prompt_tokens, tokens=conversation.tokens
+    )
+
+
+def _from_wire(wire: worker_pb2.Conversation) -> Conversation:
+    owner = Owner(wire.model, wire.fingerprint, wire.tenant)
+    if not 0 < len(wire.text) <= MAX_TEXT_BYTES or sum(map(len, owner)) > MAX_NAME:
+        raise InvalidField("conversation", f"must have a text of 1-{MAX_TEXT_BYTES} bytes, and names of at most {MAX_NAME} characters")
+    return Conversation(owner, wire.text, wire.prompt_tokens, wire.tokens)
