@@ -17,7 +17,9 @@ def roost(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     source = f'source = "{write_tiny_hybrid_gguf(folder / "hybrid.gguf")}"'
     preset = f'preset = "llama.cpp"\noptions.program = "{which("llama-server", path=SEARCH_PATH)}"'
-    with example_cluster(folder, f"[models.built-in]\n{source}\n[models.preset]\n{source}\n{preset}\n") as roost:
+    entries = {"built-in": source, "preset": f"{source}\n{preset}"}
+    entries |= {f"{name}-one-slot": f"{entry}\nlimits.parallel = 1" for name, entry in entries.items()}
+    with example_cluster(folder, "".join(f"[models.{name}]\n{entry}\n" for name, entry in entries.items())) as roost:
         yield roost
 
 
@@ -53,3 +55,16 @@ def test_a_hybrid_model_serves_embeddings_between_chats(roost):
     for _ in range(2):
         turn(roost, "built-in", "mo ma " * 50)
         assert ok(roost.http.post("/v1/embeddings", json={"model": "built-in", "input": "mo ma " * 50}))["data"][0]["embedding"]
+
+
+@ENGINES
+def test_a_restored_conversation_never_continues_from_the_checkpoints_of_another(roost, model):
+    """Older llama.cpp builds save no checkpoints, and a restore leaves those of the slot's last conversation in place."""
+    is_built_in, model, fields = model == "built-in", f"{model}-one-slot", {"logprobs": True, "top_logprobs": 3}
+    texts = ["pa pe pi " * 150, "yes", "lo la"]
+    own_tokens = turn(roost, model, texts[0])["usage"]["prompt_tokens"]
+    turn(roost, model, "zu zo za " * 100)
+    returned, recomputed = turn(roost, model, *texts, **fields), turn(roost, model, *texts, cache_prompt=False, **fields)
+    assert returned["timings"]["cache_n"] > 0.9 * own_tokens or (returned["timings"]["cache_n"] == 0 and not is_built_in)
+    first, second = ([token["logprob"] for token in each["choices"][0]["logprobs"]["content"]] for each in (returned, recomputed))
+    assert first == pytest.approx(second, abs=0.01)

@@ -248,10 +248,11 @@ class Slot:
         store.on_event("restored" if self._restored_tokens else "restore_failed")
 
     async def _restore(self, path: Path) -> bool:
-        slots, self._content = self._slots, UNKNOWN
-        # Otherwise the server would take the restored cache for that of the slot's last adapter.
-        switch = {"prompt": [0], "n_predict": 0, "id_slot": self._number, **(self._adapter_fields or {})}
-        if self._adapter_fields is not None and not await slots.post("/completion", switch):
+        slots, is_clean, self._content = self._slots, self._content is EMPTY and self._adapter_fields is None, UNKNOWN
+        # A restore keeps the slot's last adapter, and llama.cpp b9222 even its last context checkpoints, from which it then continues the
+        # restored conversation. A prompt of one token replaces both.
+        reset = {"prompt": [0], "n_predict": 0, "cache_prompt": False, "id_slot": self._number, **(self._adapter_fields or {})}
+        if not is_clean and not await slots.post("/completion", reset):
             return False
         return bool(await slots.post(f"/slots/{self._number}?action=restore", {"filename": path.name}))
 
