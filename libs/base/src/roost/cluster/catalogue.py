@@ -161,8 +161,8 @@ class Catalogue:
 class LiveCatalogue(Catalogue):
     """A model catalogue that can be reloaded at runtime. Each model's memory use is filled in once its files are available."""
 
-    def __init__(self, catalogue: Catalogue) -> None:
-        super().__init__(catalogue, catalogue.groups)
+    def __init__(self, catalogue: Iterable[ModelSpec]) -> None:
+        super().__init__(catalogue, catalogue.groups if isinstance(catalogue, Catalogue) else {})
         self._complete: Callable[[ModelSpec], ModelSpec] = lambda spec: spec
         self._server_contexts: dict[tuple[str, str], int] = {}  # by name and source
         self.withheld: frozenset[str] = frozenset()  # models that this worker does not offer, because another worker owns their server

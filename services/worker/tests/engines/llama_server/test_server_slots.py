@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
-import pytest
 from engine_subjects import events_of, llama_server_spec, needs_xllamacpp, text_in
-from hypothesis import given
-from hypothesis import strategies as st
 
 from roost.cluster.catalogue import Catalogue
 from roost.cluster.chat import Chat, ChatMessage
 from roost.worker.engines.interface import Exported, PrefillDone, Resume, Sampling
 from roost.worker.engines.llama_server.engine import LlamaServerEngine
 from roost.worker.model_files.store.model_store import ModelStore
+
 
 @needs_xllamacpp
 async def test_a_conversation_resumes_from_another_servers_kv_cache(tiny_model: Path, tmp_path: Path) -> None:

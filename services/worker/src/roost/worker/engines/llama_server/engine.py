@@ -100,8 +100,10 @@ class LlamaServerModel(GgufModel, ServesAdapters, ServerOwner):
             self._folder = folder = self._store.new_folder()
         except OSError as error:
             raise ModelLoadFailed(self._spec.name, f"cannot create a folder for its KV caches: {error}") from error
-        found = {"slot_folder": f"{folder.path}/", "is_recurrent": has_recurrent_layers(header)}
-        ready = await self._process.open({**_load_command(self._spec, path, threads, key, pooling), **found}, sha256)
+        command = _load_command(self._spec, path, threads, key, pooling)
+        ready = await self._process.open(
+            {**command, "slot_folder": f"{folder.path}/", "is_recurrent": has_recurrent_layers(header)}, sha256
+        )
         address = get_str(ready, "address")
         self._client = httpx.AsyncClient(
             headers={"Accept-Encoding": "identity", "Authorization": f"Bearer {key}"},
