@@ -213,7 +213,7 @@ def main() -> None:
     parser.add_argument("--baseline", metavar="PYTHON", help="the interpreter of another Roost version, for the part 'swap'")
     parser.add_argument("--words", type=int, default=1000, help="words in a long prompt, at about 2 tokens each")
     parser.add_argument("--returns", type=int, default=3, help="returning turns per contender in the part 'return'")
-    parser.add_argument("--swaps", type=int, default=10, help="swaps per version in the part 'swap'")
+    parser.add_argument("--swaps", type=int, default=40, help="swaps per version in the part 'swap'")
     parser.add_argument("--tokens", type=int, default=8, help="output tokens per turn")
     parser.add_argument("--threads", type=int, default=2, help="CPU threads per model")
     args = parser.parse_args()
