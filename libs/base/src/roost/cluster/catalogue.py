@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from importlib.resources import files
 from types import MappingProxyType
@@ -16,13 +16,22 @@ from typing import Final
 from roost.cluster.errors import InvalidField, UnknownModel
 from roost.cluster.model_spec import ModelSpec
 from roost.cluster.models.aliases import canonical_name, names_by_alias
-from roost.cluster.models.groups import GROUP, MAX_MEMBERS, ModelGroup, cycle_from, members_of
+from roost.cluster.models.groups import GROUP, ModelGroup, check_nesting
 from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
-from roost.cluster.models.toml_entries import base_model_of, check_keys, check_table, read_adapter, read_group, read_model
+from roost.cluster.models.toml_entries import (
+    base_model_of,
+    check_keys,
+    check_table,
+    read_adapter,
+    read_group,
+    read_model,
+    read_preset,
+    with_preset,
+)
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import Path, TomlLines
 from roost.cluster.names import check_model_name, nearest_names
-from roost.cluster.values import Table
+from roost.cluster.values import Table, table
 from roost.cluster.worker_state import CatalogueModel
 
 __all__ = ["Catalogue", "CatalogueError", "CatalogueModel", "LiveCatalogue", "ModelSpec", "default_catalogue_text", "parse_catalogue"]
@@ -44,7 +53,14 @@ class CatalogueError(ValueError):
 
 
 class Catalogue:
-    """The configured models: an immutable set of model specs with unique names and aliases, and the `groups` of those models."""
+    """The configured models: an immutable set of model specs with unique names and aliases, and its `groups`.
+
+    One that was parsed from a file also has the file's `presets`, and its `tables` by kind ("model" or "group") and name.
+    """
+
+    presets: Mapping[str, Table] = MappingProxyType({})
+    tables: Mapping[tuple[str, str], Table] = MappingProxyType({})
+    retired: frozenset[str] = frozenset()  # removed models that only finish their requests
 
     def __init__(self, specs: Iterable[ModelSpec] = (), groups: Mapping[str, ModelGroup] = MappingProxyType({})) -> None:
         """Validate and index the model specs. Raises InvalidField, whose field names the model and its bad key as "NAME.KEY"."""
@@ -61,21 +77,14 @@ class Catalogue:
         if (count := len(self._specs) + len(groups)) > MAX_MODELS:
             raise InvalidField("models", f"lists {count} models; at most {MAX_MODELS} are allowed")
         self.groups = groups
-        for name in groups:
-            self._check_group(name)
+        for name in groups:  # their models may be on other workers
+            if check_model_name(name, name) in self._specs or name in self._aliases:
+                raise InvalidField(name, f"is already a name of the model {self.resolve_alias(name)}; give the group another name")
 
-    def _check_group(self, name: str) -> None:
-        if check_model_name(name, name) in self._specs or name in self._aliases:
-            raise InvalidField(name, f"is already a name of the model {self.resolve_alias(name)}; give the group another name")
-        for member in self.groups[name].models:
-            if self.resolve_alias(member) not in self._specs and member not in self.groups:
-                nearest = nearest_names(member, (*self._specs, *self._aliases, *self.groups))
-                fix = f"did you mean {nearest[0]}?" if nearest else "add its entry"
-                raise InvalidField(f"{name}.models", f"has {member!r}, which is not listed; {fix}")
-        if cycle := cycle_from(name, self.groups):
-            raise InvalidField(f"{name}.models", f"contains the group itself: {' -> '.join(cycle)}")
-        if len(members_of(name, self.groups.get)) > MAX_MEMBERS:
-            raise InvalidField(f"{name}.models", f"has more than {MAX_MEMBERS} models with those of its groups")
+    @property
+    def all_names(self) -> frozenset[str]:
+        """The names of the models and groups, and the aliases."""
+        return frozenset((*self._specs, *self._aliases, *self.groups))
 
     def _check_base(self, spec: ModelSpec) -> None:
         if spec.quantized_from is None:
@@ -173,7 +182,7 @@ class LiveCatalogue(Catalogue):
 
     def as_reported(self, load_s: Callable[[str], float]) -> tuple[CatalogueModel, ...]:
         """Return the models that this worker advertises to schedulers, sorted by name, with load times from `load_s`."""
-        return tuple(entry for entry in super().as_reported(load_s) if entry.name not in self.withheld)
+        return tuple(entry for entry in super().as_reported(load_s) if entry.name not in self.withheld and entry.name not in self.retired)
 
     def set_server_context(self, spec: ModelSpec, tokens: int) -> bool:
         """Record the context length that a model's external server advertises. Return whether the worker's model list changed.
@@ -208,11 +217,20 @@ class LiveCatalogue(Catalogue):
         return (self.get(name) for name in self.names)
 
     def replace_with(self, catalogue: Catalogue, *, keep: Iterable[str] = ()) -> None:
-        """Replace all model entries with those of `catalogue`. Removed models named in `keep` stay available, but lose their aliases."""
+        """Replace all model entries with those of `catalogue`. Removed models named in `keep` stay as `retired`, without aliases."""
         kept = {name: self._specs[name] for name in keep if name in self._specs}
         self._specs = {**kept, **{spec.name: spec for spec in catalogue}}
+        self.retired = frozenset(name for name in kept if name not in catalogue)
         self._aliases = names_by_alias(catalogue)
         self.groups = {name: group for name, group in catalogue.groups.items() if name not in kept}
+
+
+def check_listed(names: Iterable[str], known: Collection[str], field: str) -> None:
+    """Raise InvalidField for `field` if one of the model names is not among the `known` ones."""
+    for name in names:
+        if name not in known:
+            nearest = nearest_names(name, known)
+            raise InvalidField(field, f"has {name!r}, which is not listed; {f'did you mean {nearest[0]}?' if nearest else 'add its entry'}")
 
 
 def parse_catalogue(text: str, origin: str) -> Catalogue:
@@ -223,7 +241,11 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
     groups: dict[str, ModelGroup] = {}
     path: Path = ()
     try:
-        check_keys(document, ("models", "groups"), "a table of a model catalogue")
+        check_keys(document, ("models", "groups", "presets"), "a table of a model catalogue")
+        path, presets = ("presets",), {}
+        for name, entry in check_table(document.get("presets", {}), "").items():
+            path = ("presets", name)
+            presets[name] = read_preset(name, check_table(entry, ""))
         path = ("models",)
         entries = check_table(document.get("models", {}), "")
         models: dict[str, ModelSpec] = {}
@@ -231,7 +253,7 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         for name, entry in entries.items():
             path = ("models", name)
             if isinstance(check_table(entry, "").get("base", {}), dict):  # a table is part of an unquoted name such as "llama.base"
-                models[name] = read_model(name, check_table(entry, ""))
+                models[name] = read_model(name, with_preset(check_table(entry, ""), presets))
             else:
                 adapters[name] = check_table(entry, "")
         by_alias = names_by_alias(models.values())
@@ -243,15 +265,22 @@ def parse_catalogue(text: str, origin: str) -> Catalogue:
         path, specs = ("models",), [*models.values(), *specs]
         catalogue = Catalogue(specs)
         path = ("groups",)
-        for name, entry in check_table(document.get("groups", {}), "").items():
+        group_tables = check_table(document.get("groups", {}), "")
+        for name, entry in group_tables.items():
             path = ("groups", name)
             groups[name] = read_group(name, check_table(entry, ""))
         path = ("groups",)
-        return Catalogue(specs, groups) if groups else catalogue
+        catalogue = Catalogue(specs, groups) if groups else catalogue
+        for name, group in groups.items():
+            check_listed(group.models, catalogue.all_names, f"{name}.models")
+            check_nesting(name, groups, f"{name}.models")
     except InvalidField as error:
         names = [spec.name for spec in specs] if path == ("models",) else list(groups) if path == ("groups",) else []
         at = (*path, *_key_path(error.field, names))
         raise CatalogueError(origin, lines.line_of(at), f"{'.'.join(at)}: {error.problem}") from error
+    tables = (("model", entries), ("group", group_tables))
+    catalogue.presets, catalogue.tables = presets, {(kind, name): table(each[name]) for kind, each in tables for name in each}
+    return catalogue
 
 
 def _key_path(key: str, names: Iterable[str]) -> Path:

@@ -64,6 +64,28 @@ class UnknownModel(RoostError):
         self.nearest = tuple(nearest)
 
 
+class UnknownEntry(RoostError):
+    """The cluster's configuration has no model, group, key or tenant of this name. `nearest` lists similar names."""
+
+    reason = "UNKNOWN_ENTRY"
+
+    def __init__(self, kind: str, name: str, nearest: Sequence[str] = ()) -> None:
+        hint = f"; did you mean {', '.join(nearest)}?" if nearest else ""
+        super().__init__(f"the cluster has no {kind} named {name!r}{hint}")
+        self.name = name
+        self.nearest = tuple(nearest)
+
+
+class EditConflict(RoostError):
+    """An entry is not at the revision that the caller expected. `revision` is its current one, or 0 if it no longer exists."""
+
+    reason = "EDIT_CONFLICT"
+
+    def __init__(self, message: str, revision: int) -> None:
+        super().__init__(message)
+        self.revision = revision
+
+
 class UnknownWorker(RoostError):
     """No worker has this name. `nearest` lists similar names."""
 
@@ -259,6 +281,13 @@ class NotServedHere(RoostError):
     def __init__(self, what: str, fix: str) -> None:
         super().__init__(f"{what}; {fix}")
         self.fix = fix
+
+
+class DatabaseUnavailable(RoostError):
+    """The cluster's database, or the process's copy of it, cannot be used at present."""
+
+    reason = "DATABASE_UNAVAILABLE"
+    retry_after_s = 1.0
 
 
 class ServerStopping(RoostError):

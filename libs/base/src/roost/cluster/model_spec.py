@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from types import MappingProxyType
@@ -56,6 +57,9 @@ class EngineKind:
     - `check_adapter`: validates the entry of a LoRA adapter, which has its base model's settings. Unset if the engine has no adapters.
     - `can_grow_context`: whether a worker may restart the model of an entry that names no context with a longer one.
     - `lacks_tools`: whether an entry's server is known to be unable to call tools.
+    - `data_options`: the options that a distributed entry may have, since they cannot run a program or read a file or a secret. Unset if
+      the engine accepts no distributed entries.
+    - `free_argument`: returns the first of an entry's `args` that a distributed entry may not have, or "".
     """
 
     factory: str
@@ -69,6 +73,8 @@ class EngineKind:
     check_adapter: Callable[[ModelSpec], None] | None = None
     can_grow_context: Callable[[ModelSpec], bool] = lambda spec: spec.has_file
     lacks_tools: Callable[[ModelSpec], bool] = lambda _: False
+    data_options: frozenset[str] | None = None
+    free_argument: Callable[[ModelSpec], str] = lambda spec: next(iter(spec.args), "")
 
 
 @cache
@@ -152,6 +158,7 @@ class ModelSpec:
     - `adapter_files`: set by a worker: the adapters to start the model with, for an engine that cannot add any later.
     - `grows_context`: the entry names no context, so `context_tokens` is only the length that the model is loaded with at present.
     - `max_context_tokens`: set by a worker: how far that context can grow, given the model's training and the memory; 0 until known.
+    - `workers`: the names of the workers that may serve the model, which may have wildcards; empty for all.
     """
 
     name: str
@@ -181,6 +188,7 @@ class ModelSpec:
     adapter_files: tuple[AdapterFile, ...] = ()
     grows_context: bool = False
     max_context_tokens: int = 0
+    workers: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_model_name(self.name, "name")
@@ -223,6 +231,10 @@ class ModelSpec:
     def tokens_unless_told(self, *, is_chat: bool) -> int:
         """Return the default `max_tokens` for a request that sets none. Chats default to the model's maximum, as they stop on their own."""
         return self.default_max_tokens or (self.max_tokens if is_chat else min(DEFAULT_MAX_TOKENS, self.max_tokens))
+
+    def may_run_on(self, worker: str) -> bool:
+        """Return whether the entry's `workers` allow this one."""
+        return not self.workers or any(fnmatchcase(worker, pattern) for pattern in self.workers)
 
     @property
     def context_limit(self) -> int:

@@ -47,6 +47,11 @@ class SchedulerPool(Generic[TargetT]):
                 self._ranks[sidecar] = 1
                 self._order = None
 
+    @property
+    def coordinators(self) -> tuple[TargetT, ...]:
+        """The central schedulers, as configured."""
+        return tuple(self._ranks)[: self._coordinator_count]
+
     def order(self) -> tuple[TargetT, ...]:
         """Return all schedulers, in the order in which to try them."""
         if self._order is None:

@@ -15,6 +15,7 @@ from roost.cluster.errors import (
     RoostError,
     ServerStopping,
     StaleAttempt,
+    UnknownModel,
     WorkerDraining,
 )
 from roost.flow.errors import Failure, NoWorkerTookIt
@@ -42,6 +43,7 @@ _KIND_BY_ERROR: Final[Mapping[type[RoostError], FailureKind]] = {
     ServerStopping: FailureKind.REFUSED,
     EngineFailed: FailureKind.LOST,
     ModelLoadFailed: FailureKind.CANNOT_LOAD,
+    UnknownModel: FailureKind.CANNOT_LOAD,  # a change of the catalogue reaches workers and schedulers at different times
     StaleAttempt: FailureKind.LOST,  # our call was late or duplicated; the next attempt has a higher number
 }
 _PERMANENT: Final = frozenset({FailureKind.CANNOT_LOAD, FailureKind.TOO_SMALL, FailureKind.CANNOT_RESUME})

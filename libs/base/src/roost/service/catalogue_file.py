@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -17,9 +18,12 @@ from roost.cluster.catalogue import (
     ModelSpec,
     parse_catalogue,
 )
+from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.encodings import decoded
 from roost.cluster.errors import InvalidField
 from roost.cluster.models.builtin_models import builtin_catalogue
+from roost.cluster.models.distribution import Check, Overlay, overlay
+from roost.cluster.models.replica_bounds import NO_REPLICA_BOUNDS
 from roost.service.files import Version, version_of
 from roost.service.model_folder import MAX_DEPTH, MAX_ENTRIES, FolderListing, find_models, is_model_path, list_files
 from roost.service.process.startup import CannotStart
@@ -36,32 +40,42 @@ class CatalogueChanges:
     removed: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
     has_changed_groups: bool = False
+    retuned: tuple[str, ...] = ()  # of `changed`, those whose loaded server is still right
 
     @property
     def outdated(self) -> tuple[str, ...]:
-        """The names of the models that a reload of the model catalogue removed or changed."""
-        return (*self.removed, *self.changed)
+        """The names of the models that a reload of the model catalogue removed, or changed so that they must restart."""
+        return (*self.removed, *(name for name in self.changed if name not in self.retuned))
 
     def __bool__(self) -> bool:
-        return bool(self.added or self.outdated or self.has_changed_groups)
+        return bool(self.added or self.removed or self.changed or self.has_changed_groups)
 
 
 class CatalogueFile:
-    """Holds the last valid model list read from models.toml or a model folder, and detects changes. An invalid edit is ignored."""
+    """Holds the last valid model list read from models.toml or a model folder, and detects changes. An invalid edit is ignored.
 
-    def __init__(self, path: Path | None, variable: str, *, default: Callable[[], Catalogue] = builtin_catalogue) -> None:
-        """Read the model list or, without a path, call `default` once to get it.
+    `check_distributed` raises InvalidField for a distributed model that this process does not take, and `refusals` holds those errors.
+    """
+
+    def __init__(self, path: Path | None, variable: str, *, default: Callable[[], Catalogue] = builtin_catalogue, worker: str = "") -> None:
+        """Read the model list or, without a path, call `default` once to get it. With `worker`, leave out the models for other workers.
 
         Raises CannotStart with a message that names `variable`, the setting that gave the path.
         """
+        self.check_distributed: Check = lambda _: None
+        self.refusals: Mapping[str, InvalidField] = {}
         self._adopted: Sequence[ModelSpec] = ()
-        self._has_new_adopted = False
+        self._distributed: Sequence[ConfigEntry] = ()
+        self._has_additions = False  # adopted or distributed models have changed since the last read
+        self._default = cache(default)
+        self._worker = worker
         self._path = path
         self._variable = variable
         self._polls_to_skip = 0
         self._version = self._seen = self._current_version()
         self._is_pipe = path is not None and path.expanduser().is_fifo()
-        self._written = self._from_file = default() if path is None else read_catalogue(path, variable)
+        self.own = self._default() if path is None else read_catalogue(path, variable)
+        self._written = self._merged()
         self.catalogue = LiveCatalogue(self._written)
         self._scheduled_models = _with_keep_warm(self._written)
 
@@ -82,13 +96,40 @@ class CatalogueFile:
         """
         if self._polls_to_skip:
             self._polls_to_skip -= 1
-            return self._has_new_adopted
+            return self._has_additions
         seen, self._seen = self._seen, self._current_version()
-        return self._has_new_adopted or (self._seen == seen and seen not in (None, self._version))
+        return self._has_additions or (self._seen == seen and seen not in (None, self._version))
 
     def adopt(self, specs: Sequence[ModelSpec]) -> None:
         """Add models that were discovered on external model servers. They appear in the next `read()`; the file wins a name conflict."""
-        self._adopted, self._has_new_adopted = specs, True
+        self._adopted, self._has_additions = specs, True
+
+    def distribute(self, entries: Sequence[ConfigEntry] | None = None) -> None:
+        """Set the models and groups from the coordinator, or keep them for None. They appear in the next `read()`; the file wins."""
+        self._distributed, self._has_additions = self._distributed if entries is None else entries, True
+
+    @property
+    def is_builtin(self) -> bool:
+        """Whether the process serves the default models: it has no file, or one that only says how to start servers."""
+        return self._path is None or bool(self.own.presets and not self.own.tables)
+
+    def overlay(self, entries: Sequence[ConfigEntry]) -> Overlay:
+        """Return this process's models with `entries`, without applying them."""
+        own = self.own
+        if self.is_builtin and own.presets:
+            own = Catalogue(self._default())
+            own.presets = self.own.presets
+        if self._adopted:
+            own, own.presets = _with_adopted(own, self._adopted), own.presets
+        return overlay(own, entries, is_builtin=self.is_builtin and len(self._default()) > 0, check=self.check_distributed)
+
+    def _merged(self) -> Catalogue:
+        found, refusals = self.overlay(self._distributed)
+        elsewhere = {spec.name for spec in found if self._worker and not spec.may_run_on(self._worker)}
+        self.refusals = refusals | {name: InvalidField("workers", "does not list this worker") for name in elsewhere}
+        if not elsewhere:
+            return found
+        return Catalogue((spec for spec in found if elsewhere.isdisjoint((spec.name, *(spec.quantized_from or ())[:1]))), found.groups)
 
     def _current_version(self) -> Version | FolderListing | None:
         if self._path is None:
@@ -106,10 +147,10 @@ class CatalogueFile:
 
     def read(self) -> tuple[Catalogue, CatalogueChanges]:
         """Read the model list and compare it with the active one, without applying the changes. Raises CannotStart."""
-        is_for_adopted, self._has_new_adopted = self._has_new_adopted, False
-        if not (is_for_adopted or self._path is None):
-            self._from_file = self._read_file()
-        found = _with_adopted(self._from_file, self._adopted) if self._adopted else self._from_file
+        is_for_additions, self._has_additions = self._has_additions, False
+        if not (is_for_additions or self._path is None):
+            self.own = self._read_file()
+        found = self._merged()
         return found, changes_between(self._written, found)
 
     def _read_file(self) -> Catalogue:
@@ -164,10 +205,16 @@ def changes_between(old: Catalogue, new: Catalogue) -> CatalogueChanges:
         base = catalogue.get(spec.quantized_from[0])
         return spec, base.source, base.sha256
 
+    def as_started(catalogue: Catalogue, name: str) -> tuple[object, ...]:
+        spec = replace(catalogue.get(name), aliases=(), copies=NO_REPLICA_BOUNDS, idle_unload_s=0, cold_start_worth_s=0, workers=())
+        return spec, *fingerprint(catalogue, name)[1:]
+
+    changed = tuple(name for name in new.names if name in old and fingerprint(new, name) != fingerprint(old, name))
     return CatalogueChanges(
         added=tuple(name for name in new.names if name not in old),
         removed=tuple(name for name in old.names if name not in new),
-        changed=tuple(name for name in new.names if name in old and fingerprint(new, name) != fingerprint(old, name)),
+        changed=changed,
+        retuned=tuple(name for name in changed if as_started(new, name) == as_started(old, name)),
         has_changed_groups=old.groups != new.groups,
     )
 

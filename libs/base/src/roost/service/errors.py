@@ -66,6 +66,18 @@ STATUS: Final[Mapping[type[RoostError], StatusMapping]] = {
     errors.UnknownModel: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "The model is in no catalogue. Similar names are suggested.", {"name": str, "nearest": _names}
     ),
+    errors.UnknownEntry: StatusMapping(
+        _CODE.NOT_FOUND,
+        _CALLER,
+        "The cluster's configuration has no such entry. Similar names are suggested.",
+        {"name": str, "nearest": _names},
+    ),
+    errors.EditConflict: StatusMapping(
+        _CODE.ABORTED, _CALLER, "The entry exists already, or has changed since it was read. Its revision is given.", {"revision": int}
+    ),
+    errors.DatabaseUnavailable: StatusMapping(
+        _CODE.UNAVAILABLE, _RETRY, "The database cannot be reached. A write that fails so may still have been stored.", {}
+    ),
     errors.UnknownWorker: StatusMapping(
         _CODE.NOT_FOUND, _CALLER, "The worker is unknown. Similar names are suggested.", {"name": str, "nearest": _names}
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -46,6 +47,24 @@ def write_file(path: Path, text: str, mode: int) -> None:
     """Overwrite the file in place. Raises OSError."""
     with os.fdopen(open_file(path, os.O_WRONLY | os.O_TRUNC, mode), "w", encoding="utf-8") as file:
         file.write(text)
+
+
+def replace_private(path: Path, content: bytes) -> None:
+    """Replace a file atomically and durably. Only its owner can read it. Raises OSError."""
+    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
+        try:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+            Path(file.name).replace(path)
+        except BaseException:
+            Path(file.name).unlink()
+            raise
+
+
+def state_home() -> Path:
+    """Return the folder under which Roost keeps this user's state."""
+    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "roost")  # noqa: PTH111  # Path's may raise
 
 
 def make_folder(path: Path, mode: int = FOLDER) -> None:

@@ -68,7 +68,8 @@ def binding(service: ServiceDescriptor) -> ServiceBinding:
                 make = grpc.stream_stream_rpc_method_handler if method.client_streaming else grpc.unary_stream_rpc_method_handler
                 handlers[method.name] = make(_respond_to_each, reads)
             else:
-                handlers[method.name] = grpc.unary_unary_rpc_method_handler(_respond, reads)
+                make = grpc.stream_unary_rpc_method_handler if method.client_streaming else grpc.unary_unary_rpc_method_handler
+                handlers[method.name] = make(_respond, reads)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, handlers),))
 
     return ServiceBinding(service.full_name, add)

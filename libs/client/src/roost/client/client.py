@@ -15,6 +15,7 @@ from typing import Any, Self, Unpack, cast
 
 import grpc
 
+from roost.client.admin import AdminClient
 from roost.client.codec import cluster_state_from_wire, decision_from_wire, forecast_from_wire, outcome_from_wire, planned_from_wire
 from roost.client.collector import EventCollector
 from roost.client.errors import ClusterUnreachable, Failure
@@ -72,8 +73,8 @@ class RoostClient:
     - `draw_id`: generates a request's secret ID of 16 random bytes, which stays the same across retries.
     - `dial_worker`, `dial_decider`: custom gRPC channel factories for workers and for schedulers' routing streams.
 
-    A server's rejection raises one of `roost.cluster.errors`, and any other gRPC status raises `RemoteError`. Client-side failures raise
-    one of `roost.client.errors`.
+    `admin` manages the cluster's models, keys and tenants. A server's rejection raises one of `roost.cluster.errors`, and any other gRPC
+    status raises `RemoteError`. Client-side failures raise one of `roost.client.errors`.
     """
 
     def __init__(  # noqa: PLR0913 - independent options with defaults
@@ -100,6 +101,8 @@ class RoostClient:
         self._caller = ClusterCaller(self._schedulers, self._channels, self._prober.ensure_probing)
         self._stream_channels = self._channels if dial_decider is None else ChannelCache(dial_decider, tls=tls)
         self._schedule_streams = ScheduleStreams(self._stream_channels, self._add_sidecars)
+        coordinators = self._schedulers.coordinators
+        self.admin = AdminClient(ClusterCaller(SchedulerPool(coordinators), self._channels) if coordinators else None, timeout_s)
         self._run_times = RunTimes()
         self._known_workers: KnownWorkers[Decision] = KnownWorkers()
 
@@ -336,10 +339,10 @@ class RoostClient:
             lambda channel: CoordinatorStub(channel).UnloadModel, request, self._long_timeout_s, on_behalf_of
         )
 
-    async def unpin_model(self, model: str, *, worker_id: str = "") -> tuple[WorkerOutcome, ...]:
+    async def unpin_model(self, model: str, *, worker_id: str = "", on_behalf_of: str = "") -> tuple[WorkerOutcome, ...]:
         """Make `model` evictable again on `worker_id`, or on all workers, without unloading it. Raises like `load_model`."""
         request = coordinator_pb2.UnpinModelRequest(model=model, worker_id=worker_id)
-        return await self._change_replicas(lambda channel: CoordinatorStub(channel).UnpinModel, request, self._timeout_s, "")
+        return await self._change_replicas(lambda channel: CoordinatorStub(channel).UnpinModel, request, self._timeout_s, on_behalf_of)
 
     async def drain_worker(self, worker_id: str, *, resume: bool = False, grace_s: float | None = None, restart: bool = False) -> int:
         """Stop a worker from accepting requests, or let it accept them again if `resume` is set.

@@ -10,12 +10,14 @@ import socket
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
 
 from roost.cluster.errors import NotLeading
 from roost.cluster.view import ClusterView
+from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.servicer import ConfigServicer
 from roost.coordinator.connections import Connections, Welcome
 from roost.coordinator.lease.election import Election
 from roost.coordinator.lease.kubernetes import LeaseElection, in_cluster_api_server
@@ -33,8 +35,10 @@ from roost.placement.explain.records import DecisionRecords
 from roost.placement.plans.registry import parse_plans
 from roost.service.admin.dispatch import CommandDispatcher
 from roost.service.admin.operations import Operations
+from roost.service.auth.callers import is_local_peer
 from roost.service.auth.tenants import Tenants
 from roost.service.console.pages import console
+from roost.service.process.startup import CannotStart
 from roost.service.rpc.server import RpcServer, ServiceBinding, rpc_server
 from roost.service.rpc.streams import StopSignal
 from roost.service.scheduler.api import SchedulerApi
@@ -49,7 +53,10 @@ from roost.service.telemetry.exposition import serve_metrics
 from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import GAUGES_EVERY_S, ServiceMetrics
 from roost.service.telemetry.tracing import Spans, export_spans
-from roost.v1 import coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
+from roost.v1 import admin_pb2_grpc, coordinator_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
+
+if TYPE_CHECKING:
+    from roost.coordinator.database.connection import Database
 
 SCHEDULER: Final = "roost.v1.Scheduler"
 STOP_GRACE_S: Final = 2.0  # for in-flight calls; streams are closed immediately
@@ -78,8 +85,11 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
     stop = StopSignal(NAME)
     metrics = CoordinatorMetrics(registry, settings.policy)
     to_file = recording(settings.record, settings.record_bytes, plane="central", changed=metrics.update_recording, log=get_logger())
-    with to_file as recorded, export_spans("coordinator") as spans:
-        parts = _build(settings, metrics, stop, recorded, spans)
+    async with _database(settings) as database, contextlib.AsyncExitStack() as stack:
+        recorded, spans = stack.enter_context(to_file), stack.enter_context(export_spans("coordinator"))
+        parts = _build(settings, metrics, stop, recorded, spans, database)
+        if database is not None and database.path is not None:  # a PostgreSQL server may be slow or down
+            await parts.config.refresh()
         events, services = parts.events, parts.services
         listening = rpc_server(
             host=settings.host,
@@ -87,7 +97,7 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
             services=services,
             metrics=service_metrics.grpc,
             tls=settings.tls,
-            access=replace(settings.access, has_tenants=settings.tenants is not None),
+            access=replace(settings.access, has_tenants=settings.tenants is not None, identifies_all=database is not None),
             front=settings.front,
         )
         async with asyncio.TaskGroup() as tasks, listening as server:
@@ -102,6 +112,7 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
                     parts.dispatcher.run(parts.streams),
                     _update_health(server, stop, parts),
                     parts.shadow_decisions.run(),
+                    parts.config.run(),
                     *(election.run() for election in elections),
                     service_metrics.measure_event_loop_lag(),
                 )
@@ -119,6 +130,22 @@ async def coordinator(settings: CoordinatorSettings) -> AsyncIterator[RunningCoo
                         task.cancel()
 
 
+@contextlib.asynccontextmanager
+async def _database(settings: CoordinatorSettings) -> AsyncIterator[Database | None]:
+    """Open the configured database. Raises CannotStart."""
+    if not settings.database:
+        yield None
+        return
+    from roost.coordinator.database.connection import Database  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+
+    with contextlib.closing(Database(settings.database)) as database:
+        is_one_machine = not settings.kubernetes_lease and all(is_local_peer(f"ipv4:{each}") for each in settings.etcd_servers)
+        if database.path is not None and not is_one_machine:
+            raise CannotStart("database (--database): coordinators on several machines cannot share a SQLite file; use PostgreSQL")
+        await database.check()
+        yield database
+
+
 @dataclass(frozen=True, slots=True)
 class _Parts:
     events: WorkerEvents
@@ -129,10 +156,16 @@ class _Parts:
     leadership: Leadership
     console_source: SchedulerConsoleSource
     shadow_decisions: ShadowDecisions
+    config: ClusterConfig
 
 
 def _build(
-    settings: CoordinatorSettings, metrics: CoordinatorMetrics, stop: StopSignal, recorded: StartJournal | None, spans: Spans
+    settings: CoordinatorSettings,
+    metrics: CoordinatorMetrics,
+    stop: StopSignal,
+    recorded: StartJournal | None,
+    spans: Spans,
+    database: Database | None,
 ) -> _Parts:
     epoch = time.time_ns()
     log = get_logger()
@@ -169,22 +202,27 @@ def _build(
     connections = Connections(events, streams, welcome=Welcome(epoch, settings.dead_after_s), stop=stop)
     operations = Operations(shell, streams, metrics=metrics.commands, log=log)
     sidecars = Sidecars()
+    tenants = Tenants(settings.tenants)
+    cluster_config = ClusterConfig(database, catalogue, tenants, view, leadership)
+    state_dir = None if database is None else settings.state_dir or (database.path and database.path.parent)
+    admin = ConfigServicer(cluster_config, state_dir, leadership.check, stop)
     api = SchedulerApi(
         shell,
         stop=stop,
         sidecars=sidecars,
         check=None if settings.is_alone else leadership.check,
-        admit=None if settings.tenants is None else Tenants(settings.tenants).admit,
+        admit=None if settings.tenants is None and database is None else tenants.admit,
     )
     scheduler = SchedulerServicer(api, plane=scheduler_pb2.PLANE_CENTRAL, spans=spans)
     operator = CoordinatorServicer(events, connections, operations, sidecars, command_timeout_s=settings.command_timeout_s)
     services = (
         ServiceBinding(SCHEDULER, lambda server: scheduler_pb2_grpc.add_SchedulerServicer_to_server(scheduler, server)),
         ServiceBinding("roost.v1.Coordinator", lambda server: coordinator_pb2_grpc.add_CoordinatorServicer_to_server(operator, server)),
+        ServiceBinding("roost.v1.Admin", lambda server: admin_pb2_grpc.add_AdminServicer_to_server(admin, server)),
     )
     console_source = SchedulerConsoleSource(shell, "coordinator", scheduler_pb2.PLANE_CENTRAL, metrics)
     shadow_decisions = ShadowDecisions(shell, sidecars, metrics, tls=settings.tls)
-    return _Parts(events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions)
+    return _Parts(events, streams, dispatcher, services, catalogue, leadership, console_source, shadow_decisions, cluster_config)
 
 
 def _elections(settings: CoordinatorSettings, leadership: Leadership, port: int) -> Sequence[Election | LeaseElection]:

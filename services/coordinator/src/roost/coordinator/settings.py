@@ -56,6 +56,14 @@ class CoordinatorSettings(SchedulerSettings):
         default=None,
         description="file of per-tenant limits and fair-share weights, reloaded when it changes; empty to disable tenants",
     )
+    database: str = Field(
+        default="",
+        max_length=4096,
+        repr=False,
+        description="where models, keys and tenants that are added through the API are kept: the path of a SQLite file, or "
+        "postgresql://USER:PASSWORD@HOST/NAME, which several coordinators need; empty to reject such writes",
+    )
+    state_dir: Path | None = Field(default=None, description="folder for uploaded model files; default: that of the SQLite file")
 
     @property
     def etcd_servers(self) -> tuple[str, ...]:

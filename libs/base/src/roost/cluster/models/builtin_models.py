@@ -14,6 +14,8 @@ from typing import Final
 from roost.cluster.catalogue import Catalogue, default_catalogue_text, parse_catalogue
 
 _ADDED_LATER: Final = frozenset({"smollm2-135m-instruct"})  # missing from the default lists of older workers and recordings
+# Marks a list as the default one, extended by distributed entries.
+EXTENDED: Final = "roost-built-in"
 
 
 @cache
@@ -30,10 +32,12 @@ def simulated_names() -> frozenset[str]:
 
 
 def unlisted_names(names: Collection[str]) -> frozenset[str]:
-    """Return the simulated models to hide from model listings if `names` is Roost's default model list, else an empty set.
+    """Return the simulated models to hide from model listings if `names` is or extends the default list, else an empty set.
 
     Recognizing the default list by its names avoids a flag in every message and file that carries a model list.
     """
+    if EXTENDED in names:
+        return simulated_names() | {EXTENDED}
     builtin = builtin_catalogue()
     if not len(builtin) - len(_ADDED_LATER) <= len(names) <= len(builtin) or set(names) | _ADDED_LATER != set(builtin.names):
         return frozenset()

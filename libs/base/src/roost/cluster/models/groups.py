@@ -70,7 +70,15 @@ def members_of(name: str, group_of: Callable[[str], ModelGroup | None], draw: Ca
     return members
 
 
-def cycle_from(name: str, groups: Mapping[str, ModelGroup]) -> list[str]:
+def check_nesting(name: str, groups: Mapping[str, ModelGroup], field: str) -> None:
+    """Raise InvalidField for `field` if the group contains itself, or too many models."""
+    if cycle := _cycle_from(name, groups):
+        raise InvalidField(field, f"contains the group itself: {' -> '.join(cycle)}")
+    if len(members_of(name, groups.get)) > MAX_MEMBERS:
+        raise InvalidField(field, f"has more than {MAX_MEMBERS} models with those of its groups")
+
+
+def _cycle_from(name: str, groups: Mapping[str, ModelGroup]) -> list[str]:
     """Return a path by which a group contains itself, or an empty list."""
     paths, seen = [[name]], set[str]()
     while paths:

@@ -215,7 +215,7 @@ class KnownModels:
 
 def _listed(models: Mapping[str, CatalogueModel], unlisted: dict[str, CatalogueModel], shadowed: set[str]) -> Mapping[str, CatalogueModel]:
     """Return the models to show in model listings. The built-in simulated models are left out, and added to `unlisted` unless shadowed."""
-    hidden = unlisted_names(models) | {name for name in shadowed if name in models and models[name].is_simulated}
+    hidden = {name for name in (*unlisted_names(models), *shadowed) if name in models and models[name].is_simulated}
     if not hidden:
         return models
     unlisted.update({name: models[name] for name in sorted(hidden - shadowed)})

@@ -18,8 +18,9 @@ _API_PATH: Final = re.compile(r"/+(?:(?:chat/)?completions/*)?(?=#|$)")
 _PAGE: Final = re.compile(r"(?<=^https://huggingface\.co/)([^/]+/[^/]+)/blob/")
 _REPOSITORY_PAGE: Final = re.compile(r"https://huggingface\.co/([\w.-]+/[\w.-]+)/?")
 _REMOTE_FILE: Final = re.compile(
-    r"(?P<root>(?P<repository>hf:[^/]+/[^/]+|https?://[^?]+?/resolve/[^/?]+)|https?://[^/?]+)/(?P<path>[^?]+)(?P<query>\?.*)?"
+    r"(?P<root>(?P<repository>hf:[^/]+/[^/]+|upload:[^/]+|https?://[^?]+?/resolve/[^/?]+)|https?://[^/?]+)/(?P<path>[^?]+)(?P<query>\?.*)?"
 )
+UPLOAD: Final = re.compile(r"upload:(?P<id>[0-9a-f]{32})/(?P<name>\w[\w.+-]{0,200}\.\w{1,16})", re.ASCII)  # a file on the coordinator
 _PACKAGE: Final = re.compile(r"[a-z0-9]+(?:[._-][a-z0-9]+)*")
 QUANTIZATIONS: Final = ("Q2_K", "Q4_0", "Q4_K_M", "Q5_K_M", "Q6_K", "Q8_0")
 _FILE_SOURCES: Final = (
@@ -92,7 +93,7 @@ def is_gguf(source: str) -> bool:
 def is_fetched(source: str) -> bool:
     """Return whether a model's `source` setting names files that must be downloaded."""
     kind = source.partition(":")[0]
-    return kind == "hf" or (kind in ("http", "https") and "#" not in source)
+    return kind in ("hf", "upload") or (kind in ("http", "https") and "#" not in source)
 
 
 def is_hub_repository(source: str) -> bool:
@@ -126,6 +127,10 @@ def file_name(source: str) -> str:
     if source.startswith("hf:"):
         file = hub_file(source)
         return (file.path or f"{file.repository}.gguf").rpartition("/")[2]
+    if source.startswith("upload:"):
+        if (upload := UPLOAD.fullmatch(source)) is None:
+            raise InvalidField("source", f"{source[:120]!r} is not an uploaded file; `roost models add --cluster` uploads one")
+        return upload["name"]
     address = urlsplit(source)
     name = address.path.rpartition("/")[2]
     if address.scheme not in ("http", "https") or not address.hostname or not re.fullmatch(r"[\w%.+-]+\.\w+", name):

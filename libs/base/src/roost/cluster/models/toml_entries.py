@@ -39,6 +39,7 @@ _ENTRY_KEYS: Final = (
     "aliases",
     "size",
     "gpus",
+    "workers",
     "sha256",
     *_KEEP_ALIVE_KEYS,
     *_REPLICA_KEYS,
@@ -87,6 +88,7 @@ def read_model(name: str, entry: Table) -> ModelSpec:
         stop_command=_arguments(entry, "stop_command"),
         preset=preset,
         gpus=_count(entry, "gpus") if "gpus" in entry else None,
+        workers=_names(entry, "workers", '["gpu-1", "large-*"]'),
     )
     if "parallel" not in limits and (parallel := engine_kind(engine).default_parallel(spec)) != spec.max_parallel:
         spec = replace(spec, max_parallel=parallel)
@@ -95,6 +97,26 @@ def read_model(name: str, entry: Table) -> ModelSpec:
     elif context_tokens and max_tokens > context_tokens:
         raise InvalidField("limits.max_tokens", f"is {max_tokens}, which exceeds the context of {context_tokens} tokens")
     return replace(spec, default_max_tokens=_limit(limits, "default_max_tokens", 0)) if "default_max_tokens" in limits else spec
+
+
+def read_preset(name: str, table: Table) -> Table:
+    """Validate how this machine starts a preset's server, and return that as a model's options. Raises InvalidField."""
+    check_keys(table, ("program", "env"), "a key of a preset")
+    try:
+        read_model(name, {"preset": name, "source": "path:model.gguf", "options": table})
+    except InvalidField as error:
+        raise InvalidField(error.field.removeprefix("options.").removeprefix("preset"), error.problem) from error
+    return table
+
+
+def with_preset(entry: Table, presets: Mapping[str, Table]) -> Table:
+    """Add this machine's `[presets.NAME]` to the options of a model that has that preset and no command. The model's own options win."""
+    local = None if "command" in entry else presets.get(str(entry.get("preset")))
+    if local is None:
+        return entry
+    options = check_table(entry.get("options", {}), "options")
+    env = {**check_table(local.get("env", {}), "env"), **check_table(options.get("env", {}), "options.env")}
+    return {**entry, "options": {**local, **options, "env": env}}
 
 
 def base_model_of(entry: Table, models: Mapping[str, ModelSpec], by_alias: Mapping[str, str], adapters: Iterable[str]) -> ModelSpec:

@@ -23,13 +23,14 @@ class Caller(NamedTuple):
     """A caller's identity.
 
     `name` comes from its certificate or token, and is empty without authentication. `address` is in gRPC's peer format. `tenant` comes from
-    its token, and may be empty.
+    its token, and may be empty. `is_key`: the token is the API key `name` of the cluster's database.
     """
 
     role: Role
     name: str = ""
     address: str = ""
     tenant: str = ""
+    is_key: bool = False
 
     def __str__(self) -> str:
         return f"{self.role.value} {self.name or 'without a name'}"

@@ -1,4 +1,4 @@
-"""Let a gateway make admin calls (load, unload, explain) on behalf of an operator that it has authenticated.
+"""Let a gateway make admin calls (such as load, explain or a change of a key) on behalf of an operator that it has authenticated.
 
 The gateway calls the cluster with its own identity and names the operator in a header. The cluster honours the header only from the
 role `gateway`, and only for DELEGABLE_METHODS.
@@ -15,7 +15,11 @@ from roost.service.auth.roles import Role
 
 OPERATOR_HEADER: Final = "roost-operator"
 DELEGABLE_METHODS: Final = frozenset(
-    {"/roost.v1.Coordinator/LoadModel", "/roost.v1.Coordinator/UnloadModel", "/roost.v1.Scheduler/ExplainDecision"}
+    {
+        *(f"/roost.v1.Coordinator/{method}" for method in ("LoadModel", "UnloadModel", "UnpinModel")),
+        *(f"/roost.v1.Admin/{method}" for method in ("PutEntry", "DeleteEntry", "GetModelLogs")),
+        "/roost.v1.Scheduler/ExplainDecision",
+    }
 )
 MAX_NAME_LENGTH: Final = 200
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from roost.cluster.errors import NotAllowed, NotIdentified
 from roost.service.auth import callers
+from roost.service.auth.api_keys import KEY_PREFIX, KeyRing
 from roost.service.auth.audit import Audit
 from roost.service.auth.callers import (
     SAN_KEY,
@@ -54,6 +55,8 @@ class AccessConfig:
     - `has_tenants`: identify callers even for methods that are open to all, to find their tenant.
     - `audit_log`: the file that records operator calls; None uses the main log.
     - `allows_roleless_certificates`: a certificate without a role has operator rights.
+    - `keys`: a gateway's API keys. They are checked whenever one is presented; `requires_keys` rejects callers without any credential.
+    - `identifies_all`: like `has_tenants`, for tenants that may be added to a database.
     """
 
     trust_domain: str = "roost"
@@ -63,6 +66,23 @@ class AccessConfig:
     has_tenants: bool = False
     audit_log: Path | None = None
     allows_roleless_certificates: bool = False
+    keys: KeyRing | None = None
+    requires_keys: bool = False
+    identifies_all: bool = False
+
+    @property
+    def authenticates(self) -> bool:
+        """Whether every caller needs a certificate, a token or a key."""
+        return self.has_certificates or self.tokens is not None or self.requires_keys
+
+    def known_tokens(self) -> KnownTokens | None:
+        """Open the tokens file and the keys, or return None if there are neither. Raises CannotStart."""
+        return None if self.tokens is None and self.keys is None else KnownTokens(self.tokens, keys=self.keys)
+
+    def is_checked(self, authorization: str | bytes) -> bool:
+        """Return whether a header has a token that must be valid. A server without a tokens file ignores all but API keys."""
+        token = parse_bearer_token(authorization)
+        return bool(token) if self.tokens is not None else self.keys is not None and token.startswith(KEY_PREFIX)
 
 
 class CredentialSource(NamedTuple):
@@ -97,8 +117,8 @@ class Guard(WrappingInterceptor):
         self._is_plain = is_plain
         self._header_of, self._names_of = credentials
         self._audit = Audit(config.audit_log, log)
-        self._tokens = None if config.tokens is None else KnownTokens(config.tokens)
-        self._authenticates = config.has_certificates or self._tokens is not None
+        self._tokens = config.known_tokens()
+        self._authenticates = config.authenticates
         self._revocations = None if self._tokens is None else RevocationWatcher(self._tokens)
         self._streaming_methods: set[str] = set()
         if config.allows_roleless_certificates:
@@ -112,10 +132,11 @@ class Guard(WrappingInterceptor):
 
     def around(self, method: str, behaviour: Behaviour) -> Behaviour:
         if method == HEALTH_CHECK:
-            files = {"tokens": self._tokens is not None, "tenants": self._config.has_tenants}
+            files = {"tokens": self._config.tokens is not None, "tenants": self._config.has_tenants}
             return with_config_health(behaviour, [kind for kind, is_used in files.items() if is_used])
         allowed = roles_for(method)
-        is_public = Role.CLIENT in allowed and not self._authenticates and not self._config.has_tenants
+        needs_identity = self._authenticates or self._tokens is not None or self._config.has_tenants or self._config.identifies_all
+        is_public = Role.CLIENT in allowed and not needs_identity
         if method in OPEN_TO_ALL or is_public:
             return behaviour
         if self._revocations is not None and method in self._streaming_methods:
@@ -140,7 +161,7 @@ class Guard(WrappingInterceptor):
 
         async def watched(request: object, context: Context) -> object:
             authorization, identity = self._header_of(context), callers.caller.get()
-            if identity is None or not parse_bearer_token(authorization):  # identified by its certificate
+            if identity is None or not self._config.is_checked(authorization):  # identified by its certificate or address
                 return await behaviour(request, context)
             try:
                 return await revocations.run(authorization, identity._replace(address=""), lambda: behaviour(request, context))
@@ -186,14 +207,14 @@ class Guard(WrappingInterceptor):
 
     def _identify(self, method: str, context: Context) -> Caller:
         """Identify the caller by bearer token or certificate or, if neither is configured, by whether it is local. Raises NotIdentified."""
-        if not self._authenticates:
-            return _OPERATOR if self._config.is_insecure or is_local_peer(context.peer()) else _CLIENT
         if self._tokens is not None and (authorization := self._header_of(context)):
             found = self._tokens.caller(authorization)
             if found is not None:
                 return found
-            if parse_bearer_token(authorization):
+            if self._config.is_checked(authorization):
                 raise self._deny_unidentified(method, "unknown token", context)
+        if not self._authenticates:
+            return _OPERATOR if self._config.is_insecure or is_local_peer(context.peer()) else _CLIENT
         if not self._config.has_certificates:
             raise self._deny_unidentified(method, "nobody", context)
         names = self._names_of(context)

@@ -14,10 +14,9 @@ from typing import Final, NamedTuple
 from wsgiref.types import WSGIEnvironment
 
 from roost.cluster.errors import NotAllowed, NotIdentified
-from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names, is_local_peer, parse_bearer_token
+from roost.service.auth.callers import Caller, caller_from_certificate, certificate_names, is_local_peer
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
-from roost.service.auth.tokens import KnownTokens
 
 CERTIFICATE: Final = "roost.certificate"  # WSGI environment key, set only over TLS: the client's certificate, or an empty dict
 
@@ -46,13 +45,14 @@ class HttpGuard:
     def __init__(self, config: AccessConfig) -> None:
         """Load the tokens. Raises CannotStart if they cannot be read."""
         self._config = config
-        self._tokens = None if config.tokens is None else KnownTokens(config.tokens)
+        self._tokens = config.known_tokens()
 
     def identify(self, request: HttpCaller) -> Caller:
         """Identify the caller. Raises NotIdentified, NotAllowed."""
-        if request.is_secure and (self._tokens is not None or self._config.has_certificates):
+        has_token = self._config.tokens is not None or self._config.is_checked(request.authorization)
+        if request.is_secure and (has_token or self._config.has_certificates):
             return self._identify_over_tls(request)._replace(address=request.address)
-        if self._tokens is None:
+        if self._tokens is None or not has_token:
             if self._config.has_certificates:
                 raise NotAllowed(
                     "a browser",
@@ -70,7 +70,7 @@ class HttpGuard:
         return found._replace(address=request.address)
 
     def _identify_over_tls(self, request: HttpCaller) -> Caller:
-        if self._tokens is not None and parse_bearer_token(request.authorization):
+        if self._tokens is not None and self._config.is_checked(request.authorization):
             found = self._tokens.caller(request.authorization)
         else:
             found = (

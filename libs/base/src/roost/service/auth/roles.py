@@ -28,6 +28,7 @@ _REPORTING: Final = frozenset({Role.WORKER, Role.OPERATOR})
 _COMMANDING: Final = frozenset({Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
 _RESUMING: Final = frozenset({Role.WORKER, Role.SIDECAR, Role.COORDINATOR, Role.OPERATOR})
 _OPERATING: Final = frozenset({Role.OPERATOR})
+_READING: Final = frozenset({Role.GATEWAY, Role.MONITOR, Role.OPERATOR})  # a gateway checks its own caller
 
 _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
     "roost.v1.Scheduler": {
@@ -46,6 +47,18 @@ _BY_SERVICE: Final[Mapping[str, Mapping[str, frozenset[Role]]]] = {
         "DrainWorker": _OPERATING,
         "Plan": _OPERATING,
         "Forecast": _OPERATING,
+    },
+    "roost.v1.Admin": {
+        "ListEntries": _READING,
+        "PutEntry": _OPERATING,
+        "DeleteEntry": _OPERATING,
+        "UploadFiles": _OPERATING,
+        "DownloadFile": _REPORTING,
+        "WatchConfig": _REPORTING | {Role.GATEWAY},
+        "GetConfigStatus": _ALL,
+        "GetModelLogs": _OPERATING,
+        "BackUp": _OPERATING,
+        "Restore": _OPERATING,
     },
     "roost.v1.Worker": {
         "Generate": _REQUESTING,

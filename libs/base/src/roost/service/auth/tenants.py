@@ -28,6 +28,7 @@ from roost.cluster.errors import InvalidField, NotAllowed, TenantLimit
 from roost.cluster.models.toml_hints import hint
 from roost.cluster.models.toml_lines import TomlLines
 from roost.cluster.names import PRIORITIES
+from roost.cluster.values import Table
 from roost.placement.queueing.fairness import Tenant
 from roost.placement.request import PlacementRequest
 from roost.service.auth.callers import caller
@@ -62,15 +63,18 @@ _BOUNDS: Final[Mapping[str, tuple[float, float]]] = {
     "waiting": (0, 1_000_000),
 }
 _DEFAULT_LIMITS: Final = TenantLimits()
+_NO_TENANTS: Final[Mapping[str, TenantLimits]] = {}
 
 
 class Tenants:
-    """Enforces each tenant's rate, concurrency and priority limits."""
+    """Enforces each tenant's rate, concurrency and priority limits. The file wins over the cluster's database."""
 
-    def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, path: Path | None, *, clock: Callable[[], float] = time.monotonic) -> None:
         """Read the tenants file. Raises CannotStart."""
+        self.is_enabled = path is not None  # without any tenant, no priority is capped
         self._has_tables = False
-        self._file = ReloadedFile(path, "tenants", self._read, clock)
+        self._file = None if path is None else ReloadedFile(path, "tenants", self._read, clock)
+        self._distributed: dict[str, TenantLimits] = {}
         self._clock = clock
         self._paid_until: dict[str, float] = {}
         self._running: Counter[str] = Counter()
@@ -83,16 +87,30 @@ class Tenants:
         self._has_tables = bool(tenants)
         return tenants
 
+    @property
+    def from_file(self) -> Mapping[str, TenantLimits]:
+        """The tenants of the file."""
+        return _NO_TENANTS if self._file is None else self._file.current()
+
+    def distribute(self, settings: Mapping[str, Table]) -> None:
+        """Replace the tenants of the cluster's database, given each one's settings. Settings that this version lacks are ignored."""
+        self._distributed = {
+            name: parse_limits(name, {key: each[key] for key in each if key in _BOUNDS}) for name, each in settings.items()
+        }
+        self.is_enabled = self._file is not None or bool(settings)
+
     def limits(self, name: str) -> TenantLimits:
         """Return a tenant's current limits."""
-        known = self._file.current()
-        return known.get(name) or known.get(OTHERS, _DEFAULT_LIMITS)
+        known, others = self.from_file, self._distributed
+        return known.get(name) or others.get(name) or known.get(OTHERS) or others.get(OTHERS, _DEFAULT_LIMITS)
 
     def admit(self, request: PlacementRequest) -> PlacementRequest:
         """Attach the caller's tenant to the request and cap its priority.
 
         Raises TenantLimit, or NotAllowed if the caller may not act for the tenant that the request names.
         """
+        if not self.is_enabled:
+            return request if request.tenant is None else replace(request, tenant=None, requested_priority=0)
         claimed = "" if request.tenant is None else request.tenant.name
         name = tenant_of_caller(claimed)
         if not claimed:  # otherwise the gateway has already counted the request
@@ -164,7 +182,7 @@ def read_tenants(path: Path) -> Mapping[str, TenantLimits]:
     tenants: dict[str, TenantLimits] = {}
     for name, table in tables.items():
         try:
-            tenants[name] = _parse_limits(name, table)
+            tenants[name] = parse_limits(name, table)
         except InvalidField as error:
             raise CannotStart(f"{path} line {TomlLines(text).line_of((name, error.field))}: [{name}]: {error}") from error
     for name in [each for each in tenants if each.strip().lower() == OTHERS]:
@@ -180,7 +198,7 @@ def _syntax_hint(text: str, error: tomllib.TOMLDecodeError) -> str:
     return f"; {advice}" if advice else ""
 
 
-def _parse_limits(tenant: str, table: object) -> TenantLimits:
+def parse_limits(tenant: str, table: object) -> TenantLimits:
     """Parse one tenant's table. Keys may use any case and hyphens, and numbers may be quoted. Raises InvalidField."""
     if not isinstance(table, dict):
         raise InvalidField(tenant, "must be a table, such as [research] with weight = 3 below it")

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from roost.cluster.encodings import decoded
+from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.callers import Caller, parse_bearer_token
 from roost.service.auth.roles import Role
 from roost.service.config_reload import ReloadedFile
@@ -46,18 +47,30 @@ class _File(NamedTuple):
     by_header: dict[str | bytes, Caller]
 
 
-class KnownTokens:
-    """Checks bearer tokens against the tokens file, which it reloads on change. A reload skips invalid lines."""
+_NO_FILE: Final = _File({}, {})
 
-    def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
+
+class KnownTokens:
+    """Checks bearer tokens against a gateway's API `keys` and the tokens file, which it reloads on change. A reload skips invalid lines."""
+
+    def __init__(self, path: Path | None, *, keys: KeyRing | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         """Read the tokens file. Raises CannotStart."""
-        self._file = ReloadedFile(path, "tokens", _read, clock, recover=_recover)
+        self._file = None if path is None else ReloadedFile(path, "tokens", _read, clock, recover=_recover)
+        self._keys = keys
 
     def caller(self, authorization: str | bytes) -> Caller | None:
-        """Return the caller that an `authorization` header identifies, or None. Accepts bytes, to save decoding on each call."""
-        by_hash, by_header = self._file.current()
-        identity = by_header.get(authorization)
-        if identity is None and authorization and (identity := by_hash.get(_hash(token := parse_bearer_token(authorization)))) is not None:
+        """Return the caller that an `authorization` header identifies, or None. Accepts bytes, to save decoding on each call.
+
+        Raises DatabaseUnavailable for an API key that cannot be checked yet.
+        """
+        by_hash, by_header = _NO_FILE if self._file is None else self._file.current()
+        identity = by_header.get(authorization) or (self._keys.caller(authorization) if self._keys is not None and authorization else None)
+        if (
+            identity is None
+            and authorization
+            and by_hash
+            and (identity := by_hash.get(_hash(token := parse_bearer_token(authorization)))) is not None
+        ):
             canonical = f"Bearer {token}"  # cache only the canonical form, to keep the cache bounded
             by_header[canonical if isinstance(authorization, str) else canonical.encode()] = identity
         return identity

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from http import HTTPStatus
 from importlib.resources import files
 from json import dumps
 from typing import Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, parse_qsl
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed, NotIdentified, RoostError
+from roost.cluster.errors import DatabaseUnavailable, InvalidField, NoCapacity, NotAllowed, NotIdentified, RoostError
 from roost.cluster.names import check_request_id, check_worker_name
 from roost.service.auth import callers
 from roost.service.auth.audit import Audit
@@ -18,10 +19,13 @@ from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import HttpCaller, HttpGuard, http_caller_of
 from roost.service.auth.roles import roles_for
+from roost.service.console.admin_relay import MAX_BODY_BYTES as MAX_ADMIN_BYTES
+from roost.service.console.admin_relay import AdminCall, AdminRelay, Respond
 from roost.service.console.playground import (
     RUN_METHOD,
     PlaygroundBackend,
     PlaygroundRelay,
+    check_is_json,
     check_reachable,
     check_same_origin,
     log_denial,
@@ -35,12 +39,14 @@ from roost.service.telemetry.logs import get_logger
 from roost.v1 import scheduler_pb2
 
 PATH: Final = "/console/"
+ADMIN: Final = "admin/"
 VIEW_METHOD: Final = "/roost.v1.Scheduler/GetClusterState"  # a role that may call this method may view the console
 EXPLAIN_METHOD: Final = "/roost.v1.Scheduler/ExplainDecision"
 _STATUSES: Final[Mapping[type[RoostError], str]] = {
     NotIdentified: "401 Unauthorized",
     NotAllowed: "403 Forbidden",
     InvalidField: "400 Bad Request",
+    DatabaseUnavailable: "503 Service Unavailable",
     NoCapacity: "503 Service Unavailable",
 }
 _CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
@@ -61,13 +67,16 @@ _HEADERS: Final = (
 class Console:
     """The web console as a WSGI application. It is served under the URL path PATH, and "/" redirects there."""
 
-    def __init__(self, snapshots: SnapshotCache, config: AccessConfig, playground: PlaygroundRelay | None) -> None:
+    def __init__(
+        self, snapshots: SnapshotCache, config: AccessConfig, playground: PlaygroundRelay | None, admin: AdminRelay | None = None
+    ) -> None:
         """Load the page. Raises CannotStart if the tokens or the audit log cannot be opened."""
         self._snapshots = snapshots
         self._audit = Audit(config.audit_log, get_logger())
         self._guard = HttpGuard(config)
         self._config = config
         self._playground = playground
+        self._admin = admin
         self._files = {
             file.name.removesuffix("index.html"): (f"{content_type}; charset=utf-8", file.read_bytes())
             for file in files("roost.service.console").joinpath("static").iterdir()
@@ -80,6 +89,8 @@ class Console:
             return self._respond(start_response, "200 OK", *self._files[name])[:0]
         if environ["REQUEST_METHOD"] == "POST" and name == "playground" and self._playground is not None:
             return self._run_prompt(self._playground, environ, start_response)
+        if name.startswith(ADMIN) and self._admin is not None:
+            return self._manage(self._admin, name.removeprefix(ADMIN), environ, start_response)
         if environ["REQUEST_METHOD"] != "GET":
             return self._respond(start_response, "405 Method Not Allowed", "text/plain", b"use GET\n")
         return self._get(name, environ, start_response)
@@ -111,6 +122,25 @@ class Console:
             self._check_may_run(caller, browser)
             return self._respond(start_response, "200 OK", "application/json", self._playground.form())
         return self._respond(start_response, "404 Not Found", "text/plain", b"there is no such page\n")
+
+    def _manage(self, admin: AdminRelay, path: str, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        """Serve a management route for this page alone. Without a credential, only a browser on this machine is an operator."""
+        browser, method = http_caller_of(environ), environ["REQUEST_METHOD"]
+        try:
+            body = read_body(environ, MAX_ADMIN_BYTES)
+            check_same_origin(environ)
+            if method != "GET":
+                check_is_json(environ.get("CONTENT_TYPE", ""))
+            caller = self._guard.identify(browser)
+            if not (caller.name or browser.is_local):  # not even with --insecure: any page can reach the port under its own host name
+                raise NotAllowed(
+                    "a browser without a token", "manage the cluster from another machine; open the console at 127.0.0.1 (ssh -L)"
+                )
+            query = dict(parse_qsl(environ.get("QUERY_STRING", "")))
+            status, content = admin(AdminCall(caller, method, path.encode("latin-1").decode("utf-8", "replace"), query, body))
+        except RoostError as error:
+            return self._reject(start_response, error)
+        return self._respond(start_response, f"{status} {HTTPStatus(status).phrase}", "application/json", content)
 
     def _check_may_run(self, caller: Caller, browser: HttpCaller) -> None:
         """Raise NotAllowed if the caller may not run prompts in the playground."""
@@ -187,15 +217,22 @@ class Console:
 
 @contextmanager
 def console(
-    source: ConsoleSource, config: AccessConfig, *, playground: PlaygroundBackend | None = None, gateway_console: str = ""
+    source: ConsoleSource,
+    config: AccessConfig,
+    *,
+    playground: PlaygroundBackend | None = None,
+    gateway_console: str = "",
+    admin: Respond | None = None,
 ) -> Iterator[WSGIApplication]:
     """Yield the console application for `source`. Enter it in the event loop. Raises CannotStart.
 
-    A gateway passes its `playground`. Other processes may pass `gateway_console`, the URL of a gateway's console, to link to it.
+    A gateway passes its `playground` and `admin` routes. Other processes may pass the URL of a gateway's console, to link to it.
     """
     snapshots = SnapshotCache(source, {"has_playground": playground is not None, "gateway_console": gateway_console})
     try:
-        yield Console(snapshots, config, None if playground is None else PlaygroundRelay(playground))
+        yield Console(
+            snapshots, config, None if playground is None else PlaygroundRelay(playground), None if admin is None else AdminRelay(admin)
+        )
     finally:
         snapshots.close()
 

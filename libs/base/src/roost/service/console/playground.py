@@ -133,7 +133,7 @@ def check_same_origin(environ: WSGIEnvironment) -> None:
     site, origin = environ.get("HTTP_SEC_FETCH_SITE"), environ.get("HTTP_ORIGIN")
     origin_matches = origin is None or origin.partition("://")[2] == environ.get("HTTP_HOST")  # for browsers that send no Sec-Fetch-Site
     if not (origin_matches if site is None else site == "same-origin"):
-        raise NotAllowed("a page of another origin", "use the playground: call the gateway's API instead")
+        raise NotAllowed("a page of another origin", "use the console: call the gateway's API instead")
 
 
 def log_denial(browser: HttpCaller, error: RoostError) -> None:
@@ -159,11 +159,15 @@ def read_body(environ: WSGIEnvironment, max_bytes: int) -> bytes:
     return body
 
 
-def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
-    """Validate the JSON body of a playground request. Raises InvalidField."""
-    # Another site can send this content type only after a CORS preflight, which the console rejects.
+def check_is_json(content_type: str) -> None:
+    """Raise InvalidField for another content type. Another site can send JSON only after a CORS preflight, which the console rejects."""
     if content_type.partition(";")[0].strip().lower() != "application/json":
         raise InvalidField("Content-Type", "must be application/json")
+
+
+def parse_prompt(body: bytes, content_type: str) -> PlaygroundPrompt:
+    """Validate the JSON body of a playground request. Raises InvalidField."""
+    check_is_json(content_type)
     try:
         fields = json.loads(body)
     except (ValueError, RecursionError):

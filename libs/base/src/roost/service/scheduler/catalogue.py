@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from roost.cluster.config_entries import ConfigEntry
 from roost.cluster.worker_state import CatalogueModel
 from roost.placement.inputs import CatalogueChanged
 from roost.service.catalogue_file import CatalogueFile, truncate_names
@@ -22,7 +23,8 @@ class SchedulerCatalogue:
         Raises CannotStart, which names the environment `variable` if the file is unreadable.
         """
         self._wall = wall
-        self._file = CatalogueFile(path, variable)
+        self.file = CatalogueFile(path, variable)
+        self.on_reload: Callable[[], None] = lambda: None
         self._log = log
         self.on_change: Callable[[CatalogueChanged], object] | None = None  # set once the scheduler exists
         self._min_replicas = self._current_min_replicas()
@@ -31,15 +33,15 @@ class SchedulerCatalogue:
     @property
     def models(self) -> tuple[CatalogueModel, ...]:
         """The configured models. A model with a `keep_warm` schedule has a minimum of 0 replicas outside the scheduled hours."""
-        return tuple(self._file.catalogue.catalogue_models(self._wall()))
+        return tuple(self.file.catalogue.catalogue_models(self._wall()))
 
     def _current_min_replicas(self) -> tuple[int, ...]:
         wall_s = self._wall()
-        return tuple(spec.copies.at_least_at(wall_s) for spec in self._file.scheduled_models)
+        return tuple(spec.copies.at_least_at(wall_s) for spec in self.file.scheduled_models)
 
     def is_due(self) -> bool:
         """Return whether to reload the model list: models.toml changed, or a model's `keep_warm` (preloading) period began or ended."""
-        self._is_changed = self._file.has_changed()
+        self._is_changed = self.file.has_changed()
         return self._is_changed or self._current_min_replicas() != self._min_replicas
 
     async def __call__(self) -> None:
@@ -47,11 +49,12 @@ class SchedulerCatalogue:
             self._notify()
             return
         try:
-            found, changes = self._file.read()
+            found, changes = self.file.read()
         except CannotStart as error:
             self._log.error("catalogue_not_reloaded", why=str(error))
             return
-        self._file.apply(found)
+        self.file.apply(found)
+        self.on_reload()
         if changes:
             self._notify()
         self._log.info(
@@ -61,6 +64,14 @@ class SchedulerCatalogue:
             removed=truncate_names(changes.removed),
             changed=truncate_names(changes.changed),
         )
+
+    def distribute(self, entries: Sequence[ConfigEntry]) -> None:
+        """Add the models and groups of the cluster's database, in place of the previous ones."""
+        self.file.distribute(entries)
+        found, changes = self.file.read()
+        self.file.apply(found)
+        if changes:
+            self._notify()
 
     def _notify(self) -> None:
         self._min_replicas = self._current_min_replicas()

@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from roost.cluster.errors import NotAllowed, NotIdentified
+from roost.cluster.errors import DatabaseUnavailable, NotAllowed, NotIdentified
 from roost.service.auth.callers import Caller
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.http_guard import CERTIFICATE, HttpGuard, http_caller_of
@@ -87,7 +87,7 @@ def serve_metrics(registry: CollectorRegistry, at: MetricsEndpoint, *, console: 
             visible = (
                 registry if guard is None else visible_metrics(registry, _identify_reader(guard, environ, is_required=at.tls is not None))
             )
-        except (NotIdentified, NotAllowed) as error:
+        except (NotIdentified, NotAllowed, DatabaseUnavailable) as error:
             status = "401 Unauthorized" if isinstance(error, NotIdentified) else "403 Forbidden"
             start_response(status, [("WWW-Authenticate", "Bearer"), ("Content-Length", "0")])
             return []

@@ -5,7 +5,7 @@ export async function call(path, { headers, ...options } = {}) {
   const token = sessionStorage.getItem("token");
   const response = await fetch(path, { ...options, headers: { ...headers, ...(token ? { Authorization: `Bearer ${token}` } : {}) } });
   if (response.ok) return response;
-  const { problem = `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
+  const { error, problem = error?.message ?? `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
   throw Object.assign(new Error(problem), { status: response.status });
 }
 

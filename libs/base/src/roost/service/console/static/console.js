@@ -2,6 +2,7 @@
 
 import { call, eventBatches } from "./api.js";
 import { $ } from "./dom.js";
+import { drawPages } from "./pages.js";
 import { drawGpus, drawMap, drawTiers } from "./placement.js";
 import { drawPlayground } from "./playground.js";
 import { drawEvents, drawRequests } from "./requests.js";
@@ -26,7 +27,7 @@ function draw(frame) {
   $("about").textContent = `${frame.who} · ${frame.plane} mode · policy ${frame.policy}`;
   document.title = `Roost: ${frame.who}`;
   drawMap(frame, page.scope, show);
-  for (const part of [drawTotals, drawPlayground, drawGpus, drawTiers, drawRequests, drawEvents]) part(frame);
+  for (const part of [drawPages, drawTotals, drawPlayground, drawGpus, drawTiers, drawRequests, drawEvents]) part(frame);
   return undefined;
 }
 

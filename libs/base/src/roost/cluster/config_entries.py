@@ -1,0 +1,61 @@
+"""The entries of the cluster's configuration, which the coordinator stores and sends to workers and gateways."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from roost.cluster.errors import InvalidField
+
+MODEL, GROUP, KEY, TENANT = KINDS = ("model", "group", "key", "tenant")
+API, FILE, BUILT_IN, WORKER = "api", "file", "built-in", "worker"  # where an entry comes from
+MAX_SETTINGS_CHARACTERS: Final = 100_000  # fits a long chat template
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigEntry:
+    """A model, group, API key or tenant. The fields are those of `ConfigEntry` in admin.proto."""
+
+    kind: str
+    name: str
+    settings_json: str = "{}"
+    details_json: str = "{}"
+    revision: int = 0
+    origin: str = API
+    updated_at: float = 0.0
+    updated_by: str = ""
+    workers: tuple[str, ...] = ()
+    refusals: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The keys of the entry's table in a file. Raises InvalidField."""
+        return parse_settings(self.settings_json)
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """What Roost found or generated for the entry. Raises InvalidField."""
+        return parse_settings(self.details_json, "details")
+
+
+def parse_settings(text: str | bytes, name: str = "settings") -> dict[str, Any]:
+    """Parse a JSON object; an empty text is an empty one. Raises InvalidField for the field `name`."""
+    if len(text) > MAX_SETTINGS_CHARACTERS:
+        raise InvalidField(name, f"has {len(text)} characters; at most {MAX_SETTINGS_CHARACTERS} are allowed")
+    try:
+        parsed = json.loads(text or "{}")
+        json.dumps(parsed, allow_nan=False, ensure_ascii=False).encode()  # rejects NaN and lone surrogates
+    except (ValueError, RecursionError) as error:
+        raise InvalidField(name, f"is not valid JSON: {error}") from None
+    if not isinstance(parsed, dict):
+        raise InvalidField(name, "must be a JSON object")
+    return parsed
+
+
+def check_kind(kind: str) -> str:
+    """Return `kind` if it is a kind of entry. Raises InvalidField."""
+    if kind not in KINDS:
+        raise InvalidField("kind", f"must be one of {', '.join(KINDS)} (got {kind[:80]!r})")
+    return kind

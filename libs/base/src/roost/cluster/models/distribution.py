@@ -1,0 +1,171 @@
+"""Add the models and groups that a coordinator distributes to a process's own catalogue, and decide which of them are mere data.
+
+The cluster says what to serve, and each worker says how its machine runs it. An entry that is mere data cannot run a program, read a
+secret, or read a file other than the one that its `path:` source names. The worker checks that path against its model folders.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from roost.cluster import config_entries
+from roost.cluster.catalogue import MAX_MODELS, Catalogue
+from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.errors import InvalidField
+from roost.cluster.model_spec import SIMULATED, ModelSpec, engine_kind
+from roost.cluster.models.aliases import names_by_alias
+from roost.cluster.models.builtin_models import EXTENDED
+from roost.cluster.models.groups import ModelGroup, check_nesting
+from roost.cluster.models.sources import hub_file, is_hub_repository
+from roost.cluster.models.toml_entries import base_model_of, read_adapter, read_group, read_model, with_preset
+from roost.cluster.values import Table
+
+_SOURCE_KINDS: Final = ("hf", "https", "upload", "path", "quantize", "published")
+_PLAIN_WORD: Final = re.compile(r"\w")  # a server would read a word that starts otherwise as a flag or a local path
+_FIX: Final = "put the entry in the workers' own files, or start them with --cluster-models trusted"
+
+Check = Callable[[ModelSpec], None]
+
+
+class NotData(InvalidField):
+    """A distributed entry has a setting that only a worker's own file may have."""
+
+    def __init__(self, field: str, what: str) -> None:
+        super().__init__(field, f"{what} in a distributed entry; {_FIX}")
+
+
+def check_is_data(spec: ModelSpec) -> None:
+    """Raise NotData unless the entry is mere data. `spec` must lack what the worker's own `[presets]` add."""
+    if not spec.base:  # an adapter's other settings are its base model's
+        _check_launch(spec)
+    if spec.source.partition(":")[0] not in _SOURCE_KINDS:
+        raise NotData("source", "must be on the hub, at an https URL, uploaded or in a model folder")
+    if spec.source.startswith("hf:"):
+        file = hub_file(spec.source)
+        if not all(map(_PLAIN_WORD.match, (*file.repository.split("/"), file.revision))):
+            raise NotData("source", "must have names that start with a letter or digit")
+    if spec.preset and spec.name.startswith(("-", "@")):
+        raise NotData("name", "must not start with - or @")
+    if spec.mmproj.startswith(("/", "~")) or ".." in spec.mmproj.split("/"):
+        raise NotData("options.mmproj", "must stay in the model's folder")
+
+
+def _check_launch(spec: ModelSpec) -> None:
+    kind = engine_kind(spec.engine)
+    if kind.data_options is None:
+        raise NotData("engine", f"{spec.engine!r} is not allowed")
+    for key in ("command", "stop_command"):
+        if getattr(spec, key):
+            raise NotData(key, "is not allowed")
+    if options := spec.options.keys() - kind.data_options:
+        raise NotData(f"options.{min(options)}", "is not allowed")
+    if flag := kind.free_argument(spec):
+        raise NotData("args", f"{flag[:80]!r} is not allowed")
+
+
+class Overlay(NamedTuple):
+    """A catalogue with distributed entries, and why each entry that it lacks was left out."""
+
+    catalogue: Catalogue
+    refusals: dict[str, InvalidField]
+
+
+def overlay(own: Catalogue, entries: Iterable[ConfigEntry], *, is_builtin: bool, check: Check = lambda _: None) -> Overlay:
+    """Add `entries` to `own`. Its names win, unless it is the built-in catalogue. `check` raises InvalidField to leave a model out."""
+    merge = _Merge(own, is_builtin=is_builtin, check=check)
+    ranked = sorted((_rank(entry.kind, entry.settings_json), at, entry) for at, entry in enumerate(entries))
+    merge.add(entry for rank, _, entry in ranked if rank == 0)
+    if is_builtin:
+        merge.add_builtin(own, {entry.name for _, _, entry in ranked})
+    merge.add(entry for rank, _, entry in ranked if rank > 0)
+    return Overlay(Catalogue(merge.specs.values(), merge.groups) if ranked else own, merge.refusals)
+
+
+@lru_cache(maxsize=2 * MAX_MODELS)
+def _rank(kind: str, settings_json: str) -> int:
+    """Order the entries so that each follows those that it names: models, quantized models, adapters, groups."""
+    settings = json.loads(settings_json)
+    return 3 if kind == config_entries.GROUP else 2 if "base" in settings else int(str(settings.get("source")).startswith("quantize:"))
+
+
+@lru_cache(maxsize=2 * MAX_MODELS)  # every change merges all entries again
+def _read(name: str, settings_json: str, size_bytes: int, presets_json: str) -> tuple[ModelSpec, ModelSpec]:
+    """Parse a model as it was distributed, and as this process runs it. `size_bytes` is that of its source, or 0."""
+    settings: Table = json.loads(settings_json)
+    spec = distributed = read_model(name, settings)
+    if (local := with_preset(settings, json.loads(presets_json))) is not settings:
+        spec = read_model(name, local)
+    is_exact = spec.has_file and not is_hub_repository(spec.source)
+    return distributed, replace(spec, size_bytes=spec.size_bytes or size_bytes) if is_exact else spec
+
+
+class _Merge:
+    def __init__(self, own: Catalogue, *, is_builtin: bool, check: Check) -> None:
+        self.specs = {} if is_builtin else {spec.name: spec for spec in own}
+        self.groups: dict[str, ModelGroup] = dict(own.groups)
+        self.refusals: dict[str, InvalidField] = {}
+        self._aliases = names_by_alias(self.specs.values())
+        self._own = {*self.specs, *self.groups}
+        self._presets_json = json.dumps(dict(own.presets))
+        self._check = check
+
+    def add(self, entries: Iterable[ConfigEntry]) -> None:
+        for entry in entries:
+            if entry.name not in self._own:
+                try:
+                    self._add(entry)
+                except InvalidField as error:
+                    self.refusals[entry.name] = error
+
+    def add_builtin(self, builtin: Catalogue, claimed: set[str]) -> None:
+        """Add the built-in models whose names are free. One that is quantized from a replaced model goes with it."""
+        claimed |= self.specs.keys() | self._aliases.keys()
+        for spec in (*builtin, ModelSpec(EXTENDED, SIMULATED, "published", 1)):
+            if claimed.isdisjoint((spec.name, *(spec.quantized_from or ())[:1])):
+                self._put(replace(spec, aliases=tuple(alias for alias in spec.aliases if alias not in claimed)))
+
+    def _add(self, entry: ConfigEntry) -> None:
+        if len(self.specs) + len(self.groups) >= MAX_MODELS:
+            raise InvalidField("name", f"would exceed the limit of {MAX_MODELS} models")
+        self._check_free(entry.name, "name")
+        if entry.kind == config_entries.GROUP:
+            groups = {**self.groups, entry.name: read_group(entry.name, entry.settings)}
+            for name, group in groups.items():  # it may also enlarge a group that names it
+                if name == entry.name or entry.name in group.models:
+                    check_nesting(name, groups, "models")
+            self.groups = groups
+        else:
+            self._add_model(entry)
+
+    def _add_model(self, entry: ConfigEntry) -> None:
+        if _rank(entry.kind, entry.settings_json) == 2:
+            base = base_model_of(entry.settings, self.specs, self._aliases, [each.name for each in self.specs.values() if each.base])
+            spec = distributed = read_adapter(entry.name, entry.settings, base)
+        else:
+            size_bytes = 0 if entry.details_json == "{}" else entry.details.get("size_bytes", 0)
+            distributed, spec = _read(entry.name, entry.settings_json, size_bytes, self._presets_json)
+        self._check(distributed)
+        for at, alias in enumerate(spec.aliases):
+            self._check_free(alias, "aliases")
+            if alias in (spec.name, *spec.aliases[:at]):
+                raise InvalidField("aliases", f"has {alias!r} twice, or as the model's name")
+        if spec.quantized_from:
+            origin = self.specs.get(spec.quantized_from[0])
+            if origin is None or not origin.has_file or origin.quantized_from:
+                raise InvalidField("source", f"quantizes {spec.quantized_from[0]!r}, which is not a model with a GGUF file of its own")
+        if spec.base:
+            self.specs[spec.base] = replace(self.specs[spec.base], has_adapters=True)
+        self._put(spec)
+
+    def _check_free(self, name: str, field: str) -> None:
+        if name in self.specs or name in self.groups or name in self._aliases:
+            raise InvalidField(field, f"{name!r} is already a name of {self._aliases.get(name, name)}")
+
+    def _put(self, spec: ModelSpec) -> None:
+        self.specs[spec.name] = spec
+        self._aliases.update(names_by_alias([spec]))

@@ -1,0 +1,115 @@
+"""API keys from the cluster's database. They are valid only at gateways, so no client can get around a limit by calling a worker."""
+
+from __future__ import annotations
+
+import datetime as dt
+import hashlib
+import json
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from roost.cluster.config_entries import parse_settings
+from roost.cluster.errors import DatabaseUnavailable, InvalidField
+from roost.cluster.models.toml_entries import check_keys
+from roost.cluster.names import check_model_name, check_worker_name
+from roost.cluster.values import Table
+from roost.service.auth.callers import Caller, parse_bearer_token
+from roost.service.auth.roles import Role
+from roost.service.telemetry.logs import get_logger
+
+KEY_PREFIX: Final = "roost-key-"
+MAX_KEY_MODELS: Final = 1000
+_SETTINGS: Final = ("role", "tenant", "models", "expires")
+
+
+class ApiKey(NamedTuple):
+    """A key's settings. `models` is None if the key may use all, and `expires_at` is Unix time."""
+
+    caller: Caller
+    models: frozenset[str] | None = None
+    expires_at: float = math.inf
+
+
+def new_key() -> tuple[str, str]:
+    """Generate a key. Return its secret, and the details to store: its hash, and its start, by which its holder can tell it."""
+    secret = KEY_PREFIX + secrets.token_urlsafe(32)
+    return secret, json.dumps({"sha256": _hash(secret), "starts_with": secret[: len(KEY_PREFIX) + 4]})
+
+
+def _hash(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def read_key(name: str, settings: Table) -> ApiKey:
+    """Parse a key's settings. Raises InvalidField."""
+    check_keys(settings, _SETTINGS, "a setting of a key")
+    role, tenant, models = settings.get("role", "client"), settings.get("tenant", ""), settings.get("models")
+    if role not in ("client", "operator"):
+        raise InvalidField("role", f"must be client or operator (got {role!r:.80})")
+    if not isinstance(tenant, str):
+        raise InvalidField("tenant", f"must be a tenant's name (got {tenant!r:.80})")
+    allowed = None
+    if models is not None:
+        if not (isinstance(models, list) and 0 < len(models) <= MAX_KEY_MODELS and all(isinstance(each, str) for each in models)):
+            raise InvalidField("models", f"must list 1-{MAX_KEY_MODELS} names; leave it out to allow every model")
+        if role == "operator":
+            raise InvalidField("models", "cannot limit an operator's key, which could lift the limit")
+        allowed = frozenset(check_model_name(each, "models") for each in models)
+    identity = Caller(Role(role), name, tenant=tenant and check_worker_name(tenant, "tenant"), is_key=True)
+    return ApiKey(identity, allowed, parse_time(settings["expires"], "expires") if "expires" in settings else math.inf)
+
+
+def parse_time(text: object, field: str) -> float:
+    """Convert an ISO 8601 date or time, in UTC unless it names a zone, to Unix time. Raises InvalidField."""
+    try:
+        moment = dt.datetime.fromisoformat(text if isinstance(text, str) else "")
+        return (moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)).timestamp()
+    except (ValueError, OverflowError):
+        raise InvalidField(field, f"must be a date or time, such as 2030-01-31 or 2030-01-31T12:00Z (got {text!r:.80})") from None
+
+
+class KeyRing:
+    """A gateway's copy of the API keys. Other threads may read it."""
+
+    def __init__(self, wall: Callable[[], float] = time.time) -> None:
+        self._wall = wall
+        self._by_hash: dict[str, ApiKey] | None = None  # None until a first snapshot
+        self._by_name: dict[str, ApiKey] = {}
+        self._by_header: dict[str | bytes, ApiKey] = {}  # saves hashing
+        self._parsed: dict[tuple[str, str, str], tuple[str, ApiKey]] = {}  # saves parsing the keys that a change leaves alone
+
+    def replace(self, entries: Iterable[tuple[str, str, str]]) -> None:
+        """Replace the keys, given each one's name, settings and details. One with a setting that this version lacks is not valid."""
+        parsed = {}
+        for entry in entries:
+            name, settings, details = entry
+            try:
+                parsed[entry] = self._parsed.get(entry) or (
+                    str(parse_settings(details).get("sha256")),
+                    read_key(name, parse_settings(settings)),
+                )
+            except InvalidField as error:
+                get_logger().warning("key_ignored", key=name, why=str(error))
+        self._parsed, self._by_name = parsed, {key.caller.name: key for _, key in parsed.values()}
+        self._by_hash, self._by_header = dict(parsed.values()), {}
+
+    def caller(self, authorization: str | bytes) -> Caller | None:
+        """Return the caller whose valid key is in an `authorization` header, or None. Raises DatabaseUnavailable."""
+        by_header = self._by_header  # a concurrent `replace` must not get an old key into its cache
+        if (key := by_header.get(authorization)) is None:
+            if not (secret := parse_bearer_token(authorization)).startswith(KEY_PREFIX):
+                return None
+            if self._by_hash is None:
+                raise DatabaseUnavailable("this gateway has not received the API keys from a coordinator yet")
+            if (key := self._by_hash.get(_hash(secret))) is None:
+                return None
+            canonical = f"Bearer {secret}"  # only this form, to keep the cache bounded
+            by_header[canonical if isinstance(authorization, str) else canonical.encode()] = key
+        return key.caller if key.expires_at == math.inf or self._wall() < key.expires_at else None
+
+    def get(self, name: str) -> ApiKey | None:
+        """Return the current settings of the key with this name, or None if it was revoked."""
+        return self._by_name.get(name)

@@ -1,0 +1,186 @@
+"""`RoostClient.admin`: manage the cluster's models, groups, API keys and tenants, and its database."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import hashlib
+import json
+import os
+import re
+import tempfile
+import zlib
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar
+
+from roost.client.transport.cluster_caller import ClusterCaller
+from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.errors import InvalidField, NotServedHere
+from roost.service.config.codec import entry_from_wire
+from roost.v1 import admin_pb2 as wire
+from roost.v1.admin_pb2_grpc import AdminStub
+
+PIECE_BYTES: Final = 512 * 1024
+WRITE_TIMEOUT_S: Final = 60.0  # a write may wait for a model's metadata and for the workers
+TRANSFER_TIMEOUT_S: Final = 86_400.0
+
+T = TypeVar("T")
+Progress = Callable[[int], None]
+
+
+@dataclass(frozen=True, slots=True)
+class WriteResult:
+    """An entry as it was stored. `secret` is a new key, which cannot be read again. `warnings` are sentences for the operator."""
+
+    entry: ConfigEntry
+    secret: str
+    warnings: tuple[str, ...]
+
+
+class AdminClient:
+    """Calls the coordinator's Admin service. A `kind` is "model", "group", "key" or "tenant".
+
+    All methods raise ClusterUnreachable, NotAllowed, InvalidField and DatabaseUnavailable, and writes NotServedHere without a database.
+    """
+
+    def __init__(self, caller: ClusterCaller | None, timeout_s: float, operator: str = "") -> None:
+        self._optional_caller = caller
+        self._timeout_s = timeout_s
+        self._operator = operator
+
+    def on_behalf_of(self, operator: str) -> AdminClient:
+        """Return a client with which a gateway acts for an operator that it has authenticated."""
+        return AdminClient(self._optional_caller, self._timeout_s, operator)
+
+    @property
+    def _caller(self) -> ClusterCaller:
+        if self._optional_caller is None:
+            raise NotServedHere("a cluster without a coordinator has no database", "edit the workers' and gateways' files")
+        return self._optional_caller
+
+    async def call(self, method: str, request: object, timeout_s: float = 0.0) -> Any:
+        """Call a method of `roost.v1.Admin` that has one response. With `timeout_s`, a call that times out is not repeated."""
+        return await self._caller.call(
+            lambda channel: getattr(AdminStub(channel), method),
+            request,
+            timeout_s=max(timeout_s, self._timeout_s),
+            is_repeatable=not timeout_s,
+            attempt_timeout_s=self._timeout_s,
+            on_behalf_of=self._operator,
+        )
+
+    async def entries(self, kind: str) -> tuple[ConfigEntry, ...]:
+        """Return all entries of a kind, sorted by name, including the read-only ones of files."""
+        entries: list[ConfigEntry] = []
+        while True:
+            page = await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, after=entries[-1].name if entries else ""))
+            entries += map(entry_from_wire, page.entries)
+            if not page.has_more:
+                return tuple(entries)
+
+    async def get(self, kind: str, name: str) -> ConfigEntry:
+        """Return one entry. Raises UnknownEntry."""
+        if not name:
+            raise InvalidField("name", "is empty")
+        return entry_from_wire((await self.call("ListEntries", wire.ListEntriesRequest(kind=kind, name=name))).entries[0])
+
+    async def put(self, kind: str, name: str, settings: Mapping[str, object], *, revision: int = 0) -> WriteResult:
+        """Create an entry or, given the `revision` that was read, replace it. Raises EditConflict if it exists or has changed since."""
+        try:
+            request = wire.PutEntryRequest(kind=kind, name=name, settings_json=json.dumps(dict(settings)), revision=revision)
+        except (TypeError, ValueError) as error:
+            raise InvalidField("settings", f"cannot be sent: {error}") from error
+        response = await self.call("PutEntry", request, WRITE_TIMEOUT_S)
+        return WriteResult(entry_from_wire(response.entry), response.secret, tuple(response.warnings))
+
+    async def delete(self, kind: str, name: str, *, revision: int = 0) -> tuple[str, ...]:
+        """Remove an entry, which revokes a key, and return warnings. Raises UnknownEntry, or EditConflict for another `revision`."""
+        request = wire.DeleteEntryRequest(kind=kind, name=name, revision=revision)
+        return tuple((await self.call("DeleteEntry", request, WRITE_TIMEOUT_S)).warnings)
+
+    async def status(self) -> wire.GetConfigStatusResponse:
+        """Return the configuration's revision, and which workers and gateways lack it."""
+        response: wire.GetConfigStatusResponse = await self.call("GetConfigStatus", wire.GetConfigStatusRequest())
+        return response
+
+    async def logs(self, model: str) -> dict[str, str]:
+        """Return the last 200 lines of a model's server, by worker."""
+        return dict((await self.call("GetModelLogs", wire.GetModelLogsRequest(model=model), self._timeout_s)).logs)
+
+    async def upload(self, paths: Sequence[Path], on_progress: Progress = lambda _: None) -> str:
+        """Upload a model's file, followed by any further shards and its projector, unless the coordinator has them. Return its `source`.
+
+        `on_progress` gets the bytes sent so far. The files keep their names, as `uploaded_name` spells them.
+        """
+        first = wire.UploadFilesRequest(files=[await asyncio.to_thread(_describe, path) for path in paths])
+        if source := (await self.call("UploadFiles", _Pieces([], wire.UploadFilesRequest, first), WRITE_TIMEOUT_S)).source:
+            return str(source)
+        return str((await self.call("UploadFiles", _Pieces(paths, wire.UploadFilesRequest, first, on_progress), TRANSFER_TIMEOUT_S)).source)
+
+    async def back_up(self, path: Path) -> None:
+        """Write a backup of the database to a file that only its owner can read. An existing file is replaced only by a whole backup."""
+        try:
+            with tempfile.TemporaryDirectory(dir=path.parent, prefix=f".{path.name}.") as folder:
+                with os.fdopen(os.open(partial := Path(folder, path.name), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                    parts = self._caller.stream(
+                        lambda channel: AdminStub(channel).BackUp, wire.BackUpRequest(), timeout_s=TRANSFER_TIMEOUT_S
+                    )
+                    async with aclosing(parts):
+                        async for part in parts:
+                            await asyncio.to_thread(file.write, part.piece)
+                await asyncio.to_thread(_keep_if_whole, partial, path)
+        except (OSError, EOFError, zlib.error) as error:
+            raise InvalidField("file", f"{path} was not written: {getattr(error, 'strerror', None) or error}") from error
+
+    async def restore(self, path: Path) -> int:
+        """Replace the database's content with a backup, and return the number of its entries."""
+        await asyncio.to_thread(_describe, path)
+        return int((await self.call("Restore", _Pieces([path], wire.RestoreRequest), TRANSFER_TIMEOUT_S)).entries)
+
+
+def uploaded_name(path: Path) -> str:
+    """Return the name that a file has in an upload."""
+    return re.sub(r"[^\w.+-]|^\W", "_", path.name, flags=re.ASCII)[-200:]
+
+
+def _describe(path: Path) -> wire.UploadedFile:
+    try:
+        with path.open("rb") as file:
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+            return wire.UploadedFile(name=uploaded_name(path), size_bytes=file.tell(), sha256=sha256)
+    except OSError as error:
+        raise InvalidField("file", f"{path} cannot be read: {error.strerror}") from error
+
+
+def _keep_if_whole(partial: Path, path: Path) -> None:
+    with gzip.open(partial) as content:
+        while content.read(PIECE_BYTES):
+            pass
+        os.fsync(content.fileno())
+    partial.replace(path)
+
+
+@dataclass(frozen=True, slots=True)
+class _Pieces(Generic[T]):
+    """The messages of a call that sends files. They start anew for each coordinator that is tried."""
+
+    paths: Sequence[Path]
+    message: Callable[..., T]
+    first: T | None = None
+    on_progress: Progress = lambda _: None
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        if self.first is not None:
+            yield self.first
+        sent_bytes = 0
+        try:
+            for path in self.paths:
+                with await asyncio.to_thread(path.open, "rb") as file:
+                    while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
+                        yield self.message(piece=piece)
+                        self.on_progress(sent_bytes := sent_bytes + len(piece))
+        except OSError:  # the coordinator then reports a truncated file; raising would only cancel the call
+            return

@@ -1,0 +1,172 @@
+"""Hold the cluster's configuration: read and write the database, and pass every change to the scheduler and the subscribers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from roost.cluster.config_entries import BUILT_IN, FILE, GROUP, KEY, MODEL, TENANT, ConfigEntry
+from roost.cluster.config_entries import WORKER as FROM_WORKER
+from roost.cluster.errors import DatabaseUnavailable, NotServedHere, UnknownWorker
+from roost.cluster.view import ClusterView
+from roost.cluster.worker_state import CatalogueModel
+from roost.coordinator.admin.stored import EntryId, Stored
+from roost.coordinator.admin.subscribers import GATEWAY, WORKER, ConfigSubscriber, Subscribers
+from roost.coordinator.admin.validation import WriteRules
+from roost.coordinator.lease.leadership import Leadership
+from roost.service.auth.tenants import Tenants
+from roost.service.scheduler.catalogue import SchedulerCatalogue
+from roost.service.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from roost.coordinator.database.connection import Database
+
+POLL_S: Final = 0.5  # for the writes of other coordinators, and the database's return
+REPORT_S: Final = 0.5
+_EMPTY: Final = Stored(0, "", {})
+
+log = get_logger()
+
+
+class ClusterConfig:
+    """The entries of the coordinator's files and of its `database`, if it has one. `problem` says why that cannot be used at present."""
+
+    def __init__(
+        self, database: Database | None, catalogue: SchedulerCatalogue, tenants: Tenants, view: ClusterView, leadership: Leadership
+    ) -> None:
+        self.subscribers = Subscribers()
+        self.problem = ""
+        self.stored = _EMPTY
+        self.optional_database = database
+        self._catalogue = catalogue
+        self._tenants = tenants
+        self._view = view
+        self._leadership = leadership
+        self._in_file: dict[EntryId, ConfigEntry] = {}
+        self._is_current = database is None  # the database has been read since this coordinator became the leader
+        self._accessing = asyncio.Lock()  # results are applied in the order of their transactions
+        catalogue.on_reload = self._file_reloaded
+        self._file_reloaded()
+
+    @property
+    def database(self) -> Database:
+        """The database. Raises NotServedHere if there is none."""
+        if self.optional_database is None:
+            raise NotServedHere("this coordinator has no database", "start it with --database FILE, or --database postgresql://...")
+        return self.optional_database
+
+    def is_ready(self) -> bool:
+        """Return whether the entries may be sent. Without the database's, subscribers are better off with their last snapshot."""
+        return self._is_current
+
+    async def run(self) -> None:
+        """Keep reading the database's changes, until cancelled."""
+        while self.optional_database is not None:
+            await self.refresh()
+            await asyncio.sleep(POLL_S)
+
+    async def refresh(self) -> str:
+        """Read the database if it has changed. Return the `problem`, if there is one. Raises NotServedHere."""
+        database = self.database
+        from roost.coordinator.database import entries  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+
+        async with self._accessing:
+            was_leading = self._leadership.is_leading
+            self._is_current &= was_leading
+            try:
+                self._apply(await database.run(partial(entries.read, known=self.stored)))
+            except DatabaseUnavailable as error:
+                if not self.problem:
+                    log.warning("database_unavailable", why=str(error))
+                self.problem = str(error)
+                return self.problem
+            if self.problem:
+                log.info("database_available")
+            self.problem = ""
+            if was_leading and not self._is_current:
+                self._is_current = True
+                self.subscribers.resume()
+            return ""
+
+    async def write(self, which: EntryId, decide: Callable[[Stored], ConfigEntry | None]) -> ConfigEntry | None:
+        """Store what `decide` makes of the current entries, and return it. Raises its errors, NotServedHere or DatabaseUnavailable."""
+        database = self.database
+        from roost.coordinator.database import entries  # noqa: PLC0415
+
+        async with self._accessing:
+            self._apply(await database.run(partial(entries.write, known=self.stored, which=which, decide=decide), writes=True))
+            return self.stored.entries.get(which)
+
+    async def wait_reported(self, name: str) -> None:
+        """Wait briefly until the scheduler knows a model on exactly the workers that serve it. Their reports take another stream."""
+        is_wanted = any(entry.name == name for entry in self.stored.of_kind(MODEL, GROUP))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_S):
+                for worker in self.subscribers.connected(WORKER):
+                    while not self._is_reported(worker, name, is_wanted=is_wanted):  # noqa: ASYNC110 - the view has no event for this
+                        await asyncio.sleep(REPORT_S / 100)
+
+    def _is_reported(self, worker: ConfigSubscriber, name: str, *, is_wanted: bool) -> bool:
+        try:
+            is_offered = self._view.model_on(self._view.entry(worker.hello.name), name) is not None
+        except UnknownWorker:
+            return True
+        return name in worker.refusals or is_offered == is_wanted
+
+    def _configured(self) -> dict[str, CatalogueModel]:
+        """Return the scheduler's models, without removed ones that are still in memory."""
+        return {name: model for name, model in self._view.catalogue().items() if model.engine}
+
+    def rules(self) -> WriteRules:
+        """Return what a write must agree with."""
+        known = frozenset(name for model in self._configured().values() for name in (model.name, *model.aliases))
+        file = self._catalogue.file
+        read_only = {*self._in_file, *((TENANT, name) for name in self._tenants.from_file)}
+        read_only.update((MODEL, name) for name in (() if file.is_builtin else file.own.names))  # those of a folder are not distributed
+        is_trusted = any(worker.hello.is_trusting for worker in self.subscribers.connected(WORKER))
+        return WriteRules(file.overlay, read_only, known | file.own.all_names, is_trusted, time.time())
+
+    def listing(self, kind: str) -> list[ConfigEntry]:
+        """Return the entries of a kind from all origins, sorted by name. Raises DatabaseUnavailable if they have never been read."""
+        if self.stored is _EMPTY and self.optional_database is not None:
+            raise DatabaseUnavailable(self.problem or "the database has not been read yet")
+        by_name = {entry.name: entry for entry in self._by_precedence(kind) if entry.kind == kind}
+        return [by_name[name] for name in sorted(by_name)]
+
+    def _by_precedence(self, kind: str) -> Iterator[ConfigEntry]:
+        if kind in (MODEL, GROUP):
+            file = self._catalogue.file
+            for name, model in self._configured().items():
+                origin = FROM_WORKER if name not in file.own else BUILT_IN if file.is_builtin else FILE
+                details = json.dumps({"size_bytes": model.size_bytes, "context_tokens": model.context_tokens})
+                yield ConfigEntry(MODEL if model.group is None else GROUP, name, details_json=details, origin=origin)
+        yield from self.stored.entries.values()
+        yield from self._in_file.values()
+        for name, limits in self._tenants.from_file.items():
+            yield ConfigEntry(TENANT, name, json.dumps(limits._asdict()), origin=FILE)
+
+    def _file_reloaded(self) -> None:
+        file = self._catalogue.file
+        tables = {} if file.is_builtin else file.own.tables
+        self._in_file = {which: ConfigEntry(*which, json.dumps(table), origin=FILE) for which, table in tables.items()}
+        self._publish()
+
+    def _apply(self, stored: Stored) -> None:
+        before, self.stored = self.stored, stored
+        if stored is before:
+            return
+        if (models := stored.of_kind(MODEL, GROUP)) != before.of_kind(MODEL, GROUP):
+            self._catalogue.distribute(models)
+        if (tenants := stored.of_kind(TENANT)) != before.of_kind(TENANT):
+            self._tenants.distribute({entry.name: entry.settings for entry in tenants})
+        self._publish()
+
+    def _publish(self) -> None:
+        in_file = {name for _, name in self._in_file}
+        models = [*self._in_file.values(), *(entry for entry in self.stored.of_kind(MODEL, GROUP) if entry.name not in in_file)]
+        self.subscribers.publish(self.stored.revision, {WORKER: models, GATEWAY: self.stored.of_kind(KEY, TENANT)})

@@ -1,0 +1,117 @@
+"""Carry out an operator's change of the configuration, and report what the workers and gateways made of it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from roost.cluster.config_entries import GROUP, KEY, MODEL, ConfigEntry, parse_settings
+from roost.cluster.errors import DatabaseUnavailable, InvalidField
+from roost.cluster.models.sources import is_fetched
+from roost.coordinator.admin.config import ClusterConfig
+from roost.coordinator.admin.stored import EntryId, Stored
+from roost.coordinator.admin.subscribers import GATEWAY, WORKER
+from roost.coordinator.admin.uploads import Uploads
+from roost.service.auth.api_keys import new_key
+from roost.service.catalogue_file import truncate_names
+from roost.v1.admin_pb2 import WorkerQuery
+
+CONFIRM_S: Final = 5.0  # how long a write waits for the subscribers
+INSPECT_S: Final = 15.0  # for one worker to read a source's metadata
+INSPECTORS: Final = 2  # workers that are asked in turn
+
+
+class Written(NamedTuple):
+    """The result of a write, as in `PutEntryResponse`."""
+
+    entry: ConfigEntry
+    secret: str
+    warnings: list[str]
+
+
+class ConfigEditor:
+    """Validates and stores changes. Its methods raise InvalidField, EditConflict, NotServedHere and DatabaseUnavailable."""
+
+    def __init__(self, config: ClusterConfig, uploads: Uploads) -> None:
+        self._config = config
+        self._uploads = uploads
+
+    async def put(self, entry: ConfigEntry) -> Written:
+        """Create or replace an entry, whose `revision` is that of the one that it replaces."""
+        config, which, secret = self._config, (entry.kind, entry.name), ""
+        warnings: list[str] = []
+        if await config.refresh():
+            raise DatabaseUnavailable(config.problem)
+        rules, checked = config.rules(), config.stored
+        current = checked.entries.get(which)
+        entry = replace(entry, settings_json=json.dumps(parse_settings(entry.settings_json), ensure_ascii=False), updated_at=time.time())
+        spec = await asyncio.to_thread(rules.check_put, checked, entry)
+        if (
+            current is not None
+            and current.details
+            and (entry.kind == KEY or current.settings.get("source") == entry.settings.get("source"))
+        ):
+            entry = replace(entry, details_json=current.details_json)
+        elif entry.kind == KEY:
+            secret, details_json = new_key()
+            entry = replace(entry, details_json=details_json)
+        elif spec is not None and is_fetched(spec.source):
+            entry = replace(entry, details_json=await self._inspect(spec.source, warnings))
+
+        def decide(stored: Stored) -> ConfigEntry:
+            if stored is not checked:
+                rules.check_put(stored, entry)
+            return entry
+
+        stored = await config.write(which, decide) or entry
+        warnings += await self._distribute(which, current)
+        if entry.kind == MODEL:
+            stored = config.subscribers.with_verdicts(stored, config.subscribers.connected(WORKER))
+        return Written(stored, secret, warnings)
+
+    async def delete(self, which: EntryId, revision: int) -> list[str]:
+        """Remove an entry, and return warnings. Also raises UnknownEntry."""
+        rules, current = self._config.rules(), self._config.stored.entries.get(which)
+        await self._config.write(which, lambda stored: rules.check_delete(stored, which, revision))
+        return await self._distribute(which, current)
+
+    async def _inspect(self, source: str, warnings: list[str]) -> str:
+        """Have a worker read the model's size and context, since workers have the hub's token and the network to reach it."""
+        if source.startswith("upload:"):
+            self._uploads.find(source)
+        workers, problem = self._config.subscribers.connected(WORKER), "no worker is connected"
+        answers = []
+        for worker in random.sample(workers, min(INSPECTORS, len(workers))):
+            answers.append(answer := await self._config.subscribers.ask(worker, WorkerQuery(source=source), INSPECT_S))
+            if not answer.problem:
+                found = parse_settings(answer.text)
+                return json.dumps(
+                    {key: found[key] for key in ("size_bytes", "context_tokens") if type(found.get(key)) is int and found[key] > 0}
+                )
+            problem = f"{worker.hello.name}: {answer.problem}"
+        if answers and all(answer.is_invalid for answer in answers):
+            raise InvalidField("source", answers[0].problem)
+        warnings.append(f"The source was not checked, so its first load may fail ({problem}).")
+        return "{}"
+
+    async def _distribute(self, which: EntryId, replaced: ConfigEntry | None) -> list[str]:
+        """Wait for the subscribers that a change concerns, and return warnings about them."""
+        subscribers, role = self._config.subscribers, WORKER if which[0] in (MODEL, GROUP) else GATEWAY
+        await subscribers.wait_confirmed(role, CONFIRM_S)
+        if role == WORKER:
+            await self._config.wait_reported(which[1])
+        if which[0] == MODEL:
+            sources = [
+                str(entry.settings.get("source")) for entry in self._config.stored.of_kind(MODEL) if "upload:" in entry.settings_json
+            ]
+            await asyncio.to_thread(self._uploads.prune, sources, "" if replaced is None else str(replaced.settings.get("source")))
+        listed, warnings = [each for each in subscribers.listed() if each.hello.role == role], []
+        if behind := [each.hello.name + " (disconnected)" * (each.left_at is not None) for each in listed if subscribers.is_behind(each)]:
+            warnings.append(f"These {role}s do not have the change yet: {', '.join(truncate_names(behind))}.")
+        if which[0] == KEY and (open_ones := [each.hello.name for each in listed if each.hello.is_open and each.left_at is None]):
+            warnings.append(f"These gateways also serve callers without a key: {', '.join(truncate_names(open_ones))}. See --require-keys.")
+        return warnings

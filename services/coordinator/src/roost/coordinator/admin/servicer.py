@@ -1,0 +1,164 @@
+"""gRPC handlers of `roost.v1.Admin`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+from collections.abc import AsyncIterable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import IO, Any, Final
+
+from grpc import aio
+
+from roost.cluster.config_entries import API, FILE, KEY, MODEL, ConfigEntry, check_kind
+from roost.cluster.errors import DatabaseUnavailable, UnknownEntry
+from roost.cluster.names import check_model_name, nearest_names
+from roost.coordinator.admin.config import POLL_S, ClusterConfig
+from roost.coordinator.admin.editor import ConfigEditor
+from roost.coordinator.admin.subscribers import WORKER
+from roost.coordinator.admin.uploads import PIECE_BYTES, Uploads
+from roost.service.auth.callers import caller
+from roost.service.config.codec import entry_to_wire
+from roost.service.files import PRIVATE_FOLDER, make_folder
+from roost.service.rpc.incoming import Incoming
+from roost.service.rpc.streams import PeerGone, StopSignal, open_writer, stream_tasks
+from roost.v1 import admin_pb2 as wire
+from roost.v1 import admin_pb2_grpc
+
+PAGE_BYTES: Final = 2_000_000
+LOGS_TIMEOUT_S: Final = 5.0
+
+Context = aio.ServicerContext[Any, Any]
+
+
+class ConfigServicer(admin_pb2_grpc.AdminServicer):
+    """Serves the Admin RPCs. `check_leads` raises NotLeading, and `folder` takes uploads and temporary files."""
+
+    def __init__(self, config: ClusterConfig, folder: Path | None, check_leads: Callable[[], object], stop: StopSignal) -> None:
+        self._config = config
+        self._folder = folder
+        self._uploads = Uploads(None if folder is None else folder / "uploads")
+        self._editor = ConfigEditor(config, self._uploads)
+        self._check_leads = check_leads
+        self._stop = stop
+
+    async def ListEntries(self, request: wire.ListEntriesRequest, context: Context) -> wire.ListEntriesResponse:
+        self._check_leads()
+        entries, subscribers = self._config.listing(check_kind(request.kind)), self._config.subscribers
+        chosen = [entry for entry in entries if entry.name > request.after and request.name in ("", entry.name)]
+        if request.name and not chosen:
+            raise UnknownEntry(request.kind, request.name, nearest_names(request.name, [entry.name for entry in entries]))
+        response, workers, size_bytes = wire.ListEntriesResponse(), subscribers.connected(WORKER), 0
+        for entry in chosen:
+            if size_bytes > PAGE_BYTES:
+                response.has_more = True
+                break
+            is_distributed = entry.kind == MODEL and entry.origin in (API, FILE) and entry.settings_json != "{}"
+            response.entries.append(_shown(subscribers.with_verdicts(entry, workers) if is_distributed else entry))
+            size_bytes += response.entries[-1].ByteSize()
+        return response
+
+    async def PutEntry(self, request: wire.PutEntryRequest, context: Context) -> wire.PutEntryResponse:
+        self._check_leads()
+        operator = "" if (identity := caller.get()) is None else identity.name
+        entry = ConfigEntry(check_kind(request.kind), request.name, request.settings_json, revision=request.revision, updated_by=operator)
+        written = await self._editor.put(entry)
+        return wire.PutEntryResponse(entry=_shown(written.entry), secret=written.secret, warnings=written.warnings)
+
+    async def DeleteEntry(self, request: wire.DeleteEntryRequest, context: Context) -> wire.DeleteEntryResponse:
+        self._check_leads()
+        which = check_kind(request.kind), check_model_name(request.name, "name")
+        return wire.DeleteEntryResponse(warnings=await self._editor.delete(which, request.revision))
+
+    async def UploadFiles(self, request_iterator: AsyncIterable[wire.UploadFilesRequest], context: Context) -> wire.UploadFilesResponse:
+        self._check_leads()
+        messages = Incoming(request_iterator, lambda message: message)
+        files = (await anext(messages, wire.UploadFilesRequest())).files
+        return wire.UploadFilesResponse(source=await self._uploads.receive(files, Incoming(messages, lambda message: message.piece)))
+
+    async def DownloadFile(self, request: wire.DownloadFileRequest, context: Context) -> None:  # type: ignore[override]  # see `streams`
+        with suppress(PeerGone):
+            await self._uploads.send(request.source, request.offset, await open_writer(context))
+
+    async def WatchConfig(self, request_iterator: AsyncIterable[wire.WatchConfigRequest], context: Context) -> None:  # type: ignore[override]
+        self._check_leads()
+        async with stream_tasks() as tasks:
+            watchers = tasks.create_task(self._stop.raise_when_set()), tasks.create_task(self._raise_unless_leading())
+            await self._config.subscribers.serve(
+                Incoming(request_iterator, lambda each: each), await open_writer(context), self._config.is_ready
+            )
+            for watcher in watchers:
+                watcher.cancel()
+
+    async def _raise_unless_leading(self) -> None:
+        while self._check_leads():  # noqa: ASYNC110 - leadership expires without an event; the term is 0 without an election
+            await asyncio.sleep(POLL_S)
+
+    async def GetConfigStatus(self, request: wire.GetConfigStatusRequest, context: Context) -> wire.GetConfigStatusResponse:
+        self._check_leads()
+        config, subscribers = self._config, self._config.subscribers
+        return wire.GetConfigStatusResponse(
+            revision=config.stored.revision,
+            database="" if config.optional_database is None else config.database.kind,
+            problem=config.problem,
+            subscribers=[
+                wire.SubscriberStatus(
+                    subscriber=each.hello, revision=each.revision, is_behind=subscribers.is_behind(each), is_connected=each.left_at is None
+                )
+                for each in subscribers.listed()
+            ],
+        )
+
+    async def GetModelLogs(self, request: wire.GetModelLogsRequest, context: Context) -> wire.GetModelLogsResponse:
+        self._check_leads()
+        subscribers, query = self._config.subscribers, wire.WorkerQuery(log_of=check_model_name(request.model))
+        workers = subscribers.connected(WORKER)
+        answers = await asyncio.gather(*(subscribers.ask(worker, query, LOGS_TIMEOUT_S) for worker in workers))
+        logs = [(worker.hello.name, answer.text) for worker, answer in zip(workers, answers, strict=True) if not answer.problem]
+        return wire.GetModelLogsResponse(logs={name: text[-PAGE_BYTES // len(logs) :] for name, text in logs})
+
+    async def BackUp(self, request: wire.BackUpRequest, context: Context) -> None:  # type: ignore[override]
+        self._check_leads()
+        database = self._config.database
+        from roost.coordinator.database.backup import back_up  # noqa: PLC0415 - SQLAlchemy takes 0.2 s to import
+
+        with self._temporary_file() as file, suppress(PeerGone):
+            await database.run(partial(back_up, file=file))
+            file.seek(0)
+            write = await open_writer(context)
+            while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
+                await write(wire.BackUpResponse(piece=piece))
+
+    async def Restore(self, request_iterator: AsyncIterable[wire.RestoreRequest], context: Context) -> wire.RestoreResponse:
+        self._check_leads()
+        database = self._config.database
+        from roost.coordinator.database.backup import restore  # noqa: PLC0415
+
+        with self._temporary_file() as file:
+            async for piece in Incoming(request_iterator, lambda message: message.piece):
+                await asyncio.to_thread(file.write, piece)
+            file.seek(0)
+            count = await database.run(partial(restore, file=file), writes=True)
+        await self._config.refresh()
+        return wire.RestoreResponse(entries=count)
+
+    @contextmanager
+    def _temporary_file(self) -> Iterator[IO[bytes]]:
+        try:
+            if self._folder is not None:
+                make_folder(self._folder, PRIVATE_FOLDER)
+            with tempfile.TemporaryFile(dir=self._folder) as file:
+                yield file
+        except OSError as error:
+            raise DatabaseUnavailable(f"the coordinator cannot keep the backup in a temporary file: {error}; see --state-dir") from error
+
+
+def _shown(entry: ConfigEntry) -> wire.ConfigEntry:
+    """Encode an entry for a listing, without a key's hash."""
+    if entry.kind == KEY:
+        entry = replace(entry, details_json=json.dumps({"starts_with": entry.details.get("starts_with", "")}))
+    return entry_to_wire(entry)

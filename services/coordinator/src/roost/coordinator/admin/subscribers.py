@@ -1,0 +1,184 @@
+"""Send snapshots of the configuration to workers and gateways, track what each has confirmed, and ask workers questions."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from roost.cluster.config_entries import ConfigEntry
+from roost.cluster.errors import InvalidField, NoCapacity, NotAllowed
+from roost.service.auth.callers import caller, check_worker_identity
+from roost.service.auth.roles import Role
+from roost.service.rpc.streams import Write
+from roost.v1 import admin_pb2
+from roost.v1.admin_pb2 import WatchConfigRequest, WatchConfigResponse, WorkerAnswer, WorkerQuery
+
+WORKER, GATEWAY = Role.WORKER.value, Role.GATEWAY.value
+REMEMBER_S: Final = 3600.0  # how long a subscriber that has disconnected is listed
+MAX_SUBSCRIBERS: Final = 50_000
+MAX_NAME: Final = 300
+
+
+class _Part(NamedTuple):
+    """One role's entries, and the serial number of the snapshot in which they last changed."""
+
+    entries: Sequence[ConfigEntry]
+    changed_in: int
+    encoded: admin_pb2.ConfigSnapshot
+
+
+@dataclass(eq=False, slots=True)
+class ConfigSubscriber:
+    """A worker or gateway, and what it has confirmed."""
+
+    hello: admin_pb2.Subscriber
+    serial: int = 0
+    revision: int = 0
+    refusals: Mapping[str, str] = field(default_factory=dict)
+    left_at: float | None = None
+    queries: list[WorkerQuery] = field(default_factory=list)
+    answers: dict[int, asyncio.Future[WorkerAnswer]] = field(default_factory=dict)
+    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Subscribers:
+    """The streams of `Admin.WatchConfig`. A slow subscriber skips snapshots, and gets only the latest."""
+
+    def __init__(self) -> None:
+        self._all: dict[tuple[str, str], ConfigSubscriber] = {}
+        self._parts: dict[str, _Part] = {}
+        self._serial = self._revision = 0
+        self._query_ids = itertools.count(1)
+        self._confirmed = asyncio.Event()
+
+    def publish(self, revision: int, by_role: Mapping[str, Sequence[ConfigEntry]]) -> None:
+        """Send a new snapshot, unless nothing has changed."""
+        changed = {role: entries for role, entries in by_role.items() if role not in self._parts or self._parts[role].entries != entries}
+        if not changed and revision == self._revision:
+            return
+        self._serial, self._revision = self._serial + 1, revision
+        for role, entries in changed.items():
+            encoded = admin_pb2.ConfigSnapshot()
+            for each in entries:
+                encoded.entries.add(kind=each.kind, name=each.name, settings_json=each.settings_json, details_json=each.details_json)
+            self._parts[role] = _Part(entries, self._serial, encoded)
+        for subscriber in self._all.values():
+            subscriber.has_news.set()
+
+    def connected(self, role: str) -> list[ConfigSubscriber]:
+        """Return the subscribers of a role that are connected."""
+        return [each for each in self._all.values() if each.hello.role == role and each.left_at is None]
+
+    def is_behind(self, subscriber: ConfigSubscriber) -> bool:
+        """Return whether the subscriber lacks a change of its role's entries."""
+        return (part := self._parts.get(subscriber.hello.role)) is not None and subscriber.serial < part.changed_in
+
+    def listed(self) -> list[ConfigSubscriber]:
+        """Return the subscribers that are connected or were so recently, sorted by role and name."""
+        oldest = time.monotonic() - REMEMBER_S
+        self._all = {key: each for key, each in self._all.items() if each.left_at is None or each.left_at > oldest}
+        return [self._all[key] for key in sorted(self._all)]
+
+    async def wait_confirmed(self, role: str, timeout_s: float) -> None:
+        """Wait until the connected subscribers of a role have its entries, or for `timeout_s`."""
+        waiting = self.connected(role)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while waiting:
+                    if waiting[-1].left_at is None and self.is_behind(waiting[-1]):
+                        await self._confirmed.wait()
+                    else:
+                        waiting.pop()
+
+    def with_verdicts(self, entry: ConfigEntry, workers: Sequence[ConfigSubscriber]) -> ConfigEntry:
+        """Add to a model which of the `workers` can serve it."""
+        refusals = {each.hello.name: why for each in workers if (why := each.refusals.get(entry.name))}
+        refusals |= {each.hello.name: "it has not confirmed the last change yet" for each in workers if self.is_behind(each)}
+        return replace(
+            entry, workers=tuple(sorted(each.hello.name for each in workers if each.hello.name not in refusals)), refusals=refusals
+        )
+
+    async def ask(self, worker: ConfigSubscriber, query: WorkerQuery, timeout_s: float) -> WorkerAnswer:
+        """Return a worker's answer, or one that says that there was none."""
+        number = next(self._query_ids)
+        answer = worker.answers[number] = asyncio.get_running_loop().create_future()
+        worker.queries.append(WorkerQuery(id=number))
+        worker.queries[-1].MergeFrom(query)
+        worker.has_news.set()
+        try:
+            await asyncio.wait({answer}, timeout=timeout_s)
+            return answer.result() if answer.done() else WorkerAnswer(problem=f"it did not answer within {timeout_s:g} s")
+        finally:
+            del worker.answers[number]
+
+    async def serve(
+        self, messages: AsyncIterator[WatchConfigRequest], write: Write[WatchConfigResponse], is_ready: Callable[[], bool]
+    ) -> None:
+        """Serve one stream until the subscriber ends it. No snapshot is sent unless `is_ready`. Raises InvalidField, NotAllowed."""
+        hello = (await anext(messages, WatchConfigRequest())).hello
+        subscriber = self._register(hello)
+        sent = {0: 0}  # the revisions of the unconfirmed snapshots, by serial number
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                sending = tasks.create_task(self._send(subscriber, write, is_ready, sent))
+                async for message in messages:
+                    if message.HasField("answer") and (waiter := subscriber.answers.get(message.answer.id)) and not waiter.done():
+                        waiter.set_result(message.answer)
+                    elif message.HasField("receipt") and (serial := message.receipt.serial) in sent:
+                        subscriber.serial, subscriber.revision, subscriber.refusals = serial, sent[serial], dict(message.receipt.refusals)
+                        hello.presets[:] = message.receipt.presets
+                        for older in [each for each in sent if each < serial]:
+                            del sent[older]
+                        self._wake()
+                sending.cancel()
+        finally:
+            subscriber.left_at = time.monotonic()
+            self._wake()
+
+    def _register(self, hello: admin_pb2.Subscriber) -> ConfigSubscriber:
+        if hello.role not in (WORKER, GATEWAY) or not (0 < len(hello.name) <= MAX_NAME and hello.name.isprintable()):
+            raise InvalidField("hello", "must come first, with the role worker or gateway and a name")
+        if (identity := caller.get()) is not None and identity.role not in (Role(hello.role), Role.OPERATOR):
+            raise NotAllowed(str(identity), f"receive the configuration of a {hello.role}")
+        check_worker_identity(hello.name)
+        if len(self._all) >= MAX_SUBSCRIBERS and len(self.listed()) >= MAX_SUBSCRIBERS:
+            raise NoCapacity(f"the coordinator has {MAX_SUBSCRIBERS} subscribers", 60.0)
+        name = hello.name
+        for number in itertools.count(2):  # 2 gateways may have one name, and neither may miss a revocation
+            if hello.role == WORKER or (other := self._all.get((hello.role, hello.name))) is None or other.left_at is not None:
+                break
+            hello.name = f"{name} ({number})"
+        subscriber = self._all[hello.role, hello.name] = ConfigSubscriber(hello)
+        return subscriber
+
+    async def _send(
+        self, to: ConfigSubscriber, write: Write[WatchConfigResponse], is_ready: Callable[[], bool], sent: dict[int, int]
+    ) -> None:
+        serial = 0
+        while True:
+            to.has_news.clear()
+            while to.queries:
+                await write(WatchConfigResponse(query=to.queries.pop(0)))
+            if serial < self._serial and is_ready():
+                part = self._parts[to.hello.role]
+                message = WatchConfigResponse(
+                    snapshot=part.encoded if serial < part.changed_in else admin_pb2.ConfigSnapshot(is_unchanged=True)
+                )
+                serial = message.snapshot.serial = self._serial
+                sent[serial] = message.snapshot.revision = self._revision
+                await write(message)
+            await to.has_news.wait()
+
+    def resume(self) -> None:
+        """Send what was held back while the configuration was not ready."""
+        for subscriber in self._all.values():
+            subscriber.has_news.set()
+
+    def _wake(self) -> None:
+        self._confirmed.set()
+        self._confirmed.clear()

@@ -1,0 +1,123 @@
+"""Decide whether a write to the cluster's configuration is valid. No IO."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from roost.cluster.catalogue import ModelSpec, check_listed
+from roost.cluster.config_entries import GROUP, KEY, MODEL, TENANT, ConfigEntry
+from roost.cluster.errors import EditConflict, InvalidField, UnknownEntry
+from roost.cluster.models.distribution import Overlay, check_is_data
+from roost.cluster.names import check_model_name, check_worker_name, nearest_names
+from roost.coordinator.admin.stored import EntryId, Stored
+from roost.service.auth.api_keys import parse_time, read_key
+from roost.service.auth.tenants import MAX_TENANTS, parse_limits
+
+MAX_KEYS: Final = 50_000
+MAX_ROLE_BYTES: Final = 14_000_000  # of the entries that a worker or a gateway receives in one message
+_ENTRY_BYTES: Final = 40  # beside its name, settings and details
+
+
+@dataclass(frozen=True, slots=True)
+class WriteRules:
+    """What a write is checked against.
+
+    - `overlay`: adds models and groups to the coordinator's own catalogue.
+    - `read_only`: the entries of the coordinator's files.
+    - `known`: the model names and aliases that the scheduler knows, including those of the workers' own files.
+    - `has_trusting_worker`: a connected worker accepts entries that are more than data.
+    """
+
+    overlay: Callable[[Sequence[ConfigEntry]], Overlay]
+    read_only: Collection[EntryId]
+    known: frozenset[str]
+    has_trusting_worker: bool
+    now: float
+
+    def check_put(self, stored: Stored, entry: ConfigEntry) -> ModelSpec | None:
+        """Check an entry whose `revision` is the one that it replaces. Return a model's spec. Raises InvalidField or EditConflict."""
+        which = entry.kind, (check_worker_name if entry.kind == TENANT else check_model_name)(entry.name, "name")
+        self._check_writable(which)
+        _check_revision(which, current := stored.entries.get(which), entry.revision)
+        group = (MODEL, GROUP) if entry.kind in (MODEL, GROUP) else (KEY, TENANT)
+        others = [each for each in stored.of_kind(*group) if each is not current]
+        if (
+            sum(len(each.name) + len(each.settings_json) + len(each.details_json) + _ENTRY_BYTES for each in (*others, entry))
+            > MAX_ROLE_BYTES
+        ):
+            raise InvalidField("settings", f"would make all {group[0]}s and {group[1]}s larger than {MAX_ROLE_BYTES} bytes; remove some")
+        if (limit := {KEY: MAX_KEYS, TENANT: MAX_TENANTS}.get(entry.kind)) and sum(each.kind == entry.kind for each in others) >= limit:
+            raise InvalidField("name", f"would exceed the limit of {limit} {entry.kind}s; remove some")
+        if entry.kind == TENANT:
+            parse_limits(entry.name, entry.settings)
+        elif entry.kind == KEY:
+            self._check_key(stored, entry, {} if current is None else current.settings)
+        else:
+            return self._check_model(stored, entry, others)
+        return None
+
+    def check_delete(self, stored: Stored, which: EntryId, revision: int) -> None:
+        """Check a removal; `revision` 0 matches any. Raises UnknownEntry, InvalidField or EditConflict."""
+        kind, name = which
+        if (current := stored.entries.get(which)) is None:
+            self._check_writable(which)
+            if kind == MODEL and name in self.known:
+                raise InvalidField(
+                    "name", f"{name!r} is not a model of the database: it is an alias, a group, built in or in a worker's file"
+                )
+            raise UnknownEntry(kind, name, nearest_names(name, [each.name for each in stored.of_kind(kind)]))
+        _check_revision(which, current, revision or current.revision)
+        if kind in (MODEL, GROUP):
+            others = [each for each in stored.of_kind(MODEL, GROUP) if each is not current]
+            self._check_dependants(stored, others, self.overlay(others))
+
+    def _check_writable(self, which: EntryId) -> None:
+        kinds = (MODEL, GROUP) if which[0] in (MODEL, GROUP) else which[:1]
+        if any((kind, which[1]) in self.read_only for kind in kinds):
+            raise InvalidField("name", f"{which[1]!r} is in the coordinator's --{kinds[0]}s file, so change it there")
+
+    def _check_key(self, stored: Stored, entry: ConfigEntry, before: Mapping[str, object]) -> None:
+        settings = entry.settings
+        key = read_key(entry.name, settings)
+        if added := (key.models or frozenset()) - (read_key(entry.name, before).models or frozenset()):
+            check_listed(sorted(added), self.known | {each.name for each in stored.of_kind(MODEL, GROUP)}, "models")
+        if settings.get("expires") not in (None, before.get("expires")) and parse_time(settings["expires"], "expires") <= self.now:
+            raise InvalidField("expires", f"{settings['expires']} has passed; to end a key now, revoke it")
+
+    def _check_model(self, stored: Stored, entry: ConfigEntry, others: list[ConfigEntry]) -> ModelSpec | None:
+        if taken := next((each for each in others if each.name == entry.name), None):
+            raise InvalidField("name", f"{entry.name!r} is already a {taken.kind}")
+        after = self.overlay([*others, entry])
+        names, refusal, base = after.catalogue.all_names, after.refusals.get(entry.name), entry.settings.get("base")
+        spec = after.catalogue.get(entry.name) if entry.name in after.catalogue else None
+        is_for_workers = isinstance(base, str) and base in self.known - names  # only the workers that have its base can judge it
+        if refusal is not None and not (is_for_workers and refusal.field == "base"):
+            raise refusal
+        if entry.kind == GROUP:
+            check_listed(after.catalogue.groups[entry.name].models, names | self.known, "models")
+        if spec is not None and not self.has_trusting_worker:
+            check_is_data(spec)
+        self._check_dependants(stored, others, after)
+        return spec
+
+    def _check_dependants(self, stored: Stored, others: Sequence[ConfigEntry], after: Overlay) -> None:
+        """Raise InvalidField if the write makes another entry invalid, or takes a model from a group."""
+        before = self.overlay(stored.of_kind(MODEL, GROUP))
+        lost = before.catalogue.all_names - after.catalogue.all_names
+        for other in others:
+            if other.name in after.refusals and other.name not in before.refusals:
+                raise InvalidField("name", f"{other.name!r} would become invalid, so change it first: {after.refusals[other.name]}")
+            if other.kind == GROUP and (members := lost.intersection(other.settings["models"])):
+                raise InvalidField("name", f"the group {other.name!r} has {min(members)!r}, so change the group first")
+
+
+def _check_revision(which: EntryId, current: ConfigEntry | None, expected: int) -> None:
+    what = f"the {which[0]} {which[1]!r}"
+    if current is None and expected:
+        raise EditConflict(f"{what} has been removed since it was read", 0)
+    if current is not None and not expected:
+        raise EditConflict(f"{what} exists already; change it, or choose another name", current.revision)
+    if current is not None and current.revision != expected:
+        raise EditConflict(f"{current.updated_by or 'an operator'} has changed {what} since it was read; read it again", current.revision)
