@@ -68,6 +68,7 @@ roost_resident_models{phase="loading"} 0.0
 roost_resident_models{phase="ready"} 1.0
 roost_resumes_total{exactness="approximate",model="a"} 1.0
 roost_resumes_total{exactness="exact",model="a"} 2.0
+roost_saved_conversation_bytes 0.0
 roost_slots 2.0
 roost_state_bytes_total{direction="received"} 3.7e+06
 roost_state_fetches_total{result="fetched"} 1.0

@@ -29,6 +29,7 @@ from roost.service.telemetry.tracing import export_spans
 from roost.v1 import coordinator_pb2, gossip_pb2, worker_pb2, worker_pb2_grpc
 from roost.worker.control.advertised_address import advertised_address
 from roost.worker.control.catalogue_reload import CatalogueReload
+from roost.worker.control.cluster_models import ClusterModels
 from roost.worker.control.commands import CommandHandler
 from roost.worker.control.model_sources import ModelSources
 from roost.worker.control.peers import CoordinatorStream, SidecarAddresses, SidecarStream, TermFence
@@ -90,10 +91,12 @@ async def worker(settings: WorkerSettings, engines: Mapping[str, Engine] | None 
 
     `engines` replaces the built-in engines, by name. Raises CannotStart (PortTaken if a port is in use) before listening.
     """
-    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=Catalogue if settings.adopt else runnable_builtin_catalogue)
+    default = Catalogue if settings.adopt else runnable_builtin_catalogue
+    file = CatalogueFile(settings.models, MODELS_VARIABLE, default=default, worker=settings.name)
+    cluster = ClusterModels(settings, file)
     async with (
         _gpus(settings, file.written) as (gpus, monitor),
-        _worker(settings, ModelSources(settings, file, engines, gpus, monitor), monitor) as running,
+        _worker(settings, ModelSources(settings, file, cluster, engines, gpus, monitor), monitor) as running,
     ):
         yield running
 

@@ -7,10 +7,10 @@ import re
 import socket
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
-from pydantic_settings import SettingsConfigDict
+from pydantic_settings import NoDecode, SettingsConfigDict
 
 from roost.cluster.errors import InvalidField
 from roost.cluster.names import MAX_WORKER_NAME, check_worker_name
@@ -117,6 +117,17 @@ class WorkerSettings(ServiceSettings):
         description='memory limit for the KV caches of migrating streams, in bytes or like "256MB"; a stream that does not fit repeats '
         "its prefill; 0 disables KV cache transfer",
     )
+    cluster_models: Literal["data", "trusted", "off"] = Field(
+        "data",
+        description="which models to take from the coordinator: those that are mere data, also those that run any program or read any "
+        "file or variable (trusted), or none",
+    )
+    model_folders: Annotated[tuple[Path, ...], NoDecode] = Field(
+        (), description="folder in which the coordinator's models may name files, beside --models-dir; a variable lists several with colons"
+    )
+    state_dir: Path | None = Field(
+        None, description="folder for the last copy of the coordinator's models; default: one under ~/.local/state/roost"
+    )
     conversation_disk: int = Field(
         20_000_000_000,
         ge=0,
@@ -202,6 +213,12 @@ class WorkerSettings(ServiceSettings):
     @classmethod
     def _parse_memory(cls, raw: object, info: ValidationInfo) -> object:
         return parse_size(raw, info.field_name or "") if isinstance(raw, str) else raw
+
+    @field_validator("model_folders", mode="before")
+    @classmethod
+    def _parse_folders(cls, raw: object) -> object:
+        folders = raw.split(os.pathsep) if isinstance(raw, str) else raw
+        return [os.path.expanduser(each) for each in folders if each] if isinstance(folders, list) else raw  # noqa: PTH111  # never raises
 
     @field_validator("node_id")
     @classmethod

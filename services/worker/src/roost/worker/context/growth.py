@@ -162,8 +162,8 @@ class ContextGrowth:
     def _unloaded(self, name: str) -> list[Residency]:
         """Return the memory needs of the other models that this worker could load, except the hidden simulated ones."""
         catalogue, models = self._core.catalogue, self._core.cache
-        skipped = {name, *unlisted_names(catalogue.names), *(each.name for each in models.resident)}
-        specs = (spec for spec in catalogue if not spec.base and spec.name not in skipped)
+        hidden, skipped = unlisted_names(catalogue.names), {name, *(each.name for each in models.resident)}
+        specs = (spec for spec in catalogue if not (spec.base or spec.name in skipped or (spec.is_simulated and spec.name in hidden)))
         entries = (Residency(0, spec.name, spec.memory_bytes, footprint=spec.footprint) for spec in specs)
         return [each for each in entries if models.budget.too_large(each.name, each.holding) is None]
 

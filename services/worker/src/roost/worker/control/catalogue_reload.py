@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 
 from roost.cluster.errors import EngineFailed, ModelInUse
@@ -16,17 +17,30 @@ log = get_logger()
 class CatalogueReload:
     """A callable that reloads the model catalogue and clears recorded model failures. An invalid file is logged and changes nothing."""
 
-    def __init__(self, file: CatalogueFile, runtime: Runtime, on_applied: Callable[[], None]) -> None:
+    def __init__(
+        self, file: CatalogueFile, runtime: Runtime, on_applied: Callable[[], None], on_outdated: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._on_applied = on_applied
+        self._on_outdated = on_outdated
+        self._reloading = asyncio.Lock()
         self._file = file
         self._runtime = runtime
 
     def is_due(self) -> bool:
-        """Return whether the model configuration file has changed since it was last read."""
+        """Return whether the model configuration file has changed since it was last read, or a removed model has finished its requests."""
+        core = self._runtime.core
+        if retired := self._file.catalogue.retired:
+            in_use = {each.name for each in (*core.cache.resident, *core.cache.waiting) if each.is_in_use} | core.tiers.fetches.keys()
+            if retired - in_use:
+                self._file.distribute()
         return self._file.has_changed()
 
     async def __call__(self) -> None:
-        """Reload models.toml. Unload idle models whose configuration changed or was removed; busy ones keep the old configuration."""
+        """Reload models.toml, and unload the idle models that were changed or removed. Running requests finish as they began."""
+        async with self._reloading:
+            await self._reload()
+
+    async def _reload(self) -> None:
         try:
             found, changes = self._file.read()
         except CannotStart as error:
@@ -34,6 +48,8 @@ class CatalogueReload:
             return
         busy = [name for name in changes.outdated if not await self._try_unload(name)]
         self._file.apply(found, keep=self._resident(changes.removed))
+        for name in set(busy).difference(changes.removed):
+            self._on_outdated(name)
         self._runtime.clear_failures()
         self._on_applied()
         log.info(

@@ -16,6 +16,7 @@ from roost.service.catalogue_file import CatalogueFile
 from roost.worker.context.growth import ContextGrowth
 from roost.worker.control.adoption import Adoption
 from roost.worker.control.catalogue_reload import CatalogueReload
+from roost.worker.control.cluster_models import ClusterModels
 from roost.worker.control.load_times import SavedLoadTimes
 from roost.worker.control.model_sizes import Budgets, ModelSizes
 from roost.worker.control.server_ownership import ServerOwnership
@@ -59,11 +60,13 @@ class ModelSources:
         self,
         settings: WorkerSettings,
         file: CatalogueFile,
+        cluster: ClusterModels,
         engines: Mapping[str, Engine] | None,
         gpus: FoundGpus,
         monitor: GpuMonitor | None,
     ) -> None:
         self._file = file
+        self._cluster = cluster
         self._monitor = monitor
         self._hides_gpus = not settings.gpu_share
         self.catalogue = file.catalogue
@@ -143,7 +146,7 @@ class ModelSources:
             on_offer_change=self._resend,
             find_peer_owner=self.ownership.find_owner,
         )
-        self._reload = CatalogueReload(self._file, runtime, self._catalogue_applied)
+        self._reload = CatalogueReload(self._file, runtime, self._catalogue_applied, self._replaced.reconfigured)
         return self._reload
 
     async def start(self, tasks: asyncio.TaskGroup, address: str) -> list[asyncio.Task[None]]:
@@ -154,7 +157,7 @@ class ModelSources:
         settings = self._settings
         if settings.coordinators or settings.sidecar:
             list_peers = partial(self.ownership.list_peers, self._links)
-            self._fetcher.peers = PeerCopier(settings.name, list_peers, self.file_server, settings.worker_tls)
+            self._fetcher.peers = PeerCopier(settings.name, list_peers, self.file_server, settings.worker_tls, self._cluster.uploads)
         await self._adoption.refresh()
         if self._reload.is_due():
             await self._reload()
@@ -163,6 +166,7 @@ class ModelSources:
         started.append(tasks.create_task(self._fetcher.run(), name="fetches"))
         started.append(tasks.create_task(self._replaced.run(), name="replaced files"))
         started.append(tasks.create_task(self._load_times.run(), name="load times"))
+        started.append(tasks.create_task(self._cluster.run(self._runtime.core, self._reload, self.logs), name="cluster models"))
         await self._sync.wait_first_round()
         return started
 
@@ -177,6 +181,7 @@ class ModelSources:
             if isinstance(engine, ExternalEngine):
                 engine.forget_failures()
         self._resend()  # a reload also resets a size that was measured above the budget
+        self._cluster.follower.confirm()
 
     def _files_arrived(self, name: str) -> None:
         if name in self._file.written:

@@ -21,7 +21,7 @@ from roost.service.telemetry.logs import get_logger
 from roost.worker.conversations.matching import EMPTY, MAX_TEXT_BYTES, MIN_TOKENS, UNKNOWN, Conversation, Owner, SlotContent, choose_slot
 from roost.worker.conversations.store import ConversationStore, SavedConversation, SlotFolder
 from roost.worker.engines.byte_chunks import CHUNK_BYTES, ByteChunks
-from roost.worker.engines.upstream.slots import Origin
+from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import prompt_token_s, token_count
 
 SAVE_MULTIPLE: Final = 3.0  # recomputing must take this many times as long as saving; the restore takes about as long again
@@ -172,7 +172,7 @@ class AdapterSlots:
         """Whether conversations are saved."""
         return self._slots.store.saves(Owner(self._slots.model, self._fingerprint, ""))
 
-    async def take(self, text: bytes | None, origin: Origin) -> Slot | UnpinnedSlots:
+    async def take(self, text: bytes | None, origin: RequestOrigin) -> Slot | UnpinnedSlots:
         """Reserve the best slot for a prompt, and bring its conversation into it."""
         slots, store, owner = self._slots, self._slots.store, Owner(self._slots.model, self._fingerprint, origin.tenant)
         text = text and text[:MAX_TEXT_BYTES]

@@ -18,7 +18,7 @@ from roost.relay.messages import HttpChunk
 from roost.relay.prompt_reuse import PromptReuse
 from roost.worker.engines.byte_chunks import ByteChunks
 from roost.worker.engines.upstream.request_body import UpstreamBody
-from roost.worker.engines.upstream.slots import NO_ORIGIN, Origin
+from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 PREFILL_PROGRESS_S: Final = 0.5  # interval between PrefillProgress events
 NO_CHAT_TEMPLATE: Final = (
@@ -80,7 +80,7 @@ class Sampling(SamplingParams):
     max_tokens: int
     request_id: str = field(default="", compare=False)
     max_tokens_is_explicit: bool = True
-    origin: Origin = field(default=NO_ORIGIN, compare=False)
+    origin: RequestOrigin = field(default=NO_ORIGIN, compare=False)
 
     @property
     def has_penalties(self) -> bool:

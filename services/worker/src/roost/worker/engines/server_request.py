@@ -9,7 +9,7 @@ from typing import Any, Self
 from roost.relay.stream_rules import Continues
 from roost.worker.engines.interface import Exported, KvCache, Resume, Stalled
 from roost.worker.engines.upstream.client import Call, UpstreamClient
-from roost.worker.engines.upstream.slots import Origin, SlotLease, SlotPool
+from roost.worker.engines.upstream.slots import RequestOrigin, SlotLease, SlotPool
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class ServerRequest:
             parser = None if self.call is None else self.call.parser
             self._slot.release(None if parser is None or not (parser.timings or parser.events) else parser.timings or {})
 
-    async def take_slot(self, text: bytes | None, origin: Origin, resume: Resume | None = None) -> None:
+    async def take_slot(self, text: bytes | None, origin: RequestOrigin, resume: Resume | None = None) -> None:
         """Take the best slot for the prompt `text`, with the KV cache of its conversation or migration. See `SlotPool.take`."""
         if (slots := self._traits.slots) is not None:
             kv_cache = () if resume is None or resume.state is None or not slots.can_export else resume.state.take(self._traits.fingerprint)

@@ -18,6 +18,7 @@ from roost.cluster.errors import (
     NoCapacity,
     NotServedHere,
     RoostError,
+    UnknownModel,
 )
 from roost.cluster.model_spec import engine_kind
 from roost.relay.messages import HttpChunk
@@ -105,6 +106,8 @@ class RequestRunner:
         """
         with self.count_rejections(request.model, request.decision_id):
             spec = self._core.catalogue.get(request.model)
+            if spec.name in self._core.catalogue.retired:
+                raise UnknownModel(request.model)
             engine_input = _engine_input(request, spec)
             await self._preparation.preflight(spec, engine_input, request.max_tokens)
         job, sampling, position = self._admit(request)

@@ -27,6 +27,10 @@ class FetchAborted(Exception):
     """A fetch cannot continue: it has stalled, or the disk has no space for it. The message names the cause and the fix."""
 
 
+class BadCopy(Exception):
+    """A worker or coordinator sent something other than the wanted file."""
+
+
 @dataclass(frozen=True, slots=True)
 class WantedFile:
     """A model file to download, or to copy from another worker."""
@@ -35,6 +39,7 @@ class WantedFile:
     sha256: str  # "" unless the catalogue states it
     staging: Path  # the folder for partial data
     reserve: Callable[[int], None]  # takes the bytes still to come; raises FetchAborted if they do not fit
+    upload: str = ""  # the source of a file that only the cluster has
 
 
 class PeerFiles(Protocol):

@@ -16,7 +16,7 @@ from roost.placement.queueing.fairness import Tenant
 from roost.relay.messages import MAX_BODY_BYTES, HttpChunk, HttpRequest
 from roost.worker.core.reporting.outcomes import MAX_DECISION_ID
 from roost.worker.engines.interface import FinishReason, Resume, ResumePolicy, Sampling, SamplingParams
-from roost.worker.engines.upstream.slots import Origin
+from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.requests.resume_point import NOTHING_GENERATED, Generated
 
 MAX_TEMPERATURE = 2.0
@@ -92,9 +92,9 @@ class GenerationRequest(SamplingParams):
         return self.chat or self.embedding or self.prompt
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> RequestOrigin:
         """Whose KV caches the request may use, and where its conversation may be."""
-        return Origin("" if self.tenant is None else self.tenant.name, self.cache_peer)
+        return RequestOrigin("" if self.tenant is None else self.tenant.name, self.cache_peer)
 
     @property
     def is_resumable(self) -> bool:

@@ -37,6 +37,7 @@ class _Snapshot:
 
     def __init__(self, spec: ModelSpec, store: ModelStore) -> None:
         self.sha256 = spec.sha256
+        self.is_reconfigured = False
         self._versions: dict[Path, FileVersion | None] = {path: version_of(path) for path in files_of(spec, store)}
 
     def changes(self) -> Iterator[tuple[Path, FileVersion, FileVersion]]:
@@ -93,18 +94,23 @@ class ReplacedFiles:
         if (residency := self._core.cache.get(name)) is not None and residency.stage is Stage.ASLEEP and self._is_stale(residency):
             self._mark_lost(residency, "its files were replaced")
 
+    def reconfigured(self, name: str) -> None:
+        """Record that a loaded model's entry has changed, so that the model restarts before its next request."""
+        if (residency := self._core.cache.get(name)) is not None and residency in self._loaded:
+            self._loaded[residency].is_reconfigured = True
+
     def must_restart(self, residency: Residency) -> bool:
         """Return whether a loaded model has files that were replaced since. If so, prepare its next start."""
         if not self._is_stale(residency):
             return False
-        log.info("model_restarting", model=residency.name, why="its files were replaced")
+        log.info("model_restarting", model=residency.name, why="its files were replaced, or its entry was changed")
         self.prepare_start(residency.name)
         return True
 
     def _is_stale(self, residency: Residency) -> bool:
         if (loaded := self._loaded.get(residency)) is None or residency.name not in self._core.catalogue:
             return False
-        return any(loaded.changes()) or self._core.catalogue.get(residency.name).sha256 not in ("", loaded.sha256)
+        return loaded.is_reconfigured or any(loaded.changes()) or self._core.catalogue.get(residency.name).sha256 not in ("", loaded.sha256)
 
     async def run(self) -> None:
         """Keep stopping the models whose mapped files are overwritten while they run requests."""

@@ -16,6 +16,7 @@ from roost.worker.engines.command.presets import BATCHING_PARALLEL, NO_PRESET, P
 from roost.worker.engines.openai.declaration import SERVER_OPTIONS
 
 PORT_IS_READY: Final = "none"  # as `ready_path`: the server is ready once its port accepts connections
+_PLAIN_VALUE: Final = re.compile(r"\w[\w.,-]{0,63}|-1", re.ASCII)  # no path, flag or placeholder
 _PARSES_ITSELF: Final = re.compile(r"gpt-oss|mistral", re.IGNORECASE)  # vLLM needs no parser for the formats of these models
 
 
@@ -118,6 +119,18 @@ def _lacks_tools(spec: ModelSpec) -> bool:
     return (routes is not None and "/v1/chat/completions" not in routes) or not (needed <= flags or "--config" in flags or is_built_in)
 
 
+def _free_argument(spec: ModelSpec) -> str:
+    """Return the first of `args` that is neither a flag which the preset lists as data, nor a plain value of such a flag."""
+    flags, words = preset_of(spec).data_flags.split(), iter(spec.args)
+    for word in words:
+        flag, equals, value = word.partition("=")
+        if word not in flags and not (f"{flag}=" in flags and _PLAIN_VALUE.fullmatch(value if equals else next(words, ""))):
+            return word or " "
+        if word.endswith("="):
+            return word
+    return ""
+
+
 def _default_limits(preset: str) -> tuple[int, int]:
     defaults = PRESETS.get(preset, NO_PRESET)
     return defaults.context_tokens, defaults.parallel
@@ -150,6 +163,20 @@ KIND: Final = EngineKind(
         "stop_timeout_s": OptionRule(0.0, 600, is_whole=False),
         "threads": OptionRule(1, 256),
     },
+    data_options=frozenset(
+        {
+            "timeout_s",
+            "check_timeout_s",
+            "max_adapters",
+            "max_lora_rank",
+            "prefetch",
+            "ready_timeout_s",
+            "sleep",
+            "stop_timeout_s",
+            "threads",
+        }
+    ),
+    free_argument=_free_argument,
     routes=_routes,
     default_limits=_default_limits,
     default_parallel=_default_parallel,

@@ -51,6 +51,8 @@ class Preset:
     - `context_tokens`, `parallel`: the defaults of the entry's limits.
     - `needs_gguf`: a hub repository is converted to GGUF. Other servers get the repository's name and download it themselves.
     - `start_s`: the typical seconds from launch until ready, without reading the weights. A measured load time replaces the estimate.
+    - `data_flags`: the flags that a distributed entry may have in `args`. One that ends with = takes a value. None may name a file or code.
+    - `probe`: the program that shows that the server is installed, if it is not the command's.
     - `install`: how to get the program, for the error when it is missing.
     """
 
@@ -75,6 +77,8 @@ class Preset:
     parallel: int = 16
     needs_gguf: bool = False
     start_s: float = 1.0
+    data_flags: str = ""
+    probe: str = ""
     install: str = "install it"
 
 
@@ -93,6 +97,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         parallel=4,
         needs_gguf=True,
         start_s=1.0,  # a whole load of an 8-bit model takes under 3 s in ggml-org/llama.cpp#8323
+        data_flags="--batch-size= --ubatch-size= --cache-type-k= --cache-type-v= --flash-attn= --ctx-checkpoints= --n-cpu-moe= --cpu-moe "
+        "--embeddings --reranking --pooling= --reasoning-format= --reasoning-budget= --rope-scaling= --rope-scale= --swa-full --no-mmap "
+        "--temp= --top-k= --top-p= --min-p= --repeat-penalty= --presence-penalty=",
         install="install llama.cpp",
     ),
     "sglang": Preset(
@@ -114,6 +121,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         parallel=BATCHING_PARALLEL,
         # 1-2 minutes with the weights in sgl-project/sglang#509. Like vLLM, it imports PyTorch in several processes and captures graphs.
         start_s=55.0,
+        data_flags="--tool-call-parser= --reasoning-parser= --quantization= --dtype= --kv-cache-dtype= --chunked-prefill-size= "
+        "--attention-backend= --disable-cuda-graph --disable-radix-cache --is-embedding --enable-cache-report",
+        probe="sglang",
         install="install SGLang",
     ),
     "transformers": Preset(
@@ -125,6 +135,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         # Extrapolated: importing PyTorch and transformers takes 3 s in agentic-os-org/ANOLISA#303, and PyTorch alone 20 s on a cold
         # container in AUTOMATIC1111/stable-diffusion-webui#14308.
         start_s=10.0,
+        data_flags="--dtype= --quantization= --continuous-batching",
         install='pip install "transformers[serving]" torch',
     ),
     "vllm": Preset(
@@ -151,6 +162,9 @@ PRESETS: Final[Mapping[str, Preset]] = {
         # 59 s until the first response for 3.4 GiB of weights, with a warm compile cache, in vllm-project/vllm#20264.
         # Under Roost, vLLM 0.32 took 30-104 s to start models of up to 135M parameters on a busy CPU.
         start_s=55.0,
+        data_flags="--tool-call-parser= --enable-auto-tool-choice --reasoning-parser= --quantization= --dtype= --kv-cache-dtype= "
+        "--max-num-batched-tokens= --enforce-eager --enable-prefix-caching --no-enable-prefix-caching --enable-prompt-tokens-details "
+        "--tokenizer-mode= --runner= --cpu-offload-gb= --enable-expert-parallel --seed=",
         install="pip install vllm",
     ),
     "whisper.cpp": Preset(
@@ -159,6 +173,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
         routes=frozenset({TRANSCRIPTIONS}),
         parallel=1,
         start_s=0.5,  # loading 464 MB takes 0.3 s in all in ggml-org/whisper.cpp#456; the rest is for the process and its first probe
+        data_flags="--language= --beam-size= --translate",
         install="install whisper.cpp",
     ),
 }

@@ -42,6 +42,20 @@ def _check_adapter(spec: ModelSpec) -> None:
 
 KIND: Final = EngineKind(
     factory="roost.worker.engines.llama_server.engine:create",
+    data_options=frozenset(
+        {
+            "threads",
+            "batch_tokens",
+            "chat_template",
+            "n_gpu_layers",
+            "flash_attn",
+            "cache_type_k",
+            "cache_type_v",
+            "pooling",
+            "mmproj",
+            "max_adapters",
+        }
+    ),
     check=_check,
     check_adapter=_check_adapter,
     keys=("gpus",),

@@ -11,5 +11,6 @@ from roost.cluster.models.sources import check_file_source
 KIND: Final = EngineKind(
     factory="roost.worker.engines.llamacpp.engine:create",
     check=lambda spec: check_file_source(spec.source, spec.engine),
+    data_options=frozenset({"threads", "batch_tokens", "chat_template"}),
     options={"threads": OptionRule(1, 256), "batch_tokens": OptionRule(1, 8192), "chat_template": OptionRule()},
 )

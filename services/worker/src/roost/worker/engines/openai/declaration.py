@@ -37,6 +37,7 @@ def _check(spec: ModelSpec) -> None:
 KIND: Final = EngineKind(
     factory="roost.worker.engines.openai.engine:create",
     check=_check,
+    data_options=frozenset({"timeout_s", "check_timeout_s", "listing"}),
     options={
         **SERVER_OPTIONS,
         "listing": OptionRule(choices=("complete", "incomplete")),  # whether the server's model list has everything that it serves

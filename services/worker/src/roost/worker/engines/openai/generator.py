@@ -35,11 +35,11 @@ from roost.worker.engines.openai.wire import ResponseParser, usage_after_resume
 from roost.worker.engines.server_request import ServerRequest, ServerTraits, stalled
 from roost.worker.engines.upstream.client import Call, P, UpstreamClient
 from roost.worker.engines.upstream.errors import NO_SUCH_ROUTE, error_for_response
-from roost.worker.engines.upstream.slots import Origin
+from roost.worker.engines.upstream.slots import RequestOrigin
 from roost.worker.engines.upstream.sse import StreamParser
 
 _END: Final = Chunk(is_done=True)
-_EMBEDDING_ORIGIN: Final = Origin("(embeddings)")  # no tenant can have this name
+_EMBEDDING_ORIGIN: Final = RequestOrigin("(embeddings)")  # no tenant can have this name
 
 
 def _slot_text(prompt: Prompt) -> bytes:

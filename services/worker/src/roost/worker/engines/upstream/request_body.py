@@ -19,7 +19,7 @@ from roost.relay.json_fields import Fields, is_set, join_object, raw, split_obje
 from roost.relay.messages import PRIVATE_REQUEST_HEADERS, Headers, HttpRequest, header_of
 from roost.relay.multipart import find_field
 from roost.relay.routes import CHAT, COMPLETIONS, COUNT_TOKENS, EMBEDDINGS, MESSAGES, TOKENIZE, ModelIn, route_for
-from roost.worker.engines.upstream.slots import NO_ORIGIN, Origin
+from roost.worker.engines.upstream.slots import NO_ORIGIN, RequestOrigin
 
 RESERVED_FIELDS: Final = ("id_slot", "lora", "lora_path")  # they select resources of the server that Roost manages
 COMPLETION_TOKENS: Final = 4096  # for a completion without max_tokens on llama-server, since a base model may never stop
@@ -31,7 +31,7 @@ _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 class UpstreamBody:
     """The JSON body of a request to a model server, validated against the model's configuration. Raises InvalidField or NotServedHere."""
 
-    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec, origin: Origin = NO_ORIGIN) -> None:
+    def __init__(self, request: HttpRequest, client_model: str, spec: ModelSpec, origin: RequestOrigin = NO_ORIGIN) -> None:
         if spec.base or spec.has_adapters:
             _decline_anthropic(spec, request.path)
         self.http = request

@@ -8,14 +8,14 @@ from typing import Final, NamedTuple, Protocol
 from roost.worker.engines.byte_chunks import ByteChunks
 
 
-class Origin(NamedTuple):
+class RequestOrigin(NamedTuple):
     """The `tenant` whose KV caches a request may use, and the worker (`cache_peer`) that the scheduler thinks has its conversation."""
 
     tenant: str = ""
     cache_peer: str = ""
 
 
-NO_ORIGIN: Final = Origin()
+NO_ORIGIN: Final = RequestOrigin()
 
 
 class SlotLease(Protocol):
@@ -46,5 +46,5 @@ class SlotPool(Protocol):
     def saves(self) -> bool:
         """Whether conversations are saved when they lose their slot."""
 
-    async def take(self, text: bytes | None, origin: Origin) -> SlotLease:
+    async def take(self, text: bytes | None, origin: RequestOrigin) -> SlotLease:
         """Reserve the best slot for the prompt `text`, and bring its conversation into it. With None, the server chooses."""

@@ -22,9 +22,10 @@ from roost.service.rpc.channels import open_channel
 from roost.service.telemetry.logs import get_logger
 from roost.service.tls import TlsFiles
 from roost.v1 import worker_pb2, worker_pb2_grpc
-from roost.worker.model_files.fetch_job import Cancelled, FetchAborted, FetchJob, WantedFile
+from roost.worker.model_files.fetch_job import BadCopy, Cancelled, FetchAborted, FetchJob, WantedFile
 from roost.worker.model_files.peers.election import DownloadElection, FileState, PeerFile
 from roost.worker.model_files.peers.file_server import FileServer
+from roost.worker.model_files.peers.uploads import ReadPart, UploadReader
 from roost.worker.model_files.store.checksums import hash_file
 
 CALL_TIMEOUT_S: Final = 3.0
@@ -38,18 +39,21 @@ _STATES: Final = {state.value: state for state in FileState}
 _ABSENT: Final = PeerFile(FileState.ABSENT)
 
 Copy = tuple[Path, str]  # a verified file and its SHA-256
-CopyCall = grpc.aio.UnaryStreamCall[worker_pb2.CopyFileRequest, worker_pb2.CopyFileResponse]
 log = get_logger()
-
-
-class BadCopy(Exception):
-    """A peer sent something other than the wanted file."""
 
 
 class PeerCopier:
     """Copies model files from other workers over gRPC, on the event loop that creates it. `list_peers` gives their addresses by name."""
 
-    def __init__(self, name: str, list_peers: Callable[[], Awaitable[Mapping[str, str]]], server: FileServer, tls: TlsFiles | None) -> None:
+    def __init__(
+        self,
+        name: str,
+        list_peers: Callable[[], Awaitable[Mapping[str, str]]],
+        server: FileServer,
+        tls: TlsFiles | None,
+        uploads: UploadReader | None = None,
+    ) -> None:
+        self._uploads = uploads
         self._name = name
         self._list_peers = list_peers
         self._server = server
@@ -101,7 +105,7 @@ class PeerCopier:
                 self._server.pending[wanted.key] = election.state, job
                 job.step()  # the election gives up on stalled peers
                 if election.state is FileState.DOWNLOADING:
-                    return None
+                    return await self._copy_upload(self._uploads, wanted, job) if wanted.upload and self._uploads else None
                 if not awaited:
                     continue
                 peer, file = random.choice(list(awaited.items()))  # noqa: S311 - spreads the load
@@ -116,15 +120,18 @@ class PeerCopier:
                     election.exclude(peer)
         raise Cancelled
 
+    async def _copy_upload(self, uploads: UploadReader, wanted: WantedFile, job: FetchJob) -> Copy:
+        job.report(f"{job.name}: copying {wanted.key.rpartition('/')[2]} from the coordinator")
+        return await uploads.read(
+            wanted.upload, lambda: _resuming(wanted).offset, lambda read: _receive(read, _resuming(wanted), wanted, job)
+        )
+
     async def _try_copy(self, peer: str, stub: worker_pb2_grpc.WorkerAsyncStub, wanted: WantedFile, job: FetchJob) -> Copy | None:
         """Copy a file from one other worker. Return None if that worker fails. Raises FetchAborted or OSError for a local disk problem."""
         job.report(f"{job.name}: copying {wanted.key.rpartition('/')[2]} from {peer}")
-        request = worker_pb2.CopyFileRequest(key=wanted.key)
-        if (partial := next(wanted.staging.glob(f"{COPY_PREFIX}*"), None)) is not None:
-            request.sha256, request.offset = partial.name.removeprefix(COPY_PREFIX), partial.stat().st_size
-        call = stub.CopyFile(request)
+        call = stub.CopyFile(request := _resuming(wanted))
         try:
-            return await _receive(call, request, wanted, job)
+            return await _receive(call.read, request, wanted, job)
         except (grpc.aio.AioRpcError, BadCopy, TimeoutError) as error:
             why = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error) or "the peer stopped sending"
             log.warning("peer_copy_failed", model=job.name, worker=peer, why=why)
@@ -138,6 +145,13 @@ class PeerCopier:
             raise FetchAborted(f"{why}. Free space with `roost models prune`") from error
         finally:
             call.cancel()
+
+
+def _resuming(wanted: WantedFile) -> worker_pb2.CopyFileRequest:
+    request = worker_pb2.CopyFileRequest(key=wanted.key)
+    if (partial := next(wanted.staging.glob(f"{COPY_PREFIX}*"), None)) is not None:
+        request.sha256, request.offset = partial.name.removeprefix(COPY_PREFIX), partial.stat().st_size
+    return request
 
 
 async def _survey(stubs: Mapping[str, worker_pb2_grpc.WorkerAsyncStub], key: str) -> dict[str, PeerFile | None]:
@@ -158,9 +172,9 @@ async def _survey(stubs: Mapping[str, worker_pb2_grpc.WorkerAsyncStub], key: str
     return dict(zip(stubs, await asyncio.gather(*map(query, stubs.values())), strict=True))
 
 
-async def _receive(call: CopyCall, request: worker_pb2.CopyFileRequest, wanted: WantedFile, job: FetchJob) -> Copy:
+async def _receive(read: ReadPart, request: worker_pb2.CopyFileRequest, wanted: WantedFile, job: FetchJob) -> Copy:
     """Write a CopyFile stream to the staging folder and verify it. Raises BadCopy, AioRpcError, TimeoutError, FetchAborted, OSError."""
-    while not (message := await _next(call, job)).HasField("header"):
+    while not (message := await _next(read, job)).HasField("header"):
         job.step()  # the peer is hashing the file, or serving other workers
     header = message.header
     if not _SHA256.fullmatch(header.sha256) or wanted.sha256 not in ("", header.sha256):
@@ -174,7 +188,7 @@ async def _receive(call: CopyCall, request: worker_pb2.CopyFileRequest, wanted: 
     wanted.staging.mkdir(exist_ok=True)
     with path.open("ab") as file:
         while done_bytes < header.size_bytes:
-            piece = (await _next(call, job)).piece
+            piece = (await _next(read, job)).piece
             if not 0 < len(piece) <= header.size_bytes - done_bytes:
                 raise BadCopy(f"it sent a piece of {len(piece)} bytes at byte {done_bytes} of {header.size_bytes}")
             await asyncio.to_thread(file.write, piece)
@@ -186,9 +200,9 @@ async def _receive(call: CopyCall, request: worker_pb2.CopyFileRequest, wanted: 
     return path, found
 
 
-async def _next(call: CopyCall, job: FetchJob) -> worker_pb2.CopyFileResponse:
+async def _next(read: ReadPart, job: FetchJob) -> worker_pb2.CopyFileResponse:
     async with asyncio.timeout(min(PEER_STALL_S, job.stall_s / 2)):
-        message = await call.read()
+        message = await read()
     if not isinstance(message, worker_pb2.CopyFileResponse):
         raise BadCopy("the stream ended before the file was complete")
     return message

@@ -143,14 +143,17 @@ class FileInstaller:
 
     def _fetch_part(self, spec: ModelSpec, job: FetchJob, target: Path, parts: Sequence[Path]) -> None:
         """Download one of a model's files to `target`: from another worker if possible, else from the model's source URL."""
-        wanted = WantedFile(key_of(target), spec.sha256, target.with_suffix(STAGING), self._space.reserve)
         source = spec.source.replace(parts[0].name, target.name)  # the URL may end in "?download=true"
+        upload = source if source.startswith("upload:") else ""
+        wanted = WantedFile(key_of(target), spec.sha256, target.with_suffix(STAGING), self._space.reserve, upload)
 
         def make(temporary: Path) -> str:
             if job.peers is not None and (copy := claim.enter_context(job.peers.obtain(wanted, job))) is not None:
                 copy[0].replace(temporary)
                 shutil.rmtree(wanted.staging)
                 return copy[1]
+            if upload:
+                raise ModelLoadFailed(spec.name, f"{source} is on the coordinator, so only a worker of its cluster can get it")
             arrived_bytes = sum(part.stat().st_size if has_stamp(part) else folder_bytes(part.with_suffix(STAGING)) for part in parts)
             self._space.reserve(max(0, spec.size_bytes * spec.has_file - arrived_bytes))  # a server's `size` is its memory, not its file
             if is_hub_repository(source) and importlib.util.find_spec("gguf") is None:
