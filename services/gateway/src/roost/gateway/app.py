@@ -13,6 +13,9 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from roost.client import RoostClient
+from roost.gateway.admin.cluster_access import ClusterAccess
+from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.admin.routes import AdminRoutes
 from roost.gateway.console_source import GatewayConsoleSource
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.forwarding.model_directory import ModelDirectory
@@ -31,11 +34,12 @@ from roost.gateway.servicers.open_inference import OpenInferenceServicer
 from roost.gateway.settings import DEFAULT_DRAIN_TIMEOUT_S, GatewaySettings
 from roost.gateway.shutdown import drain
 from roost.gateway.upstreams import UpstreamPicker
-from roost.service.auth.tenants import Tenants
+from roost.service.auth.audit import Audit
 from roost.service.console.pages import console
 from roost.service.rpc.h2.client.channel import open_native_channel
 from roost.service.rpc.server import ServiceBinding, rpc_server
 from roost.service.telemetry.exposition import serve_metrics
+from roost.service.telemetry.logs import get_logger
 from roost.service.telemetry.metrics import ServiceMetrics
 from roost.service.telemetry.tracing import export_spans
 from roost.v1 import endpoint_picking_pb2_grpc, inference_pb2_grpc, open_inference_pb2_grpc
@@ -66,20 +70,25 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
     registry = CollectorRegistry()
     service_metrics = ServiceMetrics("gateway", registry)
     limits = GatewayLimits(settings.max_requests, settings.patience_s, settings.timeout_s, settings.log_requests, settings.request_memory)
-    tenants = None if settings.tenants is None else Tenants(settings.tenants)
+    cluster_access = ClusterAccess(settings)
+    access = replace(settings.access, keys=cluster_access.keys, has_tenants=settings.tenants is not None)
     dial = partial(open_native_channel, tls=settings.cluster_tls) if settings.front == "native" else None
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(
             RoostClient(settings.cluster, tls=settings.cluster_tls, dial_worker=dial, dial_decider=dial)
         )
         spans = stack.enter_context(export_spans("gateway"))
-        generations = Generations(client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=tenants, spans=spans)
-        requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
         models = ModelDirectory(client, time.monotonic)
         stack.push_async_callback(models.close)
+        generations = Generations(
+            client, GatewayMetrics(registry), limits, clock=time.monotonic, tenants=cluster_access.tenants, spans=spans
+        )
+        generations.model_limits = ModelLimits(cluster_access.keys, models)
+        requests, origins = OpenRequests(), AllowedOrigins(settings.origins)
+        admin = AdminRoutes(client, Audit(settings.audit_log, get_logger()))
         backend = Backend(generations, models, settings.forward_headers.lower().replace(",", " ").split())
-        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes)
-        gate = HttpGate(application, origins, HttpAuthenticator(settings.access), requests)
+        application = HttpApplication(backend, generations, max_body_bytes=settings.max_body_bytes, admin=admin.respond)
+        gate = HttpGate(application, origins, HttpAuthenticator(access), requests)
         http = await stack.enter_async_context(
             http_server(
                 with_cors(gate, origins), host=settings.host, port=settings.http_port, tls=settings.tls, shares_port=settings.share_ports
@@ -93,7 +102,7 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
                 metrics=service_metrics.grpc,
                 shares_port=settings.share_ports,
                 tls=settings.tls,
-                access=replace(settings.access, has_tenants=tenants is not None),
+                access=access,
                 front=settings.front,
                 interceptors=(TrackingInterceptor(requests),),
                 has_optional_tls=True,
@@ -102,11 +111,12 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
         await rpc.set_serving(True, LIVENESS, READINESS)
         console_source = GatewayConsoleSource(client, generations, clock=time.monotonic)
         playground = GatewayPlayground(client, generations, requests, max_body_bytes=settings.max_body_bytes, clock=time.monotonic)
-        pages = stack.enter_context(console(console_source, settings.access, playground=playground))
-        exposition = stack.enter_context(serve_metrics(registry, settings.metrics_endpoint, console=pages))
+        pages = stack.enter_context(console(console_source, access, playground=playground, admin=admin.respond))
+        exposition = stack.enter_context(serve_metrics(registry, settings.metrics_endpoint._replace(access=access), console=pages))
         async with asyncio.TaskGroup() as tasks:
             measuring = tasks.create_task(service_metrics.measure_event_loop_lag())
             watching = tasks.create_task(gate.watch_tokens())
+            following = tasks.create_task(cluster_access.run(exposition.port))
             try:
                 yield RunningGateway(http.port, rpc.port, exposition.port)
             finally:
@@ -117,12 +127,15 @@ async def gateway(settings: GatewaySettings, *, stop_grace_s: float | None = Non
                 await drain(http, rpc, requests, grace_s=grace_s, shares_ports=settings.share_ports)
                 measuring.cancel()
                 watching.cancel()
+                following.cancel()
 
 
 def _services(client: RoostClient, generations: Generations, settings: GatewaySettings) -> Sequence[ServiceBinding]:
     inference = InferenceServicer(client, generations)
     open_inference = OpenInferenceServicer(client, generations)
-    picker = EndpointPicker(UpstreamPicker(client, clock=time.monotonic), max_body_bytes=settings.max_body_bytes)
+    picker = EndpointPicker(
+        UpstreamPicker(client, clock=time.monotonic), max_body_bytes=settings.max_body_bytes, limits=generations.model_limits
+    )
     return (
         ServiceBinding(
             "roost.v1.Inference",

@@ -31,9 +31,12 @@ from roost.cluster.names import PRIORITIES
 from roost.cluster.values import value
 from roost.flow.config import MAX_ADMISSION_S
 from roost.flow.flow import MIN_TIMEOUT_S
+from roost.gateway.admin.model_limits import ModelLimits
+from roost.gateway.forwarding.model_directory import ModelDirectory
 from roost.gateway.inference_span import InferenceSpan, begin_inference_span
 from roost.gateway.metrics import Exemplar, GatewayMetrics
 from roost.relay.messages import HttpChunk
+from roost.service.auth.api_keys import KeyRing
 from roost.service.auth.tenants import Tenants, tenant_of_caller
 from roost.service.console.snapshots import LAST_DECISIONS
 from roost.service.console.traffic import TrafficWindow
@@ -170,7 +173,7 @@ class Generations:
         self._metrics = metrics
         self._limits = limits
         self.request_memory = RequestMemory(limits.request_bytes, lambda: self._count_rejection(NoCapacity))
-        self._tenants = tenants
+        self._tenants = tenants or Tenants(None)
         self._clock = clock
         self._spans = Spans() if spans is None else spans
         self._log = get_logger().bind()  # an unbound logger is assembled again for every line
@@ -178,11 +181,12 @@ class Generations:
         self.latest: deque[ServedRequest] = deque(maxlen=LAST_DECISIONS)  # by start time, newest last
         self.traffic = TrafficWindow()
         self.is_stopping = False
+        self.model_limits = ModelLimits(KeyRing(), ModelDirectory(client, clock))  # replaced if the gateway has keys
 
     async def run(self, request: GatewayRequest) -> AsyncGenerator[GatewayEvent, None]:
         """Run a generation and yield the events of `RoostClient.generate`. Close the generator to cancel it.
 
-        Raises that method's errors, and the gateway's own NoCapacity and TenantLimit.
+        Raises that method's errors, and the gateway's own NoCapacity, NotAllowed and TenantLimit.
         """
         if self._running >= self._limits.max_requests:
             self._count_rejection(NoCapacity)
@@ -194,7 +198,9 @@ class Generations:
         self._metrics.record_start()
         result, falls_back = "cancelled", False
         try:
-            tenant_slot = nullcontext() if self._tenants is None else self._tenants.serving(served.tenant)
+            if is_limited := self.model_limits.listed() is not None:
+                await self.model_limits.check(request.model)
+            tenant_slot = self._tenants.serving(served.tenant) if self._tenants.is_enabled else nullcontext()
             with tenant_slot:
                 async with aclosing(self._events(served)) as events:
                     async for event in events:
@@ -204,6 +210,8 @@ class Generations:
                             served.tokens += event.tokens
                         else:
                             served.add(event, self._clock())
+                            if is_limited and type(event) is Scheduled and served.model != request.model:
+                                await self.model_limits.check(served.model)  # the group may have changed while the request waited
                         if served.tokens and served.first_token_s < 0:
                             self._record_first_token(served)
                         if served.inference_span is not None:
@@ -263,7 +271,7 @@ class Generations:
         options["traceparent"] = served.traceparent
         options["timeout_s"] = min(options.get("timeout_s") or self._limits.timeout_s, self._limits.timeout_s)
         options["tenant"] = served.tenant
-        if self._tenants is not None:
+        if self._tenants.is_enabled:
             limits = self._tenants.limits(served.tenant)
             priority, max_priority, options["tenant_weight"] = options.get("priority", 0), limits.priority, limits.weight
             if max_priority < priority < PRIORITIES:  # an out-of-range priority is left for validation to reject

@@ -37,7 +37,10 @@ class GatewayPlayground:
 
     async def models(self) -> Sequence[str]:
         """Return the names of the cluster's models, loaded ones first. Raises ClusterUnreachable."""
-        return [each.model.name for each in sorted(await self._client.models(), key=lambda each: (not each.ready_on, each.model.name))]
+        return [
+            each.model.name
+            for each in sorted(await self._generations.model_limits.models(), key=lambda each: (not each.ready_on, each.model.name))
+        ]
 
     async def run(self, prompt: PlaygroundPrompt) -> AsyncGenerator[dict[str, Json], None]:
         """Run a prompt and yield its events. Each has a `kind`, and `at_s`, the seconds since the prompt arrived. Raises RoostError."""

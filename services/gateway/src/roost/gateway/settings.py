@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -12,6 +13,7 @@ from roost.client.transport.targets import DEFAULT_TARGET, parse_schedulers
 from roost.cluster.errors import InvalidField
 from roost.cluster.sizes import MAX_SIZE_BYTES, parse_size
 from roost.relay.messages import MAX_BODY_BYTES
+from roost.service.auth.guard import AccessConfig
 from roost.service.rpc.listeners import DEFAULT_FRONT, Front
 from roost.service.settings import ServiceSettings
 from roost.service.telemetry.exposition import MetricsEndpoint
@@ -105,6 +107,12 @@ class GatewaySettings(ServiceSettings):
         default=None,
         description="file of per-tenant limits, reloaded on change; a caller's token determines its tenant; default: no limits",
     )
+    require_keys: bool = Field(
+        default=False, description="reject callers without an API key (`roost api-keys`), also without --tokens or --tls-authority"
+    )
+    state_dir: Path | None = Field(
+        default=None, description="folder for the last copy of the cluster's keys and tenants; default: one under ~/.local/state/roost"
+    )
     log_requests: float = Field(default=1.0, ge=0, le=1, description="fraction of requests to log (never their text); 0 for none")
 
     @field_validator("request_memory", mode="before")
@@ -123,6 +131,11 @@ class GatewaySettings(ServiceSettings):
         if self.cluster_token_file is not None and self.cluster_authority is None:
             raise InvalidField("cluster_token_file", "would be sent in plain text: also set cluster_authority")
         return self
+
+    @property
+    def access(self) -> AccessConfig:
+        """The authentication and authorization settings, without the API keys themselves."""
+        return replace(super().access, requires_keys=self.require_keys)
 
     @property
     def metrics_endpoint(self) -> MetricsEndpoint:

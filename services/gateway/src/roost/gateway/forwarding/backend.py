@@ -59,6 +59,7 @@ class Backend:
 
     def __init__(self, generations: Generations, models: ModelDirectory, extra_headers: Iterable[str] = ()) -> None:
         self.models = models
+        self.visible_models = generations.model_limits.models
         self._generations = generations
         self._headers = frozenset(name.encode() for name in {*FORWARDED_HEADERS, *extra_headers} - PRIVATE_REQUEST_HEADERS)
 

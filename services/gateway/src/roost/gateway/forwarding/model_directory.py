@@ -13,6 +13,7 @@ from roost.cluster.models.aliases import canonical_name, names_by_alias
 from roost.cluster.models.groups import GROUP, ModelGroup, members_of
 
 REFRESH_S: Final = 5.0
+RECENT_S: Final = 1.0  # the oldest list by which a key's limit is judged
 FIRST_LIST_S: Final = 1.0  # how long a request waits for a list that lacks its model
 RETRY_FORWARDING_S: Final = 30.0  # after a worker could not forward, as during an upgrade
 
@@ -29,13 +30,15 @@ class ModelDirectory:
         self._engines: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
         self._groups: dict[str, ModelGroup] = {}
-        self._listed_at = -math.inf
+        self._listed_at = self._current_at = -math.inf  # when a list was last requested, and when the one in use was
         self._refreshing: asyncio.Task[tuple[ModelSnapshot, ...]] | None = None
         self._not_forwarded_until: dict[str, float] = {}
 
     async def fresh(self) -> tuple[ModelSnapshot, ...]:
         """Fetch the current model list from the scheduler, cache it and return it. Raises ClusterUnreachable."""
+        asked_at = self._clock()
         models = await self._client.models()
+        self._current_at = asked_at
         self._engines = {snapshot.model.name: snapshot.model.engine for snapshot in models}
         self._aliases = dict(names_by_alias(snapshot.model for snapshot in models))
         self._groups = {snapshot.model.name: snapshot.model.group for snapshot in models if snapshot.model.group is not None}
@@ -44,6 +47,25 @@ class ModelDirectory:
             engines = {self._engines.get(canonical_name(member, self._engines, self._aliases), GROUP) for member in members}
             self._engines[name] = engines.pop() if len(engines) == 1 else GROUP
         return models
+
+    async def ensure_recent(self) -> None:
+        """Fetch the model list unless it is at most RECENT_S old. Concurrent callers share one call. Raises ClusterUnreachable."""
+        if self._clock() - self._current_at > RECENT_S:
+            await asyncio.shield(self._refreshing or self._start_refresh())
+
+    def resolve_alias(self, name: str) -> str:
+        """Return the model's name for an alias, and any other name unchanged."""
+        return canonical_name(name, self._engines, self._aliases)
+
+    def group_of(self, name: str) -> ModelGroup | None:
+        """Return the group of this name, if there is one."""
+        return self._groups.get(name)
+
+    def _start_refresh(self) -> asyncio.Task[tuple[ModelSnapshot, ...]]:
+        self._listed_at = self._clock()
+        task = self._refreshing = asyncio.create_task(self.fresh(), name="list the models")
+        task.add_done_callback(self._refreshed)
+        return task
 
     async def choose(self, name: str, request_id: str) -> str:
         """Return the model that a request for a group would get now, or the name itself if it is no group. Raises as `schedule` does."""
@@ -58,9 +80,7 @@ class ModelDirectory:
         """
         engine = self._engines.get(name) or self._engines.get(canonical_name(name, self._engines, self._aliases), "")
         if self._refreshing is None and (not engine or self._clock() >= self._listed_at + REFRESH_S):
-            self._listed_at = self._clock()
-            self._refreshing = asyncio.create_task(self.fresh(), name="list the models")
-            self._refreshing.add_done_callback(self._refreshed)
+            self._start_refresh()
         if not engine and self._refreshing is not None:
             await asyncio.wait({self._refreshing}, timeout=FIRST_LIST_S)
             engine = self._engines.get(canonical_name(name, self._engines, self._aliases), "")

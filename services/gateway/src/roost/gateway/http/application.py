@@ -8,10 +8,11 @@ from collections.abc import Awaitable, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Final
+from urllib.parse import parse_qsl
 
 from starlette.types import Receive, Scope, Send
 
-from roost.cluster.errors import InvalidField, UnknownModel
+from roost.cluster.errors import InvalidField, NotAllowed, NotIdentified, UnknownModel
 from roost.cluster.names import nearest_names
 from roost.gateway.forwarding.backend import Backend
 from roost.gateway.generations import Generations
@@ -22,9 +23,12 @@ from roost.gateway.translation.anthropic import anthropic_handlers
 from roost.gateway.translation.ollama import ollama_handlers
 from roost.gateway.translation.responses import responses_handlers
 from roost.relay.routes import ROUTES, Route, find_route
+from roost.service.auth.callers import caller
+from roost.service.console.admin_relay import AdminCall, Respond
 from roost.service.telemetry.tracing import enter_trace
 
 HEALTH_PATHS: Final = ("/", "/health", "/healthz", "/v2/health/live", "/v2/health/ready")
+ADMIN_PATH: Final = "/admin/v1/"
 _MODEL_PATH: Final = "/v1/models/"
 _V1_PREFIX: Final = re.compile(r"/*(?:v1/+)*")
 _METHODS: Final = ("GET", "HEAD", "POST", "DELETE")
@@ -33,7 +37,8 @@ _METHODS: Final = ("GET", "HEAD", "POST", "DELETE")
 class HttpApplication:
     """The gateway's ASGI application. A path's API-specific handler (such as Anthropic's) takes precedence over plain forwarding."""
 
-    def __init__(self, backend: Backend, generations: Generations, *, max_body_bytes: int) -> None:
+    def __init__(self, backend: Backend, generations: Generations, *, max_body_bytes: int, admin: Respond | None = None) -> None:
+        self._admin = admin
         self._backend = backend
         self._generations = generations
         self._endpoint = HttpEndpoint(generations, max_body_bytes)
@@ -52,7 +57,9 @@ class HttpApplication:
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:  # not a coroutine, which every token would pass
         handler = self._handlers.get((scope["method"], scope["path"]))
-        if handler is None:
+        if handler is None and self._admin is not None and scope["path"].startswith(ADMIN_PATH):
+            handler = partial(_manage, self._admin, scope["query_string"])
+        elif handler is None:
             scope["path"] = self._canonical(scope["path"])
             handler = self._find(scope["method"], scope["path"]) or self._unlisted
         enter_trace(scope["headers"])
@@ -112,13 +119,24 @@ class HttpApplication:
                 "loaded": bool(snapshot.ready_on),
                 **({} if snapshot.model.group is None else {"models": snapshot.model.group.models}),
             }
-            for snapshot in await self._backend.models.fresh()
+            for snapshot in await self._backend.visible_models()
             for name in snapshot.names
         }
         name = call.path[len(_MODEL_PATH) :]
         if name and name not in entries:
             raise UnknownModel(name, nearest_names(name, entries))
         yield _json(entries[name] if name else {"object": "list", "data": list(entries.values())})
+
+
+async def _manage(respond: Respond, query: bytes, call: HttpCall) -> Reply:
+    """Serve a management route. An address proves nothing here, since this port is often behind a proxy, so a credential is needed."""
+    if (identity := caller.get()) is None:
+        raise NotIdentified
+    if call.header(b"origin"):  # a browser would add a client certificate by itself
+        raise NotAllowed("a web page", "manage the cluster through this port; use the console")
+    parameters = dict(parse_qsl(query.decode("latin-1")))
+    status, body = await respond(AdminCall(identity, call.method, call.path.removeprefix(ADMIN_PATH), parameters, call.body))
+    yield FullResponse(status, [JSON, (b"cache-control", b"no-store")], [body])
 
 
 def _json(value: object, status: int = 200) -> FullResponse:

@@ -12,33 +12,33 @@ from roost.gateway.http.server import CERTIFICATE_NAMES
 from roost.service.auth.callers import Caller, caller_from_certificate, parse_bearer_token
 from roost.service.auth.guard import AccessConfig
 from roost.service.auth.roles import Role, roles_for
-from roost.service.auth.tokens import PREFIX, KnownTokens
+from roost.service.auth.tokens import PREFIX
 
 EQUIVALENT_RPC: Final = "/roost.v1.Inference/Chat"  # the roles that may call it may use the whole HTTP API
 
 
 class HttpAuthenticator:
-    """Apply the gateway's `--tokens` and `--tls-authority` to HTTP requests. With both set, either credential is enough."""
+    """Apply the gateway's API keys, `--tokens` and `--tls-authority` to HTTP requests. Any one credential is enough."""
 
     def __init__(self, access: AccessConfig) -> None:
         """Load the bearer tokens file, if one is configured. Raises CannotStart if it cannot be read."""
         self._access = access
-        self._tokens = None if access.tokens is None else KnownTokens(access.tokens)
+        self._tokens = access.known_tokens()
+        self._authenticates = access.authenticates
 
     def identify(self, scope: Scope) -> tuple[Caller | None, str]:
         """Authenticate an HTTP request, and return (caller, Authorization header). Raises NotIdentified or NotAllowed.
 
-        The caller is None if authentication is disabled. The header is "" unless a bearer token identified the caller.
+        The caller is None if none is needed or given. The header is "" unless a bearer token identified the caller.
         """
-        if self._tokens is None and not self._access.has_certificates:
-            return None, ""
-        if self._tokens is not None:
-            authorization = authorization_of(scope)
+        if self._tokens is not None and (authorization := authorization_of(scope)):
             if (found := self._tokens.caller(authorization)) is not None:
                 return _authorized(found), authorization
             # OpenAI's SDKs always send an API key, so a certificate holder may send a placeholder. A revoked token is no placeholder.
-            if parse_bearer_token(authorization).startswith(PREFIX):
+            if PREFIX in authorization and self._access.is_checked(authorization) and parse_bearer_token(authorization).startswith(PREFIX):
                 raise NotIdentified
+        if not self._authenticates:
+            return None, ""
         names: tuple[bytes, ...] | None = scope.get(CERTIFICATE_NAMES)
         if names is None:
             raise NotIdentified

@@ -11,7 +11,16 @@ from typing import Final
 import grpc
 
 from roost.client import CallTimedOut, ClusterUnreachable, GenerationInterrupted, NoWorkerTookIt
-from roost.cluster.errors import InvalidField, ModelLoadFailed, ModelTooLarge, NotIdentified, RoostError, UnknownModel
+from roost.cluster.errors import (
+    EditConflict,
+    InvalidField,
+    ModelInUse,
+    ModelLoadFailed,
+    ModelTooLarge,
+    NotIdentified,
+    RoostError,
+    UnknownModel,
+)
 from roost.cluster.names import MAX_MODEL_NAME
 from roost.relay.sse import write_event
 from roost.service.errors import MAX_TEXT_BYTES, retry_after_s, status_of, truncate_utf8
@@ -26,6 +35,8 @@ _BY_KIND: Final[Mapping[type[RoostError], tuple[int, str]]] = {
     ClusterUnreachable: (503, _SERVER),
     GenerationInterrupted: (502, _SERVER),
     NoWorkerTookIt: (503, _SERVER),
+    EditConflict: (409, _INVALID),
+    ModelInUse: (409, _INVALID),
     ModelLoadFailed: (500, _SERVER),
     ModelTooLarge: (500, _SERVER),
 }

@@ -10,8 +10,9 @@ from typing import Final
 from google.protobuf import struct_pb2
 from grpc import aio
 
-from roost.cluster.errors import InvalidField, RoostError
+from roost.cluster.errors import InvalidField, NotAllowed, RoostError
 from roost.cluster.names import MAX_REQUEST_ID
+from roost.gateway.admin.model_limits import ModelLimits
 from roost.gateway.forwarding.summary import summarize_json
 from roost.gateway.http.errors import ApiError, api_error_of
 from roost.gateway.upstreams import UpstreamPicker
@@ -45,7 +46,8 @@ class EndpointPicker(ExternalProcessorServicer):
     Envoy may connect to any address in the DESTINATION_HEADER, so the client's own value is replaced or removed in every request.
     """
 
-    def __init__(self, endpoints: UpstreamPicker, *, max_body_bytes: int) -> None:
+    def __init__(self, endpoints: UpstreamPicker, *, max_body_bytes: int, limits: ModelLimits | None = None) -> None:
+        self._limits = limits
         self._endpoints = endpoints
         self._max_body_bytes = max_body_bytes
 
@@ -62,6 +64,10 @@ class EndpointPicker(ExternalProcessorServicer):
 
     async def _process_message(self, part: wire.ProcessingRequest, buffered: _BufferedRequest) -> Sequence[wire.ProcessingResponse]:
         """Process one ext_proc message. Requests are buffered until the body names the model; responses pass through unchanged."""
+        if (
+            self._limits is not None and self._limits.listed() is not None
+        ):  # the proxy sends the request on, so nothing could hold it to one
+            raise NotAllowed("a key that is limited to some models", "use the endpoint picker")
         match part.WhichOneof("request"):
             case "request_headers":
                 if part.request_headers.end_of_stream:

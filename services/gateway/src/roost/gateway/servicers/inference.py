@@ -74,7 +74,7 @@ class InferenceServicer(inference_pb2_grpc.InferenceServicer):
         if request.limit > MAX_MODELS:
             raise InvalidField("limit", f"must be 1-{MAX_MODELS}, or 0 for {PAGE} (got {request.limit})")
         with translate_errors():
-            models = [model for model in await self._client.models() if model.model.name > request.after]
+            models = [model for model in await self._generations.model_limits.models() if model.model.name > request.after]
         page = models[: request.limit or PAGE]
         return inference_pb2.InferenceListModelsResponse(
             models=[inference_pb2.ServedModel(model=catalogue_model_to_wire(model.model), ready_on=len(model.ready_on)) for model in page],

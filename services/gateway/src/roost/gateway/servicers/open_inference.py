@@ -79,7 +79,7 @@ class OpenInferenceServicer(GRPCInferenceServiceServicer):
 
     async def _models(self) -> dict[str, ModelSnapshot]:
         with translate_errors():
-            return {name: model for model in await self._client.models() for name in model.names}
+            return {name: model for model in await self._generations.model_limits.models() for name in model.names}
 
     async def _require_model(self, name: str) -> str:
         models = await self._models()

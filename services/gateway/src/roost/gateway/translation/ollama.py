@@ -122,10 +122,10 @@ class _OllamaRoutes:
         yield _json({"status": "success"})
 
     async def tags(self, _: HttpCall) -> Reply:
-        yield _json(ollama_models.tags(await self._backend.models.fresh()))
+        yield _json(ollama_models.tags(await self._backend.visible_models()))
 
     async def running(self, _: HttpCall) -> Reply:
-        yield _json(ollama_models.running(await self._backend.models.fresh()))
+        yield _json(ollama_models.running(await self._backend.visible_models()))
 
     async def version(self, _: HttpCall) -> Reply:
         yield _json({"version": API_VERSION})
@@ -140,7 +140,7 @@ class _OllamaRoutes:
 
     async def _snapshot(self, call: HttpCall) -> ModelSnapshot:
         spellings = _spellings(decode_body(call.body, OllamaBody)[0])
-        models = {name: snapshot for snapshot in await self._backend.models.fresh() for name in snapshot.names}
+        models = {name: snapshot for snapshot in await self._backend.visible_models() for name in snapshot.names}
         for name in spellings:
             if name in models:
                 return models[name]

@@ -1,0 +1,37 @@
+"""Keep the gateway's API keys and tenants in step with the cluster's database."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sequence
+
+from roost.client.transport.targets import parse_schedulers
+from roost.cluster.config_entries import KEY, TENANT, parse_settings
+from roost.gateway.settings import GatewaySettings
+from roost.service.auth.api_keys import KeyRing
+from roost.service.auth.tenants import Tenants
+from roost.service.config.follower import ConfigFollower, default_state_dir
+from roost.v1 import admin_pb2
+
+
+class ClusterAccess:
+    """Owns the gateway's `keys` and `tenants`. It starts with the snapshot in `folder`. Raises CannotStart for a bad tenants file."""
+
+    def __init__(self, settings: GatewaySettings) -> None:
+        self.keys, self.tenants = KeyRing(), Tenants(settings.tenants)
+        coordinators = [str(target) for target in parse_schedulers(settings.cluster).coordinators]
+        self.folder = settings.state_dir or default_state_dir("gateway", coordinators, settings.http_port)
+        self._follower = ConfigFollower(coordinators, settings.cluster_tls, self.folder)
+        self._is_open = not settings.access.authenticates
+        if (saved := self._follower.saved()) is not None or not coordinators:
+            self._set(saved or ())
+
+    async def run(self, metrics_port: int) -> None:
+        """Follow the coordinator's changes, until cancelled. The port tells this gateway from others on its machine."""
+        hello = admin_pb2.Subscriber(role="gateway", name=f"{socket.gethostname()}:{metrics_port}", is_open=self._is_open)
+        await self._follower.run(hello, lambda entries: asyncio.to_thread(self._set, entries))
+
+    def _set(self, entries: Sequence[admin_pb2.ConfigEntry]) -> None:
+        self.tenants.distribute({entry.name: parse_settings(entry.settings_json) for entry in entries if entry.kind == TENANT})
+        self.keys.replace((entry.name, entry.settings_json, entry.details_json) for entry in entries if entry.kind == KEY)

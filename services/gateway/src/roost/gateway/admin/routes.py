@@ -1,0 +1,115 @@
+"""The JSON routes that manage the cluster, for the HTTP API (/admin/v1/) and for the console. docs/managing.md lists them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+from google.protobuf.json_format import MessageToDict
+
+from roost.client import RoostClient
+from roost.client.admin import AdminClient
+from roost.cluster.config_entries import KINDS, parse_settings
+from roost.cluster.errors import InvalidField, NotAllowed, RoostError
+from roost.cluster.models.toml_entries import check_keys
+from roost.cluster.worker_state import Liveness, ModelPhase
+from roost.gateway.http.errors import ApiError, api_error_of
+from roost.service.auth.audit import Audit
+from roost.service.auth.roles import Role
+from roost.service.config.codec import entry_json
+from roost.service.console.admin_relay import AdminCall
+
+_KINDS: Final = {f"{kind}s": kind for kind in KINDS}
+
+Json = Mapping[str, Any]
+
+
+class AdminRoutes:
+    """Runs an operator's JSON requests as calls to the coordinator, which audits those that reach it."""
+
+    def __init__(self, client: RoostClient, audit: Audit) -> None:
+        self._client = client
+        self._audit = audit
+        self._routes: Mapping[tuple[str, str], Callable[[AdminCall], Awaitable[Json]]] = {
+            ("GET", "status"): self._status,
+            ("GET", "logs"): self._logs,
+            ("GET", "replicas"): self._replicas,
+            **dict.fromkeys((("POST", "load"), ("POST", "unload"), ("POST", "unpin")), self._change_replicas),
+        }
+
+    async def respond(self, call: AdminCall) -> tuple[int, bytes]:
+        """Return the HTTP status and JSON body for a request, also for an error."""
+        try:
+            return 200, json.dumps(await self._route(call)).encode()
+        except (RoostError, ApiError) as error:
+            failure = error if isinstance(error, ApiError) else api_error_of(error)
+            return failure.status, failure.body()
+
+    async def _route(self, call: AdminCall) -> Json:
+        if call.caller.role is not Role.OPERATOR:
+            self._audit.record(f"{call.method} /admin/v1/{call.path}"[:200], call.caller, None, "refused")
+            raise NotAllowed(str(call.caller), "manage the cluster: that needs an operator's key or token")
+        collection, _, name = call.path.partition("/")
+        if (route := self._routes.get((call.method, call.path))) is not None:
+            return await route(call)
+        kind, admin = _KINDS.get(collection), self._admin(call)
+        if kind and call.method == "GET":
+            return entry_json(await admin.get(kind, name)) if name else {collection: list(map(entry_json, await admin.entries(kind)))}
+        if kind and name and call.method == "PUT":
+            body = _body(call, "settings", "revision")
+            if not isinstance(settings := body.get("settings"), dict):
+                raise InvalidField("settings", "is required, as an object")
+            written = await admin.put(kind, name, settings, revision=_revision(body.get("revision", 0)))
+            return {**entry_json(written.entry), "warnings": written.warnings, **({"secret": written.secret} if written.secret else {})}
+        if kind and name and call.method == "DELETE":
+            revision = call.query.get("revision", "0")
+            return {
+                "warnings": await admin.delete(kind, name, revision=_revision(int(revision[:30]) if revision.isdecimal() else revision))
+            }
+        routes = ", ".join([f"GET, PUT or DELETE {'|'.join(_KINDS)}[/NAME]", *(" ".join(route) for route in self._routes)])
+        raise ApiError(404, "invalid_request_error", "unknown_url", f"unknown path or method; below /admin/v1/ there are: {routes}")
+
+    def _admin(self, call: AdminCall) -> AdminClient:
+        return self._client.admin.on_behalf_of(call.caller.name)
+
+    async def _status(self, call: AdminCall) -> Json:
+        return MessageToDict(await self._admin(call).status(), preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
+
+    async def _logs(self, call: AdminCall) -> Json:
+        return {"logs": await self._admin(call).logs(call.query.get("model", ""))}
+
+    async def _replicas(self, _: AdminCall) -> Json:
+        replicas: dict[str, list[Json]] = {}
+        for worker in (await asyncio.to_thread(await self._client.unread_state())).workers:
+            for name, status in worker.state.models.items() if worker.liveness is not Liveness.DEAD else ():
+                replica = {"worker": worker.state.node_id, "is_ready": status.phase is ModelPhase.READY, "pinned": status.is_pinned}
+                replicas.setdefault(name, []).append(replica)
+        return {"replicas": replicas}
+
+    async def _change_replicas(self, call: AdminCall) -> Json:
+        body = _body(call, "model", *["pin"] * (call.path == "load"))
+        if not isinstance(model := body.get("model"), str):
+            raise InvalidField("model", "is required, as a string")
+        if not isinstance(pin := body.get("pin", False), bool):
+            raise InvalidField("pin", "must be true or false")
+        if call.path == "load":
+            outcomes = await self._client.load_model(model, pin=pin, on_behalf_of=call.caller.name)
+        elif call.path == "unload":
+            outcomes = await self._client.unload_model(model, on_behalf_of=call.caller.name)
+        else:
+            outcomes = await self._client.unpin_model(model, on_behalf_of=call.caller.name)
+        return {"workers": [each.worker_id for each in outcomes]}
+
+
+def _body(call: AdminCall, *keys: str) -> Json:
+    body = parse_settings(call.body, "body")
+    check_keys(body, keys, "a field of this request")
+    return body
+
+
+def _revision(value: object) -> int:
+    if type(value) is not int or not 0 <= value < 2**63:
+        raise InvalidField("revision", f"must be the entry's revision as it was read, or 0 (got {value!r:.80})")
+    return value
